@@ -10,8 +10,11 @@
 
 from __future__ import annotations
 
+import sys
+from importlib import import_module
 from typing import TYPE_CHECKING
 
+from raftkv_client._moved import MOVED, Finder
 from raftkv_client.client import Client
 from raftkv_client.errors import (
     ClientError,
@@ -29,7 +32,7 @@ from raftkv_client.errors import (
     Unauthorized,
     Unavailable,
 )
-from raftkv_client.history import KeyRevert, RevertPlan, Version
+from raftkv_client.steps.history import KeyRevert, RevertPlan, Version
 from raftkv_client.values import Change, Entry, Line, Transacted
 
 if TYPE_CHECKING:
@@ -61,6 +64,8 @@ __all__ = [
     "Version",
 ]
 
+sys.meta_path.append(Finder())
+
 
 def __getattr__(name: str) -> object:
     """Import AsyncClient on first use: asyncio takes longer to import than everything else here, and few need it."""
@@ -68,4 +73,6 @@ def __getattr__(name: str) -> object:
         from raftkv_client.aio import AsyncClient  # noqa: PLC0415
 
         return AsyncClient
+    if f"{__name__}.{name}" in MOVED:
+        return import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

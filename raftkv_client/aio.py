@@ -7,16 +7,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, TypeVar, overload
 
-from raftkv_client import batches, bulk, history
 from raftkv_client.async_handles import AsyncFlag, AsyncLease, AsyncLock, AsyncStream
-from raftkv_client.async_pool import AsyncPool
 from raftkv_client.async_view import AsyncView
-from raftkv_client.following import Follower
-from raftkv_client.history import RevertPlan, Time, Version
-from raftkv_client.holding import Claim, Hold
-from raftkv_client.keeping import Renewer, Renewers
-from raftkv_client.nodes import Nodes
-from raftkv_client.operations import Level, Operations
+from raftkv_client.connections.async_pool import AsyncPool
+from raftkv_client.connections.nodes import Nodes
+from raftkv_client.steps import batches, bulk, history
+from raftkv_client.steps.history import RevertPlan, Time, Version
+from raftkv_client.steps.keepalive import Renewer, Renewers
+from raftkv_client.steps.leases import Claim, Hold
+from raftkv_client.steps.mirror import Follower
+from raftkv_client.steps.operations import Level, Operations
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Transacted
 

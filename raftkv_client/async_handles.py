@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator
 from types import TracebackType
 from typing import Any, Generic, Literal, TypeVar, overload
 
-from raftkv_client.async_pool import AsyncPool
-from raftkv_client.batches import Batches
+from raftkv_client.connections.async_pool import AsyncPool
 from raftkv_client.errors import Held
-from raftkv_client.holding import INHERITED_POLL_S, FencedHandle, Handle, Hold, LostFlag
-from raftkv_client.keeping import Renewer, Renewers
+from raftkv_client.steps.batches import Batches
+from raftkv_client.steps.keepalive import Renewer, Renewers
+from raftkv_client.steps.leases import INHERITED_POLL_S, FencedHandle, Handle, Hold, LostFlag
 
 __all__ = ["AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream"]
 

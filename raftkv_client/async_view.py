@@ -8,10 +8,10 @@ from contextlib import suppress
 from inspect import isawaitable
 from typing import TypeVar
 
-from raftkv_client.async_pool import AsyncPool
 from raftkv_client.base_view import BaseView
-from raftkv_client.following import Follower
+from raftkv_client.connections.async_pool import AsyncPool
 from raftkv_client.snapshots import Snapshot
+from raftkv_client.steps.mirror import Follower
 
 __all__ = ["AsyncView"]
 

@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-from raftkv_client import batches, bulk, history
+from raftkv_client.connections.nodes import Nodes
+from raftkv_client.connections.sockets import BlockingPool
 from raftkv_client.handles import Flag, Lease, Lock, Stream, Watch
-from raftkv_client.history import RevertPlan, Time, Version
-from raftkv_client.holding import Claim, Hold
-from raftkv_client.keeping import Renewer, Renewers
-from raftkv_client.nodes import Nodes
-from raftkv_client.operations import Level, Operations
-from raftkv_client.sockets import BlockingPool
+from raftkv_client.steps import batches, bulk, history
+from raftkv_client.steps.history import RevertPlan, Time, Version
+from raftkv_client.steps.keepalive import Renewer, Renewers
+from raftkv_client.steps.leases import Claim, Hold
+from raftkv_client.steps.operations import Level, Operations
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Transacted
 
@@ -347,7 +347,7 @@ class Client:
             the key keeps its last good value.
         interval: seconds between the checks that the view is current. Its `age` is about that much at most.
         """
-        from raftkv_client.following import Follower  # noqa: PLC0415 - `logging` would slow down every start
+        from raftkv_client.steps.mirror import Follower  # noqa: PLC0415 - `logging` would slow down every start
         from raftkv_client.view import View  # noqa: PLC0415
 
         return View(Follower(self._operations, prefix, decode, interval))

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from types import TracebackType
 from typing import Generic, Literal, TypeVar, overload
 
-from raftkv_client.attempts import clock
-from raftkv_client.batches import Batches
+from raftkv_client.connections.attempts import clock
+from raftkv_client.connections.sockets import BlockingPool, Stopped
 from raftkv_client.errors import Held
-from raftkv_client.holding import INHERITED_POLL_S, FencedHandle, Handle, Hold, LostFlag
-from raftkv_client.keeping import Renewer, Renewers
-from raftkv_client.sockets import BlockingPool, Stopped
+from raftkv_client.steps.batches import Batches
+from raftkv_client.steps.keepalive import Renewer, Renewers
+from raftkv_client.steps.leases import INHERITED_POLL_S, FencedHandle, Handle, Hold, LostFlag
 
 __all__ = ["Flag", "Lease", "Lock", "Stream", "Watch"]
 

@@ -8,11 +8,11 @@ from contextlib import suppress
 from inspect import iscoroutinefunction
 from typing import Final, TypeVar
 
-from raftkv_client.attempts import clock
 from raftkv_client.base_view import BaseView, F
-from raftkv_client.following import Follower
+from raftkv_client.connections.attempts import clock
+from raftkv_client.connections.sockets import BlockingPool, Stopped
 from raftkv_client.forks import is_uwsgi_master
-from raftkv_client.sockets import BlockingPool, Stopped
+from raftkv_client.steps.mirror import Follower
 
 __all__ = ["View"]
 

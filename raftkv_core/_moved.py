@@ -97,11 +97,16 @@ _BY_PACKAGE = {
         claims=locks followers=watch_groups kinds=rpc_types""",
     ("raftkv_transport_etcd.serving", "raftkv_server.frontend"): "accepting",
     ("raftkv_transport_http_falcon", "raftkv_transport_http_falcon"): "first_version=legacy",
-    ("raftkv_transport_http_falcon", "raftkv_transport_http_falcon.api"): "membership=cluster",
+    ("raftkv_transport_http_falcon", "raftkv_transport_http_falcon.api.management"): "membership=cluster",
     ("raftkv_transport_http_falcon.api", "raftkv_server.frontend"): "pages=paging",
-    ("raftkv_transport_http_falcon.api", "raftkv_transport_http_falcon.api"): """
-        callers=users claims=locks gate=access_control load=bulk_import members=cluster operations=monitoring
-        settings=cluster shapes=schemas""",
+    ("raftkv_transport_http_falcon.api", "raftkv_transport_http_falcon.api"): "gate=access_control",
+    ("raftkv_transport_http_falcon.api", "raftkv_transport_http_falcon.api.keyspace"): """
+        bulk_import claims=locks counters export folders history kv leases listing load=bulk_import lock_lists
+        locks revert search transactions watch""",
+    ("raftkv_transport_http_falcon.api", "raftkv_transport_http_falcon.api.management"): """
+        callers=users cluster maintenance members=cluster monitoring operations=monitoring settings=cluster users""",
+    ("raftkv_transport_http_falcon.api", "raftkv_transport_http_falcon.api.messages"): """
+        answers documents events large parameters ranges requests schemas shapes=schemas""",
     ("raftkv_transport_http_falcon.connections", "raftkv_server.frontend"): "handshake=accepting tls_failures unread",
     ("raftkv_transport_http_falcon.connections", "raftkv_transport_http_falcon.connections"): """
         common=worker_state hub=manager inflow=streamed_body""",

@@ -14,9 +14,9 @@ from unittest.mock import patch
 from weakref import WeakSet
 
 from raftkv_client.base_view import VIEWS
+from raftkv_client.connections.nodes import DEFAULT_URL, Node, Nodes
 from raftkv_client.errors import InvalidRequest
-from raftkv_client.nodes import DEFAULT_URL, Node, Nodes
-from raftkv_client.operations import Operations
+from raftkv_client.steps.operations import Operations
 from raftkv_client.view import View
 
 __all__ = ["Redirection"]

@@ -20,16 +20,16 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Final, ParamSpec,
 import typer
 
 from raftkv_client import errors as client
-from raftkv_client.attempts import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
-from raftkv_client.bulk import in_parts
 from raftkv_client.cli.failures import reported
 from raftkv_client.client import Client
-from raftkv_client.nodes import DEFAULT_URL
+from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
+from raftkv_client.connections.nodes import DEFAULT_URL
+from raftkv_client.connections.wire import NotSent, Request, Response, document
+from raftkv_client.steps.bulk import in_parts
 from raftkv_client.transactions import Operation
-from raftkv_client.wire import NotSent, Request, Response, document
 
 if TYPE_CHECKING:
-    from raftkv_client.transfers import Transfer
+    from raftkv_client.connections.transfers import Transfer
 
 __all__ = [
     "AlwaysJson",
@@ -165,7 +165,7 @@ class CliClient(Client):
         try:
             self._pool.reach(nodes, self._operations.timeout)
         except NotSent as error:
-            from raftkv_client.diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
+            from raftkv_client.connections.diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
 
             if why := diagnose(nodes.current, error):
                 raise client.InvalidRequest(why) from error

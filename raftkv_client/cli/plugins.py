@@ -12,7 +12,7 @@ arguments and options of the others. Pass keys and values through `printable` be
 from __future__ import annotations
 
 from raftkv_client.cli.asking import Connect, Json, client_command
+from raftkv_client.cli.cluster.surveying import ask_node
 from raftkv_client.cli.printing import print_result, print_table, printable
-from raftkv_client.cli.surveying import ask_node
 
 __all__ = ["Connect", "Json", "ask_node", "client_command", "print_result", "print_table", "printable"]

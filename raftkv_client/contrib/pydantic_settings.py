@@ -24,8 +24,8 @@ from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
 from pydantic_settings.sources.utils import parse_env_vars
 
 from raftkv_client.client import Client
-from raftkv_client.following import log
 from raftkv_client.snapshots import Snapshot
+from raftkv_client.steps.mirror import log
 from raftkv_client.view import View
 
 __all__ = ["LiveSettings", "SettingsSource"]

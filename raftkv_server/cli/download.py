@@ -10,7 +10,7 @@ import xxhash
 from raftkv_client import ClientError, Unavailable
 from raftkv_client.cli.asking import MOVED_URL, CliClient
 from raftkv_client.cli.failures import reported
-from raftkv_client.transfers import Transfer
+from raftkv_client.connections.transfers import Transfer
 from raftkv_core._util.files import saving
 from raftkv_server.fsm.snapshots.snapshot import END, END_MARK, HEAD, read_header
 from raftkv_server.node.storage.backup import Backup, Progress, read_backup

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftkv_client import Client, Lost
-from raftkv_client.holding import clock
+from raftkv_client.steps.leases import clock
 from tests.robustness.holders import Shared
 
 TTL_S = 2.0

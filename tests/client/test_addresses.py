@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 
 from plugins.transport_http_falcon.tests.conftest import run_at
-from raftkv_client import Client, Unavailable, addresses, attempts
-from raftkv_client.nodes import Nodes, Overtaken
-from raftkv_client.wire import Request
+from raftkv_client import Client, Unavailable
+from raftkv_client.connections import addresses, attempts
+from raftkv_client.connections.nodes import Nodes, Overtaken
+from raftkv_client.connections.wire import Request
 from tests.client.test_attempts import NO_LEADER
 from tests.client.test_diagnosis import ask, ask_from_asyncio, ask_from_uvloop
 

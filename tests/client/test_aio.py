@@ -14,9 +14,10 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 import uvloop
 
-from raftkv_client import AsyncClient, Change, Client, Entry, Held, Lost, Unavailable, async_pool, sockets, streams
+from raftkv_client import AsyncClient, Change, Client, Entry, Held, Lost, Unavailable, streams
 from raftkv_client.aio import AsyncLease, AsyncStream
 from raftkv_client.client import Lock, Stream
+from raftkv_client.connections import async_pool, sockets
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.http

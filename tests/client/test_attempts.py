@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from raftkv_client.attempts import Call, Pause, attempts
+from raftkv_client.connections.attempts import Call, Pause, attempts
+from raftkv_client.connections.nodes import Nodes
+from raftkv_client.connections.wire import NotSent, Request, Response
 from raftkv_client.errors import Held, OutcomeUnknown, PreconditionFailed, RequestError, Unavailable
-from raftkv_client.nodes import Nodes
-from raftkv_client.wire import NotSent, Request, Response
 
 AWAY = NotSent("connection refused")
 SILENT = ConnectionResetError("reset")

@@ -31,11 +31,10 @@ from raftkv_client import (
     PreconditionFailed,
     Unauthorized,
     Unavailable,
-    attempts,
-    sockets,
 )
 from raftkv_client import transactions as t
-from raftkv_client.wire import Response
+from raftkv_client.connections import attempts, sockets
+from raftkv_client.connections.wire import Response
 from raftkv_core import errors as core
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 

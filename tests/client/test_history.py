@@ -469,8 +469,8 @@ def test_a_script_gets_no_undo(db: Client, run: Any) -> None:
 @pytest.mark.parametrize("prefix", [b"k", b"\xff"])
 def test_delete_outlasts_the_history(served: Any, db: Client, run: Any, monkeypatch: Any, prefix: bytes) -> None:
     """Its own deletes compact the revision that it lists. Keys outside the range, and newer keys, stay."""
-    monkeypatch.setattr("raftkv_client.batches.PAGE", 3)
-    monkeypatch.setattr("raftkv_client.bulk.PART", 2)
+    monkeypatch.setattr("raftkv_client.steps.batches.PAGE", 3)
+    monkeypatch.setattr("raftkv_client.steps.bulk.PART", 2)
     apply(served, *(c.put(prefix + b"%02d" % n, b"") for n in range(20)), c.put(b"l", b""))
     apply(served, c.settings({"history_revisions": 0}))
     delete = transactions.delete

@@ -10,12 +10,14 @@ from typing import Any
 
 import pytest
 
-from raftkv_client import Client, Conflict, Held, Line, Lost, Unavailable, holding, keeping, sockets
+from raftkv_client import Client, Conflict, Held, Line, Lost, Unavailable
 from raftkv_client import transactions as t
-from raftkv_client.attempts import Pause
-from raftkv_client.nodes import Nodes
-from raftkv_client.operations import Operations
-from raftkv_client.wire import Response
+from raftkv_client.connections import sockets
+from raftkv_client.connections.attempts import Pause
+from raftkv_client.connections.nodes import Nodes
+from raftkv_client.connections.wire import Response
+from raftkv_client.steps import keepalive, leases
+from raftkv_client.steps.operations import Operations
 from raftkv_core import commands
 from raftkv_core.errors import OutcomeUnknown
 from raftkv_testing.deployment import DEADLINE_S, wait_for
@@ -210,8 +212,8 @@ def test_a_claim_that_is_given_up_is_gone(db: Client, served: Any, monkeypatch: 
         raise KeyboardInterrupt
         yield
 
-    monkeypatch.setattr(holding, "UNRENEWED_MIN", 1.0)
-    monkeypatch.setattr(holding, "renew", interrupted)
+    monkeypatch.setattr(leases, "UNRENEWED_MIN", 1.0)
+    monkeypatch.setattr(leases, "renew", interrupted)
     with pytest.raises(KeyboardInterrupt), db.lock("a", ttl=TTL_S):
         pass
     assert claims(served) == (0, 0)
@@ -249,18 +251,18 @@ def test_time_counts_from_when_a_renewal_was_sent(db: Client, served: Any, monke
     """After a suspend, the flag is set before any thread has run."""
     with pytest.raises(Lost), db.lock("a", ttl=TTL_S) as lock:  # noqa: PT012 - what is in the block matters
         assert (bool(lock.lost), repr(lock.lost), repr(lock)) == (False, "False", f"<Lock {lock.lease}>")
-        now = holding.clock()
-        monkeypatch.setattr(holding, "clock", lambda: now + TTL_S)
+        now = leases.clock()
+        monkeypatch.setattr(leases, "clock", lambda: now + TTL_S)
         assert lock.lost
 
 
 def test_time_does_not_count_from_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     """The answer may have been delayed, while the lease was already running. A loss reported meanwhile is final."""
     now = 0.0
-    monkeypatch.setattr(holding, "clock", lambda: now)
+    monkeypatch.setattr(leases, "clock", lambda: now)
     operations = Operations(Nodes("http://a", None, None, None), 30.0)
-    hold = holding.Hold(operations, ttl=10.0)
-    for sent, steps in ((0.0, hold.acquire()), (5.0, holding.renew(operations, [hold]))):
+    hold = leases.Hold(operations, ttl=10.0)
+    for sent, steps in ((0.0, hold.acquire()), (5.0, leases.renew(operations, [hold]))):
         now = sent
         next(steps)
         now += 4.0
@@ -269,7 +271,7 @@ def test_time_does_not_count_from_an_answer(monkeypatch: pytest.MonkeyPatch) -> 
         with pytest.raises(StopIteration):
             steps.send(answer)
         assert hold.until == sent + 10.0
-    steps = holding.renew(operations, [hold])
+    steps = leases.renew(operations, [hold])
     next(steps)
     now = hold.until
     with pytest.raises(StopIteration):
@@ -294,9 +296,9 @@ def test_a_claim_is_renewed_first_if_it_waited_long(
 ) -> None:
     """Otherwise its time counts from when it was sent."""
     now = 0.0
-    monkeypatch.setattr(holding, "clock", lambda: now)
+    monkeypatch.setattr(leases, "clock", lambda: now)
     operations = Operations(Nodes("http://a", None, None, None), 30.0)
-    claim = holding.Claim(operations, "locks", "a", holder="me", ttl=10.0, wait=None)
+    claim = leases.Claim(operations, "locks", "a", holder="me", ttl=10.0, wait=None)
     steps = claim.acquire()
     next(steps)
     now = waited
@@ -315,7 +317,7 @@ def test_the_block_begins_under_a_claim_that_lives(
 ) -> None:
     """A claim that ended just after its grant is made again. One of unknown state is released first, because the next
     one would wait for it."""
-    renew = holding.renew
+    renew = leases.renew
     lost: list[str] = []
 
     def late(operations: Any, holds: Any) -> Any:
@@ -326,8 +328,8 @@ def test_the_block_begins_under_a_claim_that_lives(
         served.request("DELETE", f"/v1/kv/locks/a/{lost[0]}")
         yield from renew(operations, holds)
 
-    monkeypatch.setattr(holding, "UNRENEWED_MIN", 1.0)
-    monkeypatch.setattr(holding, "renew", late)
+    monkeypatch.setattr(leases, "UNRENEWED_MIN", 1.0)
+    monkeypatch.setattr(leases, "renew", late)
     with db.lock("a", ttl=TTL_S, wait=DEADLINE_S) as lock:
         assert claims(served) == (1, 0)
         assert lock.lease not in ("", *lost)
@@ -358,7 +360,7 @@ def test_there_is_a_thread_only_while_something_is_held(db: Client) -> None:
 
 def test_it_is_kept_alive(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A lease is renewed while its block runs, and all leases share one request."""
-    monkeypatch.setattr(keeping, "RENEWALS", 10_000)
+    monkeypatch.setattr(keepalive, "RENEWALS", 10_000)
 
     def are_kept(*held: Any) -> None:
         wanted = commands.lease_keepalive([int(each.lease, 16) for each in held])
@@ -377,14 +379,14 @@ def test_it_is_kept_alive(db: Client, served: Any, monkeypatch: pytest.MonkeyPat
 
 def test_who_was_long_under_way_waits_for_no_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leases share a thread, unless its next round might come too late for one."""
-    monkeypatch.setattr(keeping, "clock", lambda: 0.0)
+    monkeypatch.setattr(keepalive, "clock", lambda: 0.0)
     operations = Operations(Nodes("http://a", None, None, None), 30.0)
-    renewers = keeping.Renewers(operations, lambda _renewer: lambda: None)
+    renewers = keepalive.Renewers(operations, lambda _renewer: lambda: None)
 
-    def keep(until: float) -> keeping.Renewer:
-        hold = holding.Hold(operations, ttl=9.0)
+    def keep(until: float) -> keepalive.Renewer:
+        hold = leases.Hold(operations, ttl=9.0)
         hold.until = until
-        return renewers.keep("here", hold, holding.LostFlag(hold, threading.Event()))
+        return renewers.keep("here", hold, leases.LostFlag(hold, threading.Event()))
 
     first = keep(9.0)
     assert keep(9.0) is first
@@ -393,16 +395,16 @@ def test_who_was_long_under_way_waits_for_no_others(monkeypatch: pytest.MonkeyPa
 
 def test_brief_holds_in_a_row_share_a_renewer(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new renewer outlives its first hold and renews the next one; later it ends with its last hold."""
-    monkeypatch.setattr(keeping, "clock", lambda: 0.0)
+    monkeypatch.setattr(keepalive, "clock", lambda: 0.0)
     operations = Operations(Nodes("http://a", None, None, None), 30.0)
-    stopped: list[keeping.Renewer] = []
-    renewers = keeping.Renewers(operations, lambda renewer: lambda: stopped.append(renewer), 0.05)
-    hold = holding.Hold(operations, ttl=9.0)
+    stopped: list[keepalive.Renewer] = []
+    renewers = keepalive.Renewers(operations, lambda renewer: lambda: stopped.append(renewer), 0.05)
+    hold = leases.Hold(operations, ttl=9.0)
     hold.until = 9.0
-    monkeypatch.setattr(holding, "clock", lambda: 0.0)
+    monkeypatch.setattr(leases, "clock", lambda: 0.0)
 
-    def keep() -> keeping.Renewer:
-        return renewers.keep("here", hold, holding.LostFlag(hold, threading.Event()))
+    def keep() -> keepalive.Renewer:
+        return renewers.keep("here", hold, leases.LostFlag(hold, threading.Event()))
 
     first = keep()
     first.leave(hold)
@@ -421,7 +423,7 @@ def test_brief_holds_in_a_row_share_a_renewer(monkeypatch: pytest.MonkeyPatch) -
 
 def test_a_child_process_keeps_its_own(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The parent's renewing thread does not exist in the child."""
-    monkeypatch.setattr(keeping, "RENEWALS", 10_000)
+    monkeypatch.setattr(keepalive, "RENEWALS", 10_000)
     with db.lock("a", ttl=TTL_S):
         child = os.fork()
         if child == 0:

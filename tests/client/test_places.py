@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv_client.places import FifoSemaphore
+from raftkv_client.connections.semaphore import FifoSemaphore
 
 LONG_S = 1e6
 

@@ -9,7 +9,7 @@ import pytest
 from plugins.transport_http_falcon.tests.conftest import run_at
 from raftkv_client import Client, OutcomeUnknown, Unavailable
 from raftkv_client import transactions as t
-from raftkv_client.turns import SequenceNumber
+from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_core import errors
 
 pytestmark = pytest.mark.http

@@ -15,11 +15,12 @@ from typing import Any
 
 import pytest
 
-from raftkv_client import AsyncClient, Client, Compacted, Forbidden, Unavailable, batches, following
+from raftkv_client import AsyncClient, Client, Compacted, Forbidden, Unavailable
 from raftkv_client import transactions as t
-from raftkv_client.attempts import clock
-from raftkv_client.following import Follower
-from raftkv_client.sockets import BlockingPool
+from raftkv_client.connections.attempts import clock
+from raftkv_client.connections.sockets import BlockingPool
+from raftkv_client.steps import batches, mirror
+from raftkv_client.steps.mirror import Follower
 from raftkv_core import errors
 from raftkv_core.values import Standing
 from raftkv_testing.deployment import DEADLINE_S, wait_for
@@ -29,7 +30,7 @@ pytestmark = pytest.mark.http
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(following, "ANSWER_S", DEADLINE_S)
+    monkeypatch.setattr(mirror, "ANSWER_S", DEADLINE_S)
 
 
 @contextmanager
@@ -210,7 +211,7 @@ def test_pages_of_two_epochs_are_refused(db: Client, served: Any, monkeypatch: p
 
 def test_only_a_reached_revision_makes_a_view_younger(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Answers alone do not, while the view is behind the revision that the store reported."""
-    monkeypatch.setattr(following, "PAGE", 1)
+    monkeypatch.setattr(mirror, "PAGE", 1)
     with stepped(db) as (follower, advance):
         written_at = clock()
         for number in range(4):
@@ -230,7 +231,7 @@ def test_a_lost_store_is_logged_and_ages_the_view(
         served.store.error = errors.Unavailable("no quorum")
         lost_at = clock()
         with monkeypatch.context() as hasty:
-            hasty.setattr(following, "ANSWER_S", 0.01)
+            hasty.setattr(mirror, "ANSWER_S", 0.01)
             assert advance() == advance() == {"a": "1"}
         assert clock() - lost_at <= follower.age
         assert not follower.is_connected
@@ -245,7 +246,7 @@ def test_a_silent_store_ends_connected(db: Client, served: Any, monkeypatch: pyt
     with db.view("f/", interval=0.01) as flags:
         served.call(served.store.hold)
         wait_for(lambda: served.call(lambda: served.store.held), "a request that gets no answer")
-        monkeypatch.setattr(following, "ANSWER_S", 0.0)
+        monkeypatch.setattr(mirror, "ANSWER_S", 0.0)
         wait_for(lambda: not flags.connected, "the view is too old")
         assert flags.last_error is None
         served.call(served.store.release)
@@ -255,7 +256,7 @@ def test_a_view_needs_only_its_prefix_and_outlasts_a_withdrawn_right(
     serve: Any, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It reports the refusal, and continues when the right is back."""
-    monkeypatch.setattr(following, "REFUSED_RETRY_S", 0.01)
+    monkeypatch.setattr(mirror, "REFUSED_RETRY_S", 0.01)
     (tmp_path / "tokens").write_text("boss")
     served = serve(token_file=str(tmp_path / "tokens"))
     token = served.add_name("app", read=["f/*", "other"])["Authorization"].split()[1]

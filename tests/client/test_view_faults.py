@@ -21,7 +21,7 @@ import pytest
 
 from raftkv_client import AsyncClient, Client
 from raftkv_client import transactions as t
-from raftkv_client.attempts import clock
+from raftkv_client.connections.attempts import clock
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.support.commands import said_here
 from tests.support.nodes import PATIENCE_S, Nodes

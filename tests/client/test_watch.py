@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from raftkv_client import Change, Client, Compacted, batches
+from raftkv_client import Change, Client, Compacted
 from raftkv_client import transactions as t
-from raftkv_client.attempts import Pause
+from raftkv_client.connections.attempts import Pause
+from raftkv_client.steps import batches
 from raftkv_core.errors import Unavailable
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 

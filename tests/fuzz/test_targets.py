@@ -30,7 +30,7 @@ PARSERS = [
     ("etcd", "raftkv_transport_etcd.connections.http2.Http2._continue"),
     ("gateway", "raftkv_transport_etcd.calls.gateway.Gateway.requests"),
     ("gateway", "raftkv_transport_etcd.calls.grpc._message"),
-    ("http", "raftkv_transport_http_falcon.api.bulk_import._put"),
+    ("http", "raftkv_transport_http_falcon.api.keyspace.bulk_import._put"),
     ("http", "raftkv_transport_http_falcon.connections.reader.Reader.feed"),
     ("imports", "raftkv_client.cli.formats.csv_file.read"),
     ("log", "raftkv_server.wal.format._table"),

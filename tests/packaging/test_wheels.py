@@ -99,7 +99,7 @@ def test_a_build_leaves_nothing_among_the_clients_modules(tree: Path, wheels: di
     """The folder that is built is the package, so a copy there would be type checked and packed as a part of it."""
     assert CLIENT.name in wheels
     folders = {path.parent.relative_to(tree) for path in (tree / "raftkv_client").rglob("*.py")}
-    assert folders == {Path("raftkv_client", name) for name in ("", "cli", "cli/formats", "contrib", "health")}
+    assert folders == {path.parent.relative_to(ROOT) for path in (ROOT / "raftkv_client").rglob("__init__.py")}
 
 
 USES_THE_CLIENT = """

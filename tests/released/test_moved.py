@@ -30,7 +30,21 @@ def test_every_released_module_imports_without_a_warning(tmp_path: Path) -> None
     """In a new process, so that no new path was imported before. The table has no other paths."""
     modules = [name for name in MODULES if not name.endswith("__main__")]
     python("-c", "\n".join(f"import {name}" for name in modules), cwd=tmp_path)
-    assert MOVED.keys() <= {*MODULES}
+    assert {*MOVED, *raftkv_client._moved.MOVED} <= {*MODULES}
+
+
+def test_the_clients_old_paths_need_no_server(tmp_path: Path) -> None:
+    """They give the same objects as the new ones, also as attributes of the package and to an old pickle."""
+    (tmp_path / "raftkv_client").symlink_to(Path(raftkv_client.__file__).parent)
+    code = """
+import pickle, raftkv_client, raftkv_client.holding
+from raftkv_client import turns
+from raftkv_client.connections import idempotency, nodes
+from raftkv_client.steps import leases
+assert (raftkv_client.holding, turns, raftkv_client.nodes) == (leases, idempotency, nodes)
+assert pickle.loads(b"craftkv_client.history\\nVersion\\n.") is raftkv_client.Version
+"""
+    python("-S", "-E", "-c", code, cwd=tmp_path)
 
 
 @pytest.mark.parametrize("package", sorted({name.partition(".")[0] for name in MOVED}))

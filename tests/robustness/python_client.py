@@ -12,9 +12,10 @@ from contextlib import AbstractContextManager
 from functools import partial
 from unittest import mock
 
-from raftkv_client import Client, sockets
-from raftkv_client.nodes import Node
-from raftkv_client.wire import NotSent
+from raftkv_client import Client
+from raftkv_client.connections import sockets
+from raftkv_client.connections.nodes import Node
+from raftkv_client.connections.wire import NotSent
 from raftkv_testing.deployment import Deployment
 from tests.robustness.client import ADMIN_TOKEN
 

@@ -25,7 +25,7 @@ from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.snapshot_transfer import SnapshotTransfer
 from raftkv_consensus_pysyncobj.votes import Votes
 
-from raftkv_client import attempts
+from raftkv_client.connections import attempts
 from raftkv_core.commands.operations import Op
 from raftkv_core.commands.records import change_key, decode_record, table_key
 from raftkv_core.config import LogSettings

@@ -14,7 +14,7 @@ from typing import Any
 
 from raftkv_consensus_pysyncobj import replication
 
-from raftkv_client import attempts, turns
+from raftkv_client.connections import attempts, idempotency
 from raftkv_core.interfaces.consensus import Member
 from raftkv_server.fsm import apply, state
 from raftkv_server.fsm.keys import wide
@@ -333,7 +333,7 @@ def small(world: World) -> Iterator[None]:
         (claims, "secrets", SimpleNamespace(randbits=plan.choice.getrandbits)),
         (claims, "time", SimpleNamespace(time=asyncio.get_running_loop().time)),
         (attempts, "os", SimpleNamespace(urandom=plan.choice.randbytes)),
-        (turns, "os", SimpleNamespace(urandom=plan.choice.randbytes, getpid=lambda: 1)),
+        (idempotency, "os", SimpleNamespace(urandom=plan.choice.randbytes, getpid=lambda: 1)),
     ]
     if plan.watch_streams:
         followers = import_module("raftkv_transport_etcd.services.watch_groups")

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
-from raftkv_client.attempts import Call, Pause, Steps, attempts
+from raftkv_client.connections.attempts import Call, Pause, Steps, attempts
+from raftkv_client.connections.nodes import Nodes
+from raftkv_client.connections.wire import NotSent, Request, Response
 from raftkv_client.errors import ClientError
-from raftkv_client.nodes import Nodes
-from raftkv_client.wire import NotSent, Request, Response
 from raftkv_core import commands
 from raftkv_core.errors import RequestError
 from raftkv_core.values import raise_for_status

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from raftkv_transport_http_falcon.api.folders import Folders
+from raftkv_transport_http_falcon.api.keyspace.folders import Folders
 
 from raftkv_core.interfaces.transport import Range, ReadInfo, Record
 from raftkv_server.frontend.requests import above_prefix

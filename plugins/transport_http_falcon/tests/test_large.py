@@ -11,9 +11,9 @@ from typing import Any
 
 import msgpack
 import pytest
-from raftkv_transport_http_falcon.api import events, large
-from raftkv_transport_http_falcon.api.answers import change_row
-from raftkv_transport_http_falcon.api.documents import decode_json, decode_msgpack
+from raftkv_transport_http_falcon.api.messages import events, large
+from raftkv_transport_http_falcon.api.messages.answers import change_row
+from raftkv_transport_http_falcon.api.messages.documents import decode_json, decode_msgpack
 
 from plugins.transport_http_falcon.tests.test_watch import watching
 from raftkv_core.interfaces.transport import Change, ChangesPage

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from raftkv_transport_http_falcon.api import cluster as routes
+from raftkv_transport_http_falcon.api.management import cluster as routes
 
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus

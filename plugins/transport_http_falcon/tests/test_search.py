@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from raftkv_transport_http_falcon.api import lock_lists, search
+from raftkv_transport_http_falcon.api.keyspace import lock_lists, search
 
 
 def pages(served: Any, path: str) -> list[Any]:

@@ -12,8 +12,8 @@ from socket import SO_RCVBUF, SO_SNDBUF, SOL_SOCKET
 from typing import Any
 
 import pytest
-from raftkv_transport_http_falcon.api import events
-from raftkv_transport_http_falcon.api.answers import change_row
+from raftkv_transport_http_falcon.api.messages import events
+from raftkv_transport_http_falcon.api.messages.answers import change_row
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_EVENT_IDS
 from raftkv_core import commands

@@ -9,7 +9,7 @@ import pytest
 
 from plugins.transport_http_falcon.tests.conftest import Run
 from raftkv_client import Client
-from raftkv_client.cli import syncing
+from raftkv_client.cli.keyspace import syncing
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX
 from tests.client.cli.test_import import stored
 

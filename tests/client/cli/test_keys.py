@@ -20,11 +20,11 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from raftkv_transport_http_falcon.api import export
+from raftkv_transport_http_falcon.api.keyspace import export
 
 from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, Run, run_at
 from raftkv_client import Client
-from raftkv_client.cli import ls as cli_ls
+from raftkv_client.cli.keyspace import ls as cli_ls
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
 from raftkv_server.cli import main
 from raftkv_server.cli.errors import ExitCode
@@ -300,7 +300,9 @@ def test_status(run: Run, served: Any) -> None:
 def test_exit_codes_tell_the_outcome(run: Run, served: Any, error: Exception, code: int) -> None:
     """Exit code 4 means retry, 5 means check first. Standard error has the node's message."""
     served.store.error = error
-    with mock.patch("raftkv_client.attempts._pause", return_value=math.inf):  # no retry, and no race with a timeout
+    with mock.patch(
+        "raftkv_client.connections.attempts._pause", return_value=math.inf
+    ):  # no retry, and no race with a timeout
         result = run("put", "a", "1", "--timeout", "60")
     assert (result.returncode, result.stderr.decode()) == (code, f"raftkv: {error}\n")
 

@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from raftkv_client.cli import member_commands, newcomer
+from raftkv_client.cli.cluster import members as members_module
+from raftkv_client.cli.cluster import newcomer
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus
 from raftkv_server.cli import main
@@ -141,7 +142,7 @@ def test_a_long_copy_is_waited_for_and_shown_in_few_lines(
             raise failures.pop()
         cluster.pop()
 
-    for module in (member_commands, newcomer):
+    for module in (members_module, newcomer):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=lambda _seconds: None))
     monkeypatch.setattr(newcomer, "_POLL_INTERVAL_S", 0.001)
     monkeypatch.setattr(newcomer, "ask_node", lambda _db: None)
@@ -162,7 +163,7 @@ def test_adding_waits_for_a_node_that_is_starting(served: Any, run: Run, monkeyp
         if failures:
             raise failures.pop()
 
-    monkeypatch.setattr(member_commands, "_RETRY_INTERVAL_S", 0.01)
+    monkeypatch.setattr(members_module, "_RETRY_INTERVAL_S", 0.01)
     served.store.add_member = add
     result = run("add", "node4", "d:8088")
     assert (result.stdout, result.stderr) == ("node4 is a member\n", "node4 does not answer; retrying\n")

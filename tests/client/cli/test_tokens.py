@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftkv_client import Client, Forbidden
-from raftkv_client.cli.rules import team_rules, warning_for
+from raftkv_client.cli.cluster.rules import team_rules, warning_for
 from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import Deployment
 from tests.support.commands import run_here, said_here

@@ -19,8 +19,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Final, Literal, NamedTuple, TypeVar, cast
 
-from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, TEXT
-from raftkv_transport_http_falcon.api.parameters import Limits, limits_of
+from raftkv_transport_http_falcon.api.messages.answers import JSON, MSGPACK, TEXT
+from raftkv_transport_http_falcon.api.messages.parameters import Limits, limits_of
 
 __all__ = [
     "ANY_REQUEST",

@@ -11,11 +11,11 @@ import msgspec
 from falcon.asgi import Response
 
 import raftkv_core
-from raftkv_transport_http_falcon.api.answers import JSON
 from raftkv_transport_http_falcon.api.description import ANY_REQUEST, ERRORS, Answer, Operation, reports
-from raftkv_transport_http_falcon.api.parameters import HEADERS, PARAMETERS
-from raftkv_transport_http_falcon.api.requests import Request
-from raftkv_transport_http_falcon.api.schemas import Problem, Status
+from raftkv_transport_http_falcon.api.messages.answers import JSON
+from raftkv_transport_http_falcon.api.messages.parameters import HEADERS, PARAMETERS
+from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.messages.schemas import Problem, Status
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, title_of
 

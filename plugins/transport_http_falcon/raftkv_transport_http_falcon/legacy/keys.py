@@ -14,10 +14,10 @@ from falcon.asgi import Response
 from raftkv_core import commands
 from raftkv_core.errors import InvalidRequest, RequestError
 from raftkv_server.auth import Forbidden, Unauthorized
-from raftkv_transport_http_falcon.api.answers import MSGPACK, TEXT
 from raftkv_transport_http_falcon.api.description import Operation, text
-from raftkv_transport_http_falcon.api.documents import decode_msgpack
-from raftkv_transport_http_falcon.api.requests import Query, Request
+from raftkv_transport_http_falcon.api.messages.answers import MSGPACK, TEXT
+from raftkv_transport_http_falcon.api.messages.documents import decode_msgpack
+from raftkv_transport_http_falcon.api.messages.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
 

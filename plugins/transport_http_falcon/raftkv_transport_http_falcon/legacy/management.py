@@ -12,11 +12,17 @@ from raftkv_core.errors import InvalidRequest, RequestError
 from raftkv_core.interfaces.consensus import Member
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from raftkv_transport_http_falcon.api import schemas
-from raftkv_transport_http_falcon.api.answers import JSON, TEXT
-from raftkv_transport_http_falcon.api.cluster import ADD_S, CHANGE_S, add_member, check_member, remove_member
 from raftkv_transport_http_falcon.api.description import Answer, Operation, reports, text, with_description
-from raftkv_transport_http_falcon.api.requests import Query, Request
+from raftkv_transport_http_falcon.api.management.cluster import (
+    ADD_S,
+    CHANGE_S,
+    add_member,
+    check_member,
+    remove_member,
+)
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import JSON, TEXT
+from raftkv_transport_http_falcon.api.messages.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
 
 __all__ = ["HealthResource", "JoinResource", "RemoveResource", "StatusResource", "method_not_allowed"]

@@ -16,8 +16,8 @@ import falcon.asgi
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import Access
 from raftkv_transport_http_falcon.api.access_control import AccessControl
-from raftkv_transport_http_falcon.api.answers import Response
-from raftkv_transport_http_falcon.api.requests import Request
+from raftkv_transport_http_falcon.api.messages.answers import Response
+from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.connections.exchange import Exchange
 from raftkv_transport_http_falcon.serving.errors import answer_errors

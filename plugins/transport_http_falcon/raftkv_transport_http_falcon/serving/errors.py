@@ -9,8 +9,8 @@ import falcon
 import falcon.asgi
 
 from raftkv_core.errors import RequestError, RequestOutcome, StorageError
-from raftkv_transport_http_falcon.api.answers import Response
-from raftkv_transport_http_falcon.api.requests import Request
+from raftkv_transport_http_falcon.api.messages.answers import Response
+from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.connections.exchange import SAFE
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, from_error, title_of
 

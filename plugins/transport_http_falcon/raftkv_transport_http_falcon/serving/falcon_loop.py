@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import falcon.asgi
 
-from raftkv_transport_http_falcon.api.answers import Response
 from raftkv_transport_http_falcon.api.description import Responder
-from raftkv_transport_http_falcon.api.requests import Request
+from raftkv_transport_http_falcon.api.messages.answers import Response
+from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.connections.exchange import BODY
 from raftkv_transport_http_falcon.serving.errors import answer_errors
 

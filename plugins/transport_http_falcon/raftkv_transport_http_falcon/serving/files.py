@@ -10,7 +10,7 @@ from typing import Final
 
 from falcon.asgi import Response
 
-from raftkv_transport_http_falcon.api.requests import Request
+from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["FilesResource", "RedirectResource"]

@@ -14,9 +14,11 @@ from falcon.asgi import Response
 from falcon.routing import map_http_methods, set_default_responders
 
 from raftkv_core.errors import RequestError
-from raftkv_transport_http_falcon.api import (
+from raftkv_transport_http_falcon.api import openapi
+from raftkv_transport_http_falcon.api.access_control import AccessControl
+from raftkv_transport_http_falcon.api.description import Operation, Responder, Right, operation_of
+from raftkv_transport_http_falcon.api.keyspace import (
     bulk_import,
-    cluster,
     counters,
     export,
     history,
@@ -25,19 +27,14 @@ from raftkv_transport_http_falcon.api import (
     listing,
     lock_lists,
     locks,
-    maintenance,
-    monitoring,
-    openapi,
     revert,
     search,
     transactions,
-    users,
     watch,
 )
-from raftkv_transport_http_falcon.api.access_control import AccessControl
-from raftkv_transport_http_falcon.api.description import Operation, Responder, Right, operation_of
-from raftkv_transport_http_falcon.api.parameters import Limits
-from raftkv_transport_http_falcon.api.requests import Request, decode_key
+from raftkv_transport_http_falcon.api.management import cluster, maintenance, monitoring, users
+from raftkv_transport_http_falcon.api.messages.parameters import Limits
+from raftkv_transport_http_falcon.api.messages.requests import Request, decode_key
 from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.connections.exchange import ROUTE, SAFE
 from raftkv_transport_http_falcon.hookspecs import HttpFiles

@@ -1,0 +1,1 @@
+"""The routes for keys, their history, leases and locks."""

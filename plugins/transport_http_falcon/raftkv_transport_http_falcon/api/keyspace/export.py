@@ -1,0 +1,106 @@
+"""`GET /v1/export`: a range of any length as NDJSON, one line per key, all as of one revision.
+
+    {"key":"a","value":"1","create_revision":1,"mod_revision":1,"version":1}
+    {"end":true,"revision":7,"rows":1}
+
+The last line confirms that the export is complete. After a failure, a last line contains the error (`{"error": …}`),
+and the connection is closed before the end of the body, so that clients notice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+from falcon.asgi import Response
+
+from raftkv_core.errors import RequestError, StorageError
+from raftkv_core.interfaces.transport import Range, Record
+from raftkv_server.frontend.paging import above, continued, read_newest, read_page
+from raftkv_transport_http_falcon.api.description import READ_HEADERS, Answer, reads
+from raftkv_transport_http_falcon.api.messages.answers import NDJSON, read_headers, row_of
+from raftkv_transport_http_falcon.api.messages.large import in_parts
+from raftkv_transport_http_falcon.api.messages.parameters import RANGE, READ
+from raftkv_transport_http_falcon.api.messages.ranges import read_range
+from raftkv_transport_http_falcon.api.messages.requests import Request, read_options
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.connections.exchange import FINITE
+from raftkv_transport_http_falcon.problems import Problem, from_error
+
+__all__ = ["ExportResource"]
+
+_PAGE_ROWS: Final = 1_000
+_TEXT_BYTES_MAX: Final = 3 << 20
+"""A longer line has its value in base64, or an import would refuse it: JSON takes six bytes for a control
+character."""
+
+
+class ExportResource(Resource):
+    """GET only."""
+
+    @reads(
+        "[export many keys](#many-keys), one per line",
+        Answer(200, {NDJSON: None}, READ_HEADERS),
+        *RANGE,
+        "after",
+        *READ,
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        """Begin the answer. Errors are raised before the first page is sent, while the status can still report
+        them."""
+        query = req.query()
+        options = read_options(query)
+        start, end = read_range(query)
+        req.store.require_range("read", start, end)  # all of it, not only the part after `after`
+        after = query.get("after")
+        if after is not None:
+            start, end = continued(start, end, after, reverse=False) or (after, after)
+        read = partial(read_page, req.store.range, bytes_max=self._service.settings.page_bytes_max)
+        first = await read_newest(read, start, end, limit=_PAGE_ROWS, **options)
+        options.setdefault("revision", first.info.revision)
+        options.update(level="stale", min_revision=options["revision"])  # the first page was fresh enough
+        resp.set_headers(read_headers(first.info))
+        resp.content_type = NDJSON
+        req.scope[FINITE] = True
+        following = partial(read, limit=_PAGE_ROWS, **options)
+        resp.stream = _lines(first, following, end, revision=options["revision"])
+
+
+async def _lines(
+    page: Range, read: Callable[..., Awaitable[Range]], end: bytes | None, *, revision: int
+) -> AsyncIterator[bytes]:
+    """The body, page by page. The next page is read when the client has received the previous one."""
+    count = 0
+    while page.rows:
+        lines = (_line(key, record) for key, record in page.rows)
+        async for part in in_parts(lines):
+            yield part
+        count += len(page.rows)
+        if not page.more:
+            break
+        start = above(page.rows[-1][0])
+        assert start is not None, "more keys follow"
+        try:
+            page = await read(start, end)
+        except (RequestError, StorageError) as error:
+            problem = _problem(error)
+            yield b'{"error":%b}\n' % problem.body()
+            raise problem from error
+    yield msgspec.json.encode({"end": True, "revision": revision, "rows": count}) + b"\n"
+
+
+def _line(key: bytes, record: Record) -> bytes:
+    row = row_of(key, record, binary=False)
+    line = msgspec.json.encode(row)
+    if len(line) > _TEXT_BYTES_MAX:
+        del row["value"]
+        line = msgspec.json.encode({**row, "value_base64": record.value})
+    return line + b"\n"
+
+
+def _problem(error: RequestError | StorageError) -> Problem:
+    if isinstance(error, StorageError):
+        return Problem(500, "storage_failed", f"reading the storage failed: {error}")
+    return from_error(error)

@@ -1,0 +1,124 @@
+"""Lists with `delimiter`: the keys directly below the prefix, and each folder once instead of its keys.
+
+    folders = Folders(b"app/", b"/")
+    folders.of(b"app/config/port")     # b"app/config/"
+    folders.of(b"app/name")            # None: directly below the prefix
+
+To skip a folder, the next read begins after its last possible key, so the cost does not depend on its size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from raftkv_core.interfaces.transport import Range, ReadInfo, Record
+from raftkv_server.frontend.paging import continued
+from raftkv_server.frontend.requests import above_prefix
+from raftkv_transport_http_falcon.api.messages.requests import Query
+from raftkv_transport_http_falcon.problems import Problem
+
+__all__ = ["Folders"]
+
+_ROWS_MAX: Final = 32
+"""Rows to request at a time. With values of the maximum size, this is that many MiB."""
+
+
+class Folders:
+    """The rules for folders in one list."""
+
+    def __init__(self, prefix: bytes, delimiter: bytes) -> None:
+        self._prefix = prefix
+        self._delimiter = delimiter
+
+    @classmethod
+    def from_query(cls, query: Query) -> Folders | None:
+        """Read the parameters; None without `delimiter`. Raises Problem 400."""
+        delimiter = query.get("delimiter")
+        if delimiter is None:
+            return None
+        if not delimiter:
+            raise Problem(
+                400,
+                "bad_parameter",
+                "delimiter must not be empty; give the end of folder names, such as /, or omit it",
+            )
+        if query.flag("count"):
+            raise Problem(400, "bad_parameter", "count cannot be combined with delimiter")
+        return cls(query.get("prefix") or b"", delimiter)
+
+    def of(self, key: bytes) -> bytes | None:
+        """The folder that contains `key`, with its delimiter, or None."""
+        if not key.startswith(self._prefix):
+            return None
+        found = key.find(self._delimiter, len(self._prefix))
+        return None if found < 0 else key[: found + len(self._delimiter)]
+
+    def continued(
+        self, start: bytes, end: bytes | None, after: bytes, *, reverse: bool
+    ) -> tuple[bytes, bytes | None] | None:
+        """Like `ranges.continued`, but if `after` is a folder or in a folder, skip the whole folder."""
+        folder = self.of(after)
+        if folder is None or reverse:
+            return continued(start, end, folder or after, reverse=reverse)
+        following = above_prefix(folder)
+        if following is None or (end is not None and end <= following):
+            return None
+        return max(start, following), end
+
+    async def read(
+        self,
+        read: Callable[..., Awaitable[Range]],
+        start: bytes,
+        end: bytes | None,
+        *,
+        limit: int,
+        bytes_max: int,
+        keys_only: bool,
+        reverse: bool,
+        **options: Any,
+    ) -> tuple[Range, list[bytes]]:
+        """Read a page and its folders, both sorted: up to `limit` in total, all of one revision. The page ends with
+        the row that reaches `bytes_max` bytes. `read` is `Store.range`."""
+        rows: list[tuple[bytes, Record]] = []
+        folders: list[bytes] = []
+        last: bytes | None = None
+        info: ReadInfo | None = None  # from the first read, which is the one with the requested freshness
+        wanted = 1
+        while True:
+            is_full = len(rows) + len(folders) >= limit or bytes_max <= 0
+            only_peeks = is_full or wanted == 1  # read no value yet: the key may be in a folder
+            page = await read(
+                start,
+                end,
+                limit=1 if only_peeks else min(wanted, limit - len(rows) - len(folders)),
+                keys_only=keys_only or only_peeks,
+                reverse=reverse,
+                **options,
+            )
+            if info is None:
+                info = page.info
+                options.setdefault("revision", info.revision)
+                options.update(level="stale", min_revision=info.revision)
+            if is_full or not page.rows:
+                return Range(rows, bool(page.rows), None, info), folders
+            wanted = min(2 * wanted, _ROWS_MAX)  # keys directly below the prefix are often neighbours
+            for key, record in page.rows:
+                folder = self.of(key)
+                if folder is not None:
+                    folders.append(folder)
+                    last, wanted = folder, 1
+                    bytes_max -= len(folder)
+                    break
+                if only_peeks and not keys_only:
+                    break  # read it again, with its value
+                rows.append((key, record))
+                last = key
+                bytes_max -= len(key) + len(record.value)
+                if bytes_max <= 0:
+                    break
+            if last is not None:
+                rest = self.continued(start, end, last, reverse=reverse)
+                if rest is None:
+                    return Range(rows, False, None, info), folders
+                start, end = rest

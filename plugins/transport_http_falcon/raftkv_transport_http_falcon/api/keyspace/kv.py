@@ -1,0 +1,287 @@
+"""`/v1/kv/{key}`: one key, with its value as the body."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from typing import Any, Final
+
+from raftkv_core import commands
+from raftkv_core.commands import Compare, Operation, Operator, Outcome, Target
+from raftkv_core.errors import OutcomeUnknown, RequestError, Unavailable
+from raftkv_core.interfaces.transport import ReadInfo, Record
+from raftkv_transport_http_falcon.api.description import CONDITIONS, READ_HEADERS, Answer, reads, writes
+from raftkv_transport_http_falcon.api.keyspace.leases import lease_id, read_lease, read_ttl_ms
+from raftkv_transport_http_falcon.api.messages.answers import (
+    CONTENT_TYPE,
+    CONTENT_TYPE_BYTES_MAX,
+    OCTETS,
+    Response,
+    content_type_of,
+    is_header_text,
+)
+from raftkv_transport_http_falcon.api.messages.parameters import READ, limits_of
+from raftkv_transport_http_falcon.api.messages.requests import Query, Request, read_options
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.problems import Problem
+
+__all__ = ["KeyResource"]
+
+
+_DEFAULT_TYPES: Final = frozenset({OCTETS, "application/x-www-form-urlencoded"})
+"""The defaults of curl and urllib, which say nothing about the value and are not stored."""
+
+_ETAG: Final = re.compile(r'"([1-9][0-9]{0,18})"')
+
+_READ_TIMEOUT_S: Final = 1.0
+"""How long a refused request may take to look up the present revision for its error message."""
+
+_LEFT_ATTEMPTS: Final = 10
+_NO_OPTIONS: Final[dict[str, Any]] = {}
+
+
+class KeyResource(Resource):
+    """GET, HEAD, PUT and DELETE a key."""
+
+    @reads(
+        "[read a key](#one-key)",
+        [
+            Answer(200, {"*/*": None}, ("ETag", *READ_HEADERS, "Raftkv-Writer", "Raftkv-Lease", "Raftkv-Left")),
+            Answer(304, {}, ("ETag", *READ_HEADERS)),
+        ],
+        *READ,
+        "left",
+        *CONDITIONS,
+        errors={404, 412},
+    )
+    async def on_get(self, req: Request, resp: Response, key: bytes) -> None:
+        query = req.scope["query_string"]
+        options, wants_left = _get_options(query) if query else (_NO_OPTIONS, False)
+        left_ms = None
+        if wants_left:
+            record, info, left_ms = await self._get_with_left(req, key, options)
+        else:
+            record, info = await req.store.get(key, **options)
+        revision = str(info.revision)
+        if record is None:
+            headers = {"raftkv-revision": revision, "raftkv-level": info.level}
+            raise Problem(404, "key_not_found", "the key does not exist", headers=headers)
+        etag = f'"{record.mod_revision}"'
+        resp.fields.update({"etag": etag, "raftkv-revision": revision, "raftkv-level": info.level})
+        fields = req.fields
+        if b"if-match" in fields and not {etag, "*"}.intersection(_etags(req.text_field(b"if-match"))):
+            raise _precondition_failed(req, record)
+        if b"if-none-match" in fields and _is_among(etag, req.text_field(b"if-none-match")):
+            resp.status = 304
+            return
+        resp.status = 200
+        resp.fields["content-type"] = content_type_of(record.attributes) if record.attributes else OCTETS
+        if record.attributes and is_header_text(record.writer):
+            resp.fields["raftkv-writer"] = record.writer
+        if record.lease:
+            resp.fields["raftkv-lease"] = lease_id(record.lease)
+        if left_ms is not None:
+            resp.fields["raftkv-left"] = str(left_ms / 1_000)
+        resp.data = record.value
+
+    on_head = on_get
+
+    async def _get_with_left(
+        self, req: Request, key: bytes, options: Mapping[str, Any]
+    ) -> tuple[Record | None, ReadInfo, int | None]:
+        """Read a key and the milliseconds left of its lease. Readers of the key need not own the lease."""
+        ended = 0
+        for _ in range(_LEFT_ATTEMPTS):
+            record, info = await req.store.get(key, **options)
+            if record is None or not record.lease:
+                return record, info, None
+            if record.lease == ended:
+                return record, info, 0
+            found, _info = await self._service.node.leases(
+                record.lease, limit=1, level=options.get("level", "linearizable"), timeout_s=options.get("timeout_s")
+            )
+            if found and found[0].lease == record.lease:
+                return record, info, found[0].left_ms
+            ended = record.lease  # a put between the two reads may have given the key a new one
+        raise Unavailable("the key kept getting new leases while its time left was read; try again")
+
+    @writes(
+        "set a key",
+        Answer(204, {}, ("ETag", "Raftkv-Revision", "Raftkv-Lease", "Raftkv-Replayed")),
+        *("ttl_s", "lease", "timeout_s", *CONDITIONS, "Idempotency-Key"),
+        body={OCTETS: None},
+        errors={412},
+    )
+    async def on_put(self, req: Request, resp: Response, key: bytes) -> None:
+        fields = req.fields
+        timeout_s, lease = _put_options(req) if req.scope["query_string"] else (None, _NO_OPTIONS)
+        value = req.body()
+        attributes = _attributes(fields[b"content-type"]) if b"content-type" in fields else None
+        idempotency_key = fields.get(b"idempotency-key")
+        if b"if-match" in fields or b"if-none-match" in fields:
+            operation = commands.op_put(key, value, attributes=attributes, **lease)
+            outcome, _ = await self._propose_if(req, key, operation, timeout_s)
+        else:
+            command = commands.put(key, value, attributes=attributes, idempotency_key=idempotency_key, **lease)
+            outcome = await req.propose(command, timeout_s=timeout_s)
+        revision = str(outcome.revision)
+        resp.status = 204
+        resp.fields.update({"etag": f'"{revision}"', "raftkv-revision": revision})
+        if lease:
+            resp.set_header("raftkv-lease", lease_id(lease["lease"]))
+        if outcome.replayed:
+            resp.set_header("raftkv-replayed", "true")
+
+    @writes(
+        "remove a key",
+        Answer(204, {}, ("Raftkv-Revision", "Raftkv-Deleted", "Raftkv-Replayed")),
+        *("timeout_s", *CONDITIONS, "Idempotency-Key"),
+        errors={412},
+    )
+    async def on_delete(self, req: Request, resp: Response, key: bytes) -> None:
+        timeout_s = req.timeout_s
+        if b"if-match" in req.fields or b"if-none-match" in req.fields:
+            outcome, results = await self._propose_if(req, key, commands.op_delete(key), timeout_s)
+            payload = results[0] if results else None
+        else:
+            command = commands.delete(key, idempotency_key=req.fields.get(b"idempotency-key"))
+            outcome = await req.propose(command, timeout_s=timeout_s)
+            payload = outcome.payload
+        resp.status = 204
+        resp.set_header("raftkv-revision", str(outcome.revision))
+        if payload is not None:
+            resp.set_header("raftkv-deleted", str(payload[0]))
+        if outcome.replayed:
+            resp.set_header("raftkv-replayed", "true")
+
+    async def _propose_if(
+        self, req: Request, key: bytes, operation: Operation, timeout_s: float | None
+    ) -> tuple[Outcome, Sequence[Any]]:
+        """Apply an operation if the request's conditions hold. Returns the outcome and results. Raises Problem
+        412."""
+        compares = _conditions(req, key)
+        if compares is None:
+            req.store.require("write", key)
+            raise _precondition_failed(req, await _read_current(req, key))
+        command = commands.txn(compares, [operation], idempotency_key=req.fields.get(b"idempotency-key"))
+        outcome = await req.propose(command, timeout_s=timeout_s)
+        if outcome.payload is None:
+            raise OutcomeUnknown(
+                "this request was already carried out, but whether its condition held is no longer known; "
+                "read the key",
+                code="outcome_forgotten",
+                retryable=False,
+            )
+        succeeded, results = outcome.payload
+        if not succeeded and outcome.replayed:  # its revision is that of the first attempt
+            raise _precondition_failed(req, await _read_current(req, key))
+        if not succeeded:
+            raise _precondition_failed(
+                req, await _read_current(req, key, level="stale", min_revision=outcome.revision)
+            )
+        return outcome, results
+
+
+async def _read_current(req: Request, key: bytes, **options: Any) -> Record | RequestError | None:
+    """Read the key after its condition failed, for the error message. Returns the error if that is not
+    possible."""
+    try:
+        record, _info = await req.store.get(key, timeout_s=_READ_TIMEOUT_S, **options)
+    except RequestError as error:
+        return error
+    return record
+
+
+@lru_cache(maxsize=256)
+def _get_options(text: bytes) -> tuple[Mapping[str, Any], bool]:
+    """Read the arguments of `Store.get`, and the parameter `left`. Cached, because clients repeat the same few."""
+    query = Query(text, limits_of((*READ, "left")))
+    if query.flag("left") and "revision" in query:
+        raise Problem(400, "bad_parameter", "older revisions have no time left; give either left or revision")
+    return read_options(query), query.flag("left")
+
+
+def _put_options(req: Request) -> tuple[float | None, dict[str, Any]]:
+    """Read the timeout and the key's lease: an existing one, or with `ttl_s` a new one."""
+    read = req.query()
+    timeout_s = read.seconds("timeout_s")
+    ttl_ms = read_ttl_ms(read)
+    if ttl_ms and "lease" in read:
+        raise Problem(400, "bad_parameter", "give either lease or ttl_s, not both")
+    if ttl_ms:
+        return timeout_s, {"lease": req.lease_ids()(), "ttl_ms": ttl_ms}
+    return timeout_s, ({"lease": read_lease(read.text("lease"))} if "lease" in read else {})
+
+
+def _attributes(content_type: bytes) -> dict[str, str] | None:
+    text = content_type.decode("latin-1").strip(" \t")
+    if text in _DEFAULT_TYPES:
+        return None
+    if not is_header_text(text):
+        raise Problem(
+            400, "bad_content_type", f"Content-Type must be printable ASCII, at most {CONTENT_TYPE_BYTES_MAX} bytes"
+        )
+    return {CONTENT_TYPE: text}
+
+
+def _etags(header: str) -> list[str]:
+    return [tag.strip() for tag in header.split(",")]
+
+
+def _is_among(etag: str, header: str) -> bool:
+    """Whether an If-None-Match header contains `etag`. The comparison is weak: `W/"7"` equals `"7"`."""
+    return any(tag.removeprefix("W/") in (etag, "*") for tag in _etags(header))
+
+
+def _conditions(req: Request, key: bytes) -> Sequence[Compare] | None:
+    """Convert If-Match and If-None-Match to conditions of a transaction. None for a tag that no key can have."""
+    compares = []
+    if b"if-match" in req.fields:
+        tag = _single(req.text_field(b"if-match"))
+        if tag == "*":
+            compares.append(commands.compare(key, Target.MOD, Operator.GREATER, 0))
+        else:
+            revision = _revision(tag)
+            if not revision:  # in a condition, 0 would match a key that does not exist
+                return None
+            compares.append(commands.compare(key, Target.MOD, Operator.EQUAL, revision))
+    if b"if-none-match" in req.fields:
+        tag = _single(req.text_field(b"if-none-match"))
+        if tag == "*":
+            compares.append(commands.compare(key, Target.MOD, Operator.EQUAL, 0))
+        elif revision := _revision(tag.removeprefix("W/")):
+            compares.append(commands.compare(key, Target.MOD, Operator.NOT_EQUAL, revision))
+    return compares
+
+
+def _single(header: str) -> str:
+    tags = _etags(header)
+    if len(tags) > 1 or not tags[0]:
+        raise Problem(400, "bad_precondition", 'a conditional write takes one ETag ("7") or *, not a list')
+    return tags[0]
+
+
+def _revision(tag: str) -> int:
+    """The revision in an ETag, or 0 if it is not one of ours."""
+    matched = _ETAG.fullmatch(tag)
+    revision = int(matched[1]) if matched else 0
+    return revision if revision < 1 << 63 else 0
+
+
+def _precondition_failed(req: Request, present: Record | RequestError | None) -> Problem:
+    """The error for a condition that does not hold. `present`: the current record, or why it could not be read."""
+    if req.text_field(b"if-none-match") == "*":
+        detail = "the key exists"
+    elif isinstance(present, RequestError):
+        detail = "the key is not at the requested revision; read it again"
+    elif present is None:
+        detail = "the key does not exist"
+    elif req.text_field(b"if-match").startswith("W/"):
+        detail = "If-Match never matches a weak ETag; a proxy that compresses answers adds the W/, so remove it"
+    elif b"if-match" in req.fields:
+        detail = f"the key is at revision {present.mod_revision}, not at the requested one"
+    else:
+        detail = f"the key is still at revision {present.mod_revision}"
+    headers = {"etag": f'"{present.mod_revision}"'} if isinstance(present, Record) else None
+    return Problem(412, "precondition_failed", detail, headers=headers)

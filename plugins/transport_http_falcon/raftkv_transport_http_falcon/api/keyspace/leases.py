@@ -1,0 +1,163 @@
+"""`/v1/leases`: times to live shared by keys. Ids are hexadecimal, as in the keys of locks.
+
+POST /v1/leases?ttl_s=30           create one: {"lease": "5d1c…", "ttl_s": 30}
+POST /v1/leases/5d1c…              renew it for its full time
+POST /v1/leases/keepalive          renew several: {"leases": ["5d1c…", …]}
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Any, Final
+
+from falcon.asgi import Response
+
+from raftkv_core import commands
+from raftkv_core.interfaces.transport import Lease, Store
+from raftkv_core.limits import COMMAND_KEYS_MAX
+from raftkv_core.values import raise_for_status
+from raftkv_server.frontend.requests import build_from
+from raftkv_transport_http_falcon.api.description import READ_HEADERS, Answer, document, reads, writes
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import (
+    JSON,
+    MSGPACK,
+    key_row,
+    read_headers,
+    respond,
+    wants_msgpack,
+)
+from raftkv_transport_http_falcon.api.messages.documents import read_document
+from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.requests import Query, Request
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.problems import Problem
+
+__all__ = ["KeepaliveResource", "LeaseResource", "LeasesResource", "lease_id", "read_lease", "read_ttl_ms"]
+
+_ID: Final = re.compile(r"[0-9a-f]{1,16}")
+
+
+def lease_id(lease: int) -> str:
+    """The id as hexadecimal text, because JSON numbers of 63 bits are not safe in all clients."""
+    return f"{lease:x}"
+
+
+def read_lease(text: str) -> int:
+    """Parse a lease id. Raises Problem 400."""
+    lease = int(text, 16) if _ID.fullmatch(text) else 0
+    if not 0 < lease < 1 << 63:
+        raise Problem(400, "bad_lease", f"a lease id has up to 16 hexadecimal digits; got {text[:40]!r}")
+    return lease
+
+
+def read_ttl_ms(query: Query) -> int:
+    """Read the parameter `ttl_s` in milliseconds; 0 if it is missing."""
+    ttl_s = query.seconds("ttl_s")
+    return 0 if ttl_s is None else math.ceil(ttl_s * 1_000)
+
+
+class LeasesResource(Resource):
+    """GET: list leases. POST: create one."""
+
+    @reads(
+        "[list leases](coordination.md#leases)",
+        document(schemas.Leases, *READ_HEADERS),
+        "after.lease",
+        "limit.some",
+        "timeout_s",
+        right="any",
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        query = req.query()
+        after = read_lease(query.text("after")) if "after" in query else 0
+        limit = query.number("limit") or 100
+        timeout_s = query.seconds("timeout_s")
+        found, info = await req.store.leases(after + 1, limit=limit + 1, timeout_s=timeout_s)
+        answer: dict[str, Any] = {"leases": [_row(lease) for lease in found[:limit]]}
+        if len(found) > limit:
+            answer["next"] = f"/v1/leases?limit={limit}&after={lease_id(found[limit - 1].lease)}"
+        resp.set_headers(read_headers(info))
+        respond(req, resp, answer)
+
+    on_head = on_get
+
+    @writes("create a lease", document(schemas.Granted), "ttl_s", "timeout_s", "Idempotency-Key")
+    async def on_post(self, req: Request, resp: Response) -> None:
+        query = req.query()
+        ttl_ms = read_ttl_ms(query)
+        if not ttl_ms:
+            raise Problem(400, "bad_parameter", "give the time to live in seconds: ?ttl_s=30")
+        lease = req.lease_ids()()
+        command = commands.lease_grant(lease, ttl_ms, idempotency_key=req.fields.get(b"idempotency-key"))
+        await req.propose(command, timeout_s=query.seconds("timeout_s"))
+        respond(req, resp, {"lease": lease_id(lease), "ttl_s": ttl_ms / 1_000})
+
+
+class LeaseResource(Resource):
+    """One lease. GET: show its time and keys. POST: renew it. DELETE: end it and remove its keys."""
+
+    @reads("show a lease and its keys", document(schemas.Lease, *READ_HEADERS), "timeout_s", errors={404})
+    async def on_get(self, req: Request, resp: Response, lease: bytes) -> None:
+        timeout_s = req.timeout_s
+        wanted = read_lease(lease.decode("latin-1"))
+        found, info = await req.store.lease(wanted, timeout_s=timeout_s)
+        if found is None:
+            raise _gone(wanted)
+        binary = wants_msgpack(req)
+        resp.set_headers(read_headers(info))
+        respond(req, resp, {**_row(found), "keys": [key_row(name, binary=binary) for name in found.keys]})
+
+    on_head = on_get
+
+    @writes("renew a lease", document(schemas.Granted), "timeout_s")
+    async def on_post(self, req: Request, resp: Response, lease: bytes) -> None:
+        timeout_s = req.timeout_s
+        wanted = read_lease(lease.decode("latin-1"))
+        (ttl_ms,) = await _keep_alive(req.store, [wanted], timeout_s)
+        if not ttl_ms:
+            raise _gone(wanted)
+        respond(req, resp, {"lease": lease_id(wanted), "ttl_s": ttl_ms / 1_000})
+
+    @writes("end a lease and remove its keys", Answer(204, {}, ("Raftkv-Revision",)), "timeout_s")
+    async def on_delete(self, req: Request, resp: Response, lease: bytes) -> None:
+        timeout_s = req.timeout_s
+        command = commands.lease_revoke(read_lease(lease.decode("latin-1")))
+        outcome = await req.propose(command, timeout_s=timeout_s)
+        resp.status = 204
+        resp.set_header("raftkv-revision", str(outcome.revision))
+
+
+class KeepaliveResource(Resource):
+    """POST: renew several leases. For one that no longer exists, the answer has 0 seconds."""
+
+    @writes("renew several leases", document(schemas.Kept), "timeout_s", body={JSON: schemas.Alive, MSGPACK: None})
+    async def on_post(self, req: Request, resp: Response) -> None:
+        timeout_s = req.timeout_s
+        body = await read_document(req)
+        names = body.get("leases") if isinstance(body, dict) and len(body) == 1 else None
+        if not isinstance(names, list) or not names or not all(isinstance(name, str) for name in names):
+            raise Problem(400, "malformed_body", 'the body must list leases: {"leases": ["5d1c", …]}')
+        leases = await build_from(names, lambda: [read_lease(name) for name in names])
+        found: list[int] = []
+        for at in range(0, len(leases), COMMAND_KEYS_MAX):
+            found += await _keep_alive(req.store, leases[at : at + COMMAND_KEYS_MAX], timeout_s)
+        rows = ({"lease": name, "ttl_s": ttl_ms / 1_000} for name, ttl_ms in zip(names, found, strict=True))
+        await respond_with(req, resp, names, lambda: {"leases": [*rows]})
+
+
+async def _keep_alive(store: Store, leases: list[int], timeout_s: float | None) -> list[int]:
+    outcome = await store.propose(commands.lease_keepalive(leases), timeout_s=timeout_s)
+    found: list[int] = raise_for_status(outcome).payload
+    return found
+
+
+def _row(lease: Lease) -> dict[str, Any]:
+    return {"lease": lease_id(lease.lease), "ttl_s": lease.ttl_ms / 1_000, "left_s": lease.left_ms / 1_000}
+
+
+def _gone(lease: int) -> Problem:
+    return Problem(
+        404, "lease_not_found", f"lease {lease_id(lease)} does not exist; it has ended, or was never granted"
+    )

@@ -1,0 +1,160 @@
+"""`/v1/kv`: lists ranges of keys page by page, as of one revision, and removes them with one command."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+from falcon.asgi import Response
+
+from raftkv_core import commands
+from raftkv_core.errors import Refused
+from raftkv_core.limits import COMMAND_KEYS_MAX, KEY_BYTES_MAX
+from raftkv_server.frontend.paging import above, continued, read_newest, read_page
+from raftkv_transport_http_falcon.api.description import READ_HEADERS, document, reads, writes
+from raftkv_transport_http_falcon.api.keyspace.folders import Folders
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import (
+    key_row,
+    put_bytes,
+    read_headers,
+    respond,
+    row_of,
+    wants_msgpack,
+)
+from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.parameters import RANGE, READ
+from raftkv_transport_http_falcon.api.messages.ranges import read_range
+from raftkv_transport_http_falcon.api.messages.requests import Query, Request, read_options
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.problems import Problem
+
+__all__ = ["RangeResource"]
+
+_LIMIT: Final = 100
+
+
+class RangeResource(Resource):
+    """GET and HEAD: list a range. DELETE: remove it."""
+
+    @reads(
+        "[list a range of keys](#ranges)",
+        document(schemas.Page, *READ_HEADERS, "Raftkv-Epoch"),
+        *(*RANGE, "limit", "after", "keys_only", "count", "reverse", "delimiter", *READ),
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        settings = self._service.settings
+        query = req.query()
+        options = read_options(query)
+        start, end = read_range(query)
+        req.store.require_range("read", start, end)  # all of it, not only the part after `after`
+        limit = query.number("limit", maximum=settings.page_rows_max)
+        keys_only, reverse = query.flag("keys_only"), query.flag("reverse")
+        limit = _LIMIT if limit is None else limit
+        folders = Folders.from_query(query)
+        after = query.get("after")
+        if after is not None:
+            beyond = continued if folders is None else folders.continued
+            start, end = beyond(start, end, after, reverse=reverse) or (after, after)
+        options.update(limit=limit, keys_only=keys_only, reverse=reverse)
+        read, bytes_max = req.store.range, settings.page_bytes_max
+        found: list[bytes] = []
+        if folders is None:
+            page = await read_newest(
+                read_page, read, start, end, count=query.flag("count"), bytes_max=bytes_max, **options
+            )
+        else:
+            page, found = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
+        binary = wants_msgpack(req)
+        as_of = options.get("revision", page.info.revision)
+        answer: dict[str, Any] = {
+            "revision": as_of,
+            "rows": [row_of(key, record, binary=binary, with_value=not keys_only) for key, record in page.rows],
+            "more": page.more,
+        }
+        if folders is not None:
+            answer["folders"] = [key_row(folder, binary=binary) for folder in found]
+        if page.count is not None:
+            answer["count"] = page.count
+        ends = [key for key, _record in page.rows[-1:]] + found[-1:]
+        if page.more and ends:
+            last = min(ends) if reverse else max(ends)
+            put_bytes(answer, "after", last, binary=binary)
+            answer["next"] = _next_link(query, last, as_of)
+        resp.set_headers(read_headers(page.info))
+        resp.set_header("raftkv-epoch", req.store.standing().history_id.hex())
+        await respond_with(req, resp, page.rows, lambda: answer)
+
+    on_head = on_get
+
+    @writes(
+        "[remove a range of keys](#remove-a-range)",
+        document(schemas.Removed, "Raftkv-Revision"),
+        *(*RANGE, "all", "limit.some", "timeout_s", "Idempotency-Key"),
+        errors={410},
+    )
+    async def on_delete(self, req: Request, resp: Response) -> None:
+        wants_msgpack(req)  # raises 406 before anything is removed
+        query = req.query()
+        start, end = read_range(query)
+        if not start and end is None and not query.flag("all"):
+            raise Problem(400, "whole_store", "this would remove every key; add all=true if you mean that")
+        req.store.require_range("write", start, end)  # all of it, not only the part within `limit`
+        timeout_s = query.seconds("timeout_s")
+        limit = query.number("limit", maximum=min(self._service.settings.page_rows_max, COMMAND_KEYS_MAX))
+        idempotency_key = req.fields.get(b"idempotency-key")
+        part: dict[str, Any] = {}
+        if limit is not None:
+            if idempotency_key is not None:
+                detail = "Idempotency-Key cannot be combined with limit: a repeated request removes the next part"
+                raise Problem(400, "bad_parameter", detail)
+            page = await read_newest(
+                read_page,
+                req.store.range,
+                start,
+                end,
+                limit=limit,
+                bytes_max=self._service.settings.page_bytes_max,
+                timeout_s=timeout_s,
+            )
+            part["more"] = page.more
+            if not page.rows:
+                resp.set_header("raftkv-revision", str(page.info.revision))
+                respond(req, resp, {"revision": page.info.revision, "deleted": 0, **part})
+                return
+            end = await _end_of_part(req, page.rows[-1][0], end, timeout_s)
+        command = commands.delete(start, end or b"", idempotency_key=idempotency_key)
+        try:
+            outcome = await req.propose(command, timeout_s=timeout_s)
+        except Refused as error:
+            if error.code != "too_large":
+                raise
+            what = str(error).removesuffix("; take it in parts")
+            detail = f"{what}; remove it in parts with limit=1000, and repeat that while the answer has more=true"
+            raise Problem(413, "too_large", detail) from None
+        resp.set_header("raftkv-revision", str(outcome.revision))
+        answer: dict[str, Any] = {"revision": outcome.revision}
+        if outcome.payload is not None:
+            answer["deleted"] = outcome.payload[0]
+        if outcome.replayed:
+            answer["replayed"] = True
+        respond(req, resp, {**answer, **part})
+
+
+def _next_link(query: Query, last: bytes, revision: int) -> str:
+    """The path of the next page: the same query after the last key, as of the same revision."""
+    parameters = {name: value for name, value in query if name not in ("after", "revision", "count")}
+    parameters["after"] = last
+    parameters["revision"] = str(revision).encode()
+    if parameters.get("level") == b"stale":  # the next node may not have that revision yet
+        parameters["min_revision"] = parameters["revision"]
+    return "/v1/kv?" + urlencode(parameters, quote_via=quote)
+
+
+async def _end_of_part(req: Request, last: bytes, end: bytes | None, timeout_s: float | None) -> bytes | None:
+    """Return a bound between `last` and the next key of the range. The nearest one is a byte longer than `last`,
+    which a store without long keys may not take."""
+    if len(last) != KEY_BYTES_MAX:
+        return above(last)
+    rest = await req.store.range(last + b"\0", end, limit=1, keys_only=True, timeout_s=timeout_s)
+    return rest.rows[0][0] if rest.rows else end

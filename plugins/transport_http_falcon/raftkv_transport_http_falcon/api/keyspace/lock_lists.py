@@ -1,0 +1,107 @@
+"""`/v1/locks`, `/v1/elections` and `/v1/semaphores`: list the names that have claims, with holders and waiters."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+from falcon.asgi import Response
+
+from raftkv_core.errors import Overloaded, Refused
+from raftkv_core.interfaces.transport import Range
+from raftkv_server.frontend.paging import PIECE_BYTES, QUICK_ROWS, read_newest
+from raftkv_server.frontend.requests import above_prefix
+from raftkv_server.locks import CLAIMS_MAX, claims_in, escape_name, name_of
+from raftkv_transport_http_falcon.api.description import document, reads, with_description
+from raftkv_transport_http_falcon.api.keyspace.folders import Folders
+from raftkv_transport_http_falcon.api.keyspace.locks import ElectionResource, LockResource, SemaphoreResource
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import respond
+from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.service import Resource
+
+__all__ = ["ElectionsResource", "LocksResource", "SemaphoresResource"]
+
+_LIMIT: Final = 100
+_CLAIMS_MAX: Final = 1_000
+"""A page ends with the name at which it has this many claims, or `page_bytes_max` of them."""
+
+
+class LocksResource(Resource):
+    """GET and HEAD."""
+
+    ONE: type[LockResource] = LockResource
+
+    @reads(
+        "[list locks](#locks-elections-semaphores)",
+        document(schemas.ClaimedNames),
+        *("prefix.name", "after", "limit.names"),
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        query, root = req.query(), self.ONE.KIND + b"/"
+        start = root + escape_name(query.get("prefix") or b"")
+        end = above_prefix(start)
+        req.store.require_range("read", start, end)
+        folders, after = Folders(root, b"/"), query.get("after")
+        rest = (start, end) if after is None else folders.continued(start, end, root + after, reverse=False)
+        if rest is None:
+            respond(req, resp, {"names": []})
+            return
+        bytes_max = self._service.settings.page_bytes_max
+        page, found = await read_newest(
+            folders.read,
+            req.store.range,
+            *rest,
+            limit=query.number("limit") or _LIMIT,
+            bytes_max=bytes_max,
+            keys_only=True,
+            reverse=False,
+        )
+        names: list[tuple[str, bytes, Range]] = []
+        rows_left, bytes_left, more = _CLAIMS_MAX, bytes_max, page.more
+        last = max([key for key, _record in page.rows[-1:]] + found[-1:], default=root)
+        read = partial(req.store.range, level="stale", min_revision=page.info.revision, bytes_max=PIECE_BYTES)
+        for folder in found:
+            if (name := name_of(self.ONE.KIND, folder)) is None:
+                continue
+            claims = await read(folder, above_prefix(folder), limit=QUICK_ROWS)
+            if claims.more:
+                claims = await read(folder, above_prefix(folder), limit=CLAIMS_MAX)
+            names.append((name, folder, claims))
+            rows_left -= len(claims.rows)
+            bytes_left -= sum(len(key) + len(record.value) for key, record in claims.rows)
+            if min(rows_left, bytes_left) <= 0 and folder != last:
+                last, more = folder, True
+                break
+            await asyncio.sleep(0)  # a quick read lets no other request run
+        following = urlencode({**dict(query), "after": last[len(root) :]}, quote_via=quote)
+        link = {"next": f"/v1/{self.ONE.KIND.decode()}?{following}"} if more else {}
+        held = [each for each in names if each[2].rows]
+        await respond_with(req, resp, held, lambda: {"names": [self._describe(*each) for each in held], **link})
+
+    on_head = on_get
+
+    def _describe(self, name: str, folder: bytes, claims: Range) -> dict[str, Any]:
+        try:
+            return self.ONE.describe(name, claims_in(folder, claims))
+        except (Refused, Overloaded) as error:  # one blocked name must not hide the others
+            return {**self.ONE.describe(name, []), "problem": str(error)}
+
+
+class ElectionsResource(LocksResource):
+    """GET and HEAD."""
+
+    ONE = ElectionResource
+
+    on_get = on_head = with_description(LocksResource.on_get, what="list elections")
+
+
+class SemaphoresResource(LocksResource):
+    """GET and HEAD."""
+
+    ONE = SemaphoreResource
+
+    on_get = on_head = with_description(LocksResource.on_get, what="list semaphores")

@@ -1,0 +1,158 @@
+"""`/v1/locks/NAME`, `/v1/elections/NAME` and `/v1/semaphores/NAME`: queues of claims, of which the oldest are
+granted.
+
+POST ?ttl_s=10&wait_s=60&holder=host-7     claim it; answers once the claim is granted
+GET                                        show holders and waiters
+DELETE ?lease=5d1c…                        release it
+
+A claim expires after `ttl_s` unless its lease is renewed: by this node while the request waits, and by the client
+after that.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from falcon.asgi import Response
+
+from raftkv_core.errors import RequestError
+from raftkv_server.locks import Claim, Held, HolderInfo, holding
+from raftkv_transport_http_falcon.api.description import NO_CONTENT, document, reads, with_description, writes
+from raftkv_transport_http_falcon.api.keyspace.leases import lease_id, read_lease, read_ttl_ms
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import respond
+from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.requests import Query, Request
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.connections.exchange import ADDRESS, LONG_POLL, STOPPING
+from raftkv_transport_http_falcon.problems import Problem
+
+__all__ = ["ElectionResource", "LockResource", "SemaphoreResource"]
+
+_TTL_MS: Final = 10_000
+_CLAIM: Final = ("ttl_s", "wait_s.long", "holder")
+_HOLDER_BYTES_MAX: Final = 256
+_SHOWN_MAX: Final = 1_024
+"""Letters that are shown of a holder. Other clients may write claims with values of any size."""
+
+
+class LockResource(Resource):
+    """A lock, with one holder at a time, or several who all share it."""
+
+    KIND = b"locks"
+    IS_SEMAPHORE = False
+
+    @reads(
+        "[a lock's holder and waiters](#locks-elections-semaphores)",
+        document(schemas.Claims),
+        *("wait_s.long", "after.token"),
+        errors={409},
+    )
+    async def on_get(self, req: Request, resp: Response, name: bytes) -> None:
+        query = req.query()
+        text = _name(name)
+        wait_s = query.seconds("wait_s")
+        after = query.number("after") or 0
+        if wait_s is None:
+            claims = await req.store.claims(self.KIND).standing(text)
+        else:
+            req.scope[LONG_POLL] = True
+            claims = await req.store.claims(self.KIND).changed(text, after, wait_s)
+        await respond_with(req, resp, claims, partial(self.describe, text, claims))
+
+    on_head = on_get
+
+    @writes("acquire it", document(schemas.Won), *_CLAIM, "shared", "Idempotency-Key")
+    async def on_post(self, req: Request, resp: Response, name: bytes) -> None:
+        req.scope[LONG_POLL] = True
+        query = req.query()
+        text = _name(name)
+        holders = query.number("holders") or 1
+        if self.IS_SEMAPHORE and "holders" not in query:
+            raise Problem(400, "bad_parameter", "give the number of holders allowed at a time: ?holders=3")
+        ttl_ms = read_ttl_ms(query) or _TTL_MS
+        claim = await req.store.claims(self.KIND).claim(
+            text,
+            HolderInfo(
+                holder=_holder(query),
+                address=req.scope[ADDRESS],
+                holders=holders,
+                shared=query.flag("shared"),
+            ),
+            ttl_ms=ttl_ms,
+            wait_s=query.seconds("wait_s") or 0.0,
+            lease=req.lease_ids()(),
+            comes_back=partial(_will_retry, req),
+        )
+        respond(req, resp, {"name": text, **self._row(claim), "ttl_s": ttl_ms / 1_000})
+
+    @writes("release it", NO_CONTENT, "lease")
+    async def on_delete(self, req: Request, resp: Response, name: bytes) -> None:
+        query = req.query()
+        if "lease" not in query:
+            raise Problem(400, "bad_parameter", "give the lease of the claim, from the answer to POST: ?lease=5d1c")
+        if not await req.store.claims(self.KIND).release(_name(name), read_lease(query.text("lease"))):
+            raise Problem(404, "claim_not_found", "there is no such claim; it has expired, or was already released")
+        resp.status = 204
+
+    @classmethod
+    def describe(cls, name: str, claims: list[Claim]) -> dict[str, Any]:
+        """The document of a name, given its claims, oldest first."""
+        rows, held = [cls._row(claim) for claim in claims], len(holding(claims))
+        return {"name": name, "holders": rows[:held], "waiting": rows[held:]}
+
+    @classmethod
+    def _row(cls, claim: Claim) -> dict[str, Any]:
+        row: dict[str, Any] = {"lease": lease_id(claim.lease)}
+        if not cls.IS_SEMAPHORE:  # fencing would exclude all holders but the newest
+            row["token"] = claim.token
+        who = claim.who
+        return row | {"holder": who.holder[:_SHOWN_MAX], "address": who.address[:_SHOWN_MAX], "since": who.since}
+
+
+class ElectionResource(LockResource):
+    """An election: a lock whose holder is the leader."""
+
+    KIND = b"elections"
+
+    on_get = on_head = with_description(LockResource.on_get, what="the leader, or wait for the next one")
+    on_post = with_description(
+        LockResource.on_post, what="stand for election", parameters=(*_CLAIM, "Idempotency-Key")
+    )
+    on_delete = with_description(LockResource.on_delete, what="resign")
+
+
+class SemaphoreResource(LockResource):
+    """A semaphore: a lock with several holders. Each claim states how many."""
+
+    KIND = b"semaphores"
+    IS_SEMAPHORE = True
+
+    on_get = on_head = with_description(LockResource.on_get, what="a semaphore's holders and waiters")
+    on_post = with_description(
+        LockResource.on_post, what="acquire a place", parameters=(*_CLAIM, "holders", "Idempotency-Key")
+    )
+
+
+def _will_retry(req: Request, error: BaseException) -> bool:
+    """Whether the client will retry the request, on any node. It will not if it disconnected or its wait is over."""
+    if b"idempotency-key" not in req.fields:
+        return False
+    if isinstance(error, RequestError):
+        return error.retryable and not isinstance(error, Held)
+    return STOPPING in req.scope
+
+
+def _name(name: bytes) -> str:
+    try:
+        return name.decode()
+    except UnicodeDecodeError:
+        raise Problem(400, "bad_name", "the name must be UTF-8 text") from None
+
+
+def _holder(query: Query) -> str:
+    holder = query.get("holder") or b""
+    if len(holder) > _HOLDER_BYTES_MAX:
+        raise Problem(400, "bad_parameter", f"holder must have at most {_HOLDER_BYTES_MAX} bytes")
+    return holder.decode(errors="replace")

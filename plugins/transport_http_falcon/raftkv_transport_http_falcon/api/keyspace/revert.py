@@ -1,0 +1,156 @@
+"""`/v1/revert`: GET shows how the keys of a prefix differ from an older revision, and POST writes that state again.
+
+Both work on one *part*, which is as much as one transaction can take; `next` leads to the following one. A part
+depends only on the two revisions `to` and `revision`. So POST applies exactly what GET showed, and a retry builds the
+same command. `raftkv_server.frontend.revert` plans the parts.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+from falcon.asgi import Response
+
+from raftkv_core import commands
+from raftkv_core.commands import Status
+from raftkv_core.errors import Compacted
+from raftkv_core.values import raise_for_status
+from raftkv_server.frontend.requests import above_prefix
+from raftkv_server.frontend.revert import RevertPart, find_change, plan_revert, revert_command
+from raftkv_transport_http_falcon.api.description import document, reads, writes
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import key_row, respond, row_of, wants_msgpack
+from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.problems import Problem
+
+__all__ = ["RevertResource"]
+
+_PARAMETERS: Final = ("prefix", "to", "revision.shown", "start.part", "timeout_s")
+_HISTORY_STEP_BYTES: Final = 4 << 10
+"""Amounts of history are rounded to this, or the room would show the sizes of other users' changes."""
+
+
+class RevertResource(Resource):
+    """GET, HEAD and POST."""
+
+    @reads("[show what a revert would change](#revert)", document(schemas.Difference), *_PARAMETERS)
+    async def on_get(self, req: Request, resp: Response) -> None:
+        binary = wants_msgpack(req)
+        part = await _read_part(req)
+
+        def describe() -> dict[str, Any]:
+            changes = [
+                key_row(key, binary=binary)
+                | {name: row_of(key, each, binary=binary) for name, each in (("current", now), ("old", old)) if each}
+                for key, now, old in part.changes
+            ]
+            leased = [key_row(key, binary=binary) for key in part.leased]
+            needed_bytes = part.count_history_bytes()
+            needed_bytes += -needed_bytes % _HISTORY_STEP_BYTES
+            room_revisions, room_bytes = part.room
+            return {
+                "revision": part.revision,
+                "changes": changes,
+                "leased": leased,
+                "history_needed": {"revisions": min(1, len(changes)), "bytes": needed_bytes},
+                "history_room": {"revisions": room_revisions, "bytes": room_bytes - room_bytes % _HISTORY_STEP_BYTES},
+                **_link(req, part, part.revision),
+            }
+
+        await respond_with(req, resp, part.changes, describe)
+
+    on_head = on_get
+
+    @writes(
+        "[write an older state again](#revert)",
+        document(schemas.Reverted, "Raftkv-Revision"),
+        *(*_PARAMETERS, "Idempotency-Key"),
+        errors={410, 412},
+    )
+    async def on_post(self, req: Request, resp: Response) -> None:
+        wants_msgpack(req)  # raises 406 before anything is written
+        query = req.query()
+        start, end = _prefix_range(req)
+        req.store.require_range("write", start, end)
+        if "revision" not in query:
+            raise Problem(400, "bad_parameter", "give the revision of the difference that GET showed: revision=…")
+        timeout_s, idempotency_key = query.seconds("timeout_s"), req.fields.get(b"idempotency-key")
+        try:
+            part = await _read_part(req)
+        except Problem as problem:  # an earlier attempt may itself have pushed `to` out of the history
+            if problem.code == "compacted" and await _is_retry(req, idempotency_key, timeout_s):
+                raise _forgotten() from None
+            raise
+        unchanged_until, changed_key = await find_change(req.store, part, end)
+        if changed_key is not None and not await _is_retry(req, idempotency_key, timeout_s):
+            raise _changed(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
+        command = await revert_command(req.store, part, idempotency_key)
+        outcome = await req.propose(command, timeout_s=timeout_s)
+        if outcome.payload is None:
+            raise _forgotten()
+        if not outcome.payload[0]:
+            raise _changed(part, "a key with this prefix")
+        resp.set_header("raftkv-revision", str(outcome.revision))
+        answer = {"revision": outcome.revision, "changed": len(part.changes), "leased": len(part.leased)}
+        respond(req, resp, {**answer, **_link(req, part, unchanged_until)})
+
+
+def _prefix_range(req: Request) -> tuple[bytes, bytes | None]:
+    prefix = req.query().get("prefix")
+    if prefix is None:
+        raise Problem(400, "bad_parameter", "give the keys to revert: prefix=…; an empty prefix means all keys")
+    commands.check_range(prefix, b"")
+    return prefix, above_prefix(prefix)
+
+
+async def _read_part(req: Request) -> RevertPart:
+    """Read the part that the query names. Raises Problem 400, RequestError."""
+    query = req.query()
+    prefix, end = _prefix_range(req)
+    req.store.require_range("read", prefix, end)
+    to, revision, start = query.number("to"), query.number("revision"), query.get("start") or prefix
+    if to is None:
+        raise Problem(400, "bad_parameter", "give the revision to go back to: to=…; /v1/revision finds it for a time")
+    if not start.startswith(prefix):
+        raise Problem(400, "bad_parameter", "start must begin with the prefix; follow the link in `next`")
+    timeout_s = query.seconds("timeout_s")
+    newest = (await req.store.range(start, end, limit=0, timeout_s=timeout_s)).info.revision
+    revision = newest if revision is None else revision
+    if not to <= revision <= newest:
+        detail = f"revision {max(to, revision)} is in the future; the newest is {min(newest, revision)}"
+        raise Problem(400, "future_revision", detail)
+    try:
+        return await plan_revert(req.store, start, end, to=to, revision=revision, timeout_s=timeout_s)
+    except Compacted as error:
+        raise Problem(410, "compacted", f"{error}. Older data is only in backups") from None
+
+
+def _link(req: Request, part: RevertPart, revision: int) -> dict[str, str]:
+    """Return the field `next`, unless this is the last part."""
+    query = {"prefix": req.query().get("prefix"), "to": part.to, "revision": revision, "start": part.end}
+    return {"next": "/v1/revert?" + urlencode(query, quote_via=quote)} if part.more else {}
+
+
+async def _is_retry(req: Request, idempotency_key: bytes | None, timeout_s: float | None) -> bool:
+    """Return whether an earlier attempt was applied, which then is the change that was found. If not, this uses up
+    the key, so that none is applied later."""
+    if idempotency_key is None:
+        return False
+    outcome = await req.store.propose(commands.txn([], [], idempotency_key=idempotency_key), timeout_s=timeout_s)
+    if outcome.status == Status.IDEMPOTENCY_MISMATCH:
+        return True
+    raise_for_status(outcome)
+    return False
+
+
+def _forgotten() -> Problem:
+    detail = "an earlier attempt was applied, but its result is lost; look at the keys"
+    return Problem(504, "outcome_forgotten", detail, outcome="unknown")
+
+
+def _changed(part: RevertPart, what: str) -> Problem:
+    detail = f"{what} was changed after revision {part.revision}; look at the difference again"
+    return Problem(412, "precondition_failed", detail)

@@ -1,0 +1,87 @@
+"""`/v1/search`: finds keys by any part of them or of their values, in steps of bounded cost.
+
+No index could serve this, so a search reads every key below its prefix. One request reads only so many, and the
+client decides whether to go on. Each step sees the newest revision, so that compaction never ends a long search.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+from falcon.asgi import Response
+
+from raftkv_server.frontend.paging import Row, continued
+from raftkv_transport_http_falcon.api.description import document, reads
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import put_bytes, row_of, wants_msgpack
+from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.ranges import read_range
+from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.problems import Problem
+
+__all__ = ["SearchResource"]
+
+_LIMIT: Final = 100
+_READS_MAX: Final = 10
+_READ_KEYS: Final = 1_000
+"""Keys of one read. Other requests are served between the reads of a step."""
+_READ_BYTES: Final = 512 << 10
+"""A read of long keys or values ends sooner."""
+
+
+class SearchResource(Resource):
+    """GET and HEAD."""
+
+    @reads(
+        "[find keys by any part of them](#search)",
+        document(schemas.Found),
+        *("contains", "prefix", "values", "folder", "after", "limit.some", "timeout_s"),
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        query, binary = req.query(), wants_msgpack(req)
+        start, end = read_range(query)
+        req.store.require_range("read", start, end)  # all of it, not only the part after `after`
+        wanted = _folded(query.get("contains") or b"")
+        if not wanted:
+            raise Problem(400, "bad_parameter", "give the text to look for: ?contains=timeout")
+        folder = (query.get("folder") or b"") if "folder" in query else start
+        if not start.startswith(folder):
+            raise Problem(400, "bad_parameter", "folder must be a beginning of prefix")
+        limit, timeout_s = query.number("limit") or _LIMIT, query.seconds("timeout_s")
+        last, in_values = query.get("after"), query.flag("values")
+        rest = (start, end) if last is None else continued(start, end, last, reverse=False)
+        found: list[Row] = []
+        searched = 0
+        for _ in range(_READS_MAX):
+            if rest is None or len(found) == limit:
+                break
+            page = await req.store.range(
+                *rest, limit=_READ_KEYS, bytes_max=_READ_BYTES, keys_only=not in_values, timeout_s=timeout_s
+            )
+            for last, record in page.rows:
+                searched += 1
+                if wanted in _folded(last[len(folder) :]) or (in_values and wanted in _folded(record.value)):
+                    found.append((last, record))
+                    if len(found) == limit:
+                        break
+            is_over = not page.rows or (not page.more and last == page.rows[-1][0])
+            rest = None if is_over or last is None else continued(start, end, last, reverse=False)
+            await asyncio.sleep(0)
+        answer: dict[str, Any] = {
+            "rows": [row_of(key, record, binary=binary, with_value=in_values) for key, record in found],
+            "searched": searched,
+        }
+        if rest is not None and last is not None:
+            put_bytes(answer, "after", last, binary=binary)
+            answer["next"] = "/v1/search?" + urlencode({**dict(query), "after": last}, quote_via=quote)
+        await respond_with(req, resp, found, lambda: answer)
+
+    on_head = on_get
+
+
+def _folded(data: bytes) -> str:
+    """The text without differences of case. Bytes that are not UTF-8 stand for themselves."""
+    return data.decode(errors="surrogateescape").casefold()

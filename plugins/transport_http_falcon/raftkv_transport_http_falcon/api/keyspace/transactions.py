@@ -1,0 +1,287 @@
+"""`POST /v1/txn`: executes one list of operations if all conditions hold, else another; atomically.
+
+    {"compare": [{"key": "a", "target": "mod_revision", "operator": "=", "value": 7}],
+     "then":    [{"op": "put", "key": "a", "value": "x"}, {"op": "delete", "key": "b", "end": "c"}],
+     "else":    [{"op": "get", "key": "a"}]}
+
+In JSON, `key`, `end` and `value` may be given as base64 in `…_base64` instead; in msgpack they are binary or text.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections.abc import Callable, Mapping, Sequence
+from difflib import get_close_matches
+from operator import itemgetter
+from typing import Any, Final
+
+from falcon.asgi import Response
+
+from raftkv_core import commands
+from raftkv_core.commands import Compare, LeaseIdGenerator, Operation, Operator, Target, decode_record
+from raftkv_core.limits import TXN_OPERATIONS_MAX
+from raftkv_core.values import raise_for_status
+from raftkv_server.frontend.requests import only_reads
+from raftkv_transport_http_falcon.api.description import document, writes
+from raftkv_transport_http_falcon.api.keyspace.leases import lease_id, read_lease
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import CONTENT_TYPE, JSON, MSGPACK, row_of, wants_msgpack
+from raftkv_transport_http_falcon.api.messages.documents import read_document
+from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.parameters import TTL_S_MAX
+from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.problems import Problem
+
+__all__ = ["TransactionResource", "put_of_row"]
+
+_TARGETS: Final = {
+    "create_revision": Target.CREATE,
+    "mod_revision": Target.MOD,
+    "version": Target.VERSION,
+    "value": Target.VALUE,
+    "lease": Target.LEASE,
+}
+_OPERATORS: Final = {
+    "=": Operator.EQUAL,
+    "!=": Operator.NOT_EQUAL,
+    "<": Operator.LESS,
+    ">": Operator.GREATER,
+}
+_ETCD_FIELDS: Final = {"if": "compare", "success": "then", "failure": "else", "range_end": "end"}
+"""Our names for the fields of etcd and its clients."""
+_PLAIN_PUT: Final = ("op", "key", "value")
+_PUT: Final = int(commands.Op.PUT)
+_DONE: Final = {"op": "put"}
+_ROW_NUMBERS: Final = frozenset({"create_revision", "mod_revision", "version"})
+
+
+class TransactionResource(Resource):
+    """POST only."""
+
+    @writes(
+        "[carry out a transaction](#transactions)",
+        document(schemas.Transacted, "Raftkv-Revision"),
+        *("timeout_s", "Idempotency-Key"),
+        body={JSON: schemas.Transaction, MSGPACK: None},
+    )
+    async def on_post(self, req: Request, resp: Response) -> None:
+        timeout_s = req.timeout_s
+        binary = wants_msgpack(req)
+        table = _Table(await read_document(req), "the transaction")
+        new_lease_id = req.lease_ids()
+        compares = [
+            _compare(_Table(entry, f"compare[{number}]")) for number, entry in enumerate(table.entries("compare"))
+        ]
+        then = _operations(table, "then", new_lease_id)
+        otherwise = _operations(table, "else", new_lease_id)
+        table.close()
+        command = commands.txn(compares, then, otherwise, idempotency_key=req.fields.get(b"idempotency-key"))
+        if only_reads(command):
+            outcome = raise_for_status(await req.store.query(command, timeout_s=timeout_s))
+        else:
+            outcome = await req.propose(command, timeout_s=timeout_s)
+        answer: dict[str, Any] = {"revision": outcome.revision}
+        if outcome.replayed:
+            answer["replayed"] = True
+        if outcome.payload is not None:  # the store does not keep large results for replays
+            succeeded, results = outcome.payload
+            answer["succeeded"] = bool(succeeded)
+            answer["results"] = [
+                _result(operation, result, binary=binary)
+                for operation, result in zip(then if succeeded else otherwise, results, strict=True)
+            ]
+        resp.set_header("raftkv-revision", str(outcome.revision))
+        await respond_with(req, resp, outcome.payload, lambda: answer)
+
+
+class _Table:
+    """A map from the client, read field by field. `close` refuses unknown fields."""
+
+    def __init__(self, fields: Any, what: str) -> None:
+        if not isinstance(fields, dict) or not all(isinstance(name, str) for name in fields):
+            raise Problem(400, "malformed_body", f"{what} must be a map with text keys")
+        self._left = dict(fields)
+        self._asked: list[str] = []
+        self._what = what
+
+    def close(self) -> None:
+        if self._left:
+            fields = ", ".join(self._asked)
+            name = next(iter(self._left))
+            detail = f"{self._what} has no field {name[:40]!r}; its fields are {fields}"
+            meant = get_close_matches(_ETCD_FIELDS.get(name, name[:40]), self._asked, n=1)
+            raise Problem(400, "malformed_body", f"{detail}. Did you mean {meant[0]!r}?" if meant else detail)
+
+    def _take(self, name: str, default: Any = None) -> Any:
+        self._asked.append(name)
+        return self._left.pop(name, default)
+
+    def word(self, name: str, choices: Mapping[str, Any]) -> Any:
+        word = self._take(name, None)
+        if not isinstance(word, str) or word not in choices:
+            raise self._wrong(name, f"one of {', '.join(choices)}")
+        return choices[word]
+
+    def number(self, name: str, default: int | None = None, *, minimum: int = 0, is_lease: bool = False) -> int:
+        number = self._take(name, default)
+        if is_lease and isinstance(number, str):
+            return read_lease(number)
+        if isinstance(number, bool) or not isinstance(number, int) or not minimum <= number < 1 << 63:
+            raise self._wrong(name, f"an integer from {minimum and '-2^63'} to 2^63 - 1")
+        return number
+
+    def milliseconds(self, name: str) -> int:
+        """Convert a field in seconds; 0 if it is absent."""
+        is_given, seconds = name in self._left, self._take(name)
+        if not is_given:
+            return 0
+        if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 < seconds <= TTL_S_MAX:
+            raise self._wrong(name, f"seconds, above 0 and up to {TTL_S_MAX:,}")
+        return math.ceil(seconds * 1_000)
+
+    def text(self, name: str) -> str | None:
+        text = self._take(name, None)
+        if text is not None and not isinstance(text, str):
+            raise self._wrong(name, "text")
+        return text
+
+    def octets(self, name: str) -> bytes:
+        octets = self.optional_octets(name)
+        if octets is None:
+            raise self._wrong(name, f"text, or {name}_base64")
+        return octets
+
+    def optional_octets(self, name: str) -> bytes | None:
+        plain = self._take(name, None)
+        encoded = self._take(f"{name}_base64", None)
+        if encoded is None:
+            if plain is None or isinstance(plain, bytes):
+                return plain
+            if isinstance(plain, str):
+                return plain.encode()
+        elif plain is None and isinstance(encoded, str):
+            try:
+                return base64.b64decode(encoded, validate=True)
+            except ValueError:
+                raise self._wrong(f"{name}_base64", "base64") from None
+        raise self._wrong(name, f"text, or {name}_base64, but not both")
+
+    def entries(self, name: str) -> list[Any]:
+        entries = self._take(name, [])
+        if not isinstance(entries, list):
+            raise self._wrong(name, "a list")
+        if len(entries) > TXN_OPERATIONS_MAX:  # before decoding any of them
+            detail = f"{self._what}: {name} has {len(entries)} entries; at most {TXN_OPERATIONS_MAX} are allowed"
+            raise Problem(413, "txn_too_large", detail)
+        return entries
+
+    def _wrong(self, name: str, expected: str) -> Problem:
+        return Problem(400, "malformed_body", f"{self._what}: {name} must be {expected}")
+
+
+def _compare(table: _Table) -> Compare:
+    target = table.word("target", _TARGETS)
+    operator = table.word("operator", _OPERATORS)
+    operand = (
+        table.octets("value") if target is Target.VALUE else table.number("value", is_lease=target is Target.LEASE)
+    )
+    compare = commands.compare(table.octets("key"), target, operator, operand)
+    table.close()
+    return compare
+
+
+def _put(table: _Table, new_lease_id: LeaseIdGenerator) -> Operation:
+    content_type = table.text("content_type")
+    lease, ttl_ms = _lease(table, new_lease_id)
+    return commands.op_put(
+        table.octets("key"),
+        table.octets("value"),
+        lease=lease,
+        ttl_ms=ttl_ms,
+        attributes={CONTENT_TYPE: content_type} if content_type else None,
+    )
+
+
+def _lease(table: _Table, new_lease_id: LeaseIdGenerator) -> tuple[int, int]:
+    """Read the lease of a put: an existing one, or with `ttl_s` a new one. Returns its id, and the time of a new
+    one."""
+    lease, ttl_ms = table.text("lease"), table.milliseconds("ttl_s")
+    if lease is not None and ttl_ms:
+        raise Problem(400, "malformed_body", "give either lease or ttl_s, not both")
+    if ttl_ms:
+        return new_lease_id(), ttl_ms
+    return (0 if lease is None else read_lease(lease)), 0
+
+
+def _add(table: _Table, _new_lease_id: LeaseIdGenerator) -> Operation:
+    return commands.op_add(table.octets("key"), table.number("delta", 1, minimum=-(1 << 63)))
+
+
+def put_of_row(row: Any, what: str) -> Operation:
+    """Convert a row of a list or an export to a put. Its revisions and writer are ignored. Raises Problem 400."""
+    table = _Table(row, what)
+    for name in _ROW_NUMBERS & row.keys():
+        table.number(name, 0)
+    table.text("writer")
+    operation = _put(table, LeaseIdGenerator())
+    table.close()
+    return operation
+
+
+def _delete(table: _Table, _new_lease_id: LeaseIdGenerator) -> Operation:
+    return commands.op_delete(table.octets("key"), table.optional_octets("end"))
+
+
+def _get(table: _Table, _new_lease_id: LeaseIdGenerator) -> Operation:
+    return commands.op_get(table.octets("key"), table.optional_octets("end"), limit=table.number("limit", 0))
+
+
+_OPERATIONS: Final[Mapping[str, Callable[[_Table, LeaseIdGenerator], Operation]]] = {
+    "put": _put,
+    "add": _add,
+    "delete": _delete,
+    "get": _get,
+}
+
+
+def _operations(table: _Table, name: str, new_lease_id: LeaseIdGenerator) -> list[Operation]:
+    entries = table.entries(name)
+    return _plain_puts(entries) or [
+        _operation(_Table(entry, f"{name}[{number}]"), new_lease_id) for number, entry in enumerate(entries)
+    ]
+
+
+def _plain_puts(entries: Sequence[Any]) -> list[Operation] | None:
+    """Decode a list of plain puts in a tenth of the time of `_operation`. Returns None if it contains anything
+    else."""
+    if set(map(type, entries)) != {dict} or set(map(len, entries)) != {len(_PLAIN_PUT)}:
+        return None
+    try:
+        ops, *columns = zip(*map(itemgetter(*_PLAIN_PUT), entries), strict=True)
+    except KeyError:
+        return None
+    keys, values = ([cell.encode() if type(cell) is str else cell for cell in column] for column in columns)
+    if ops.count("put") != len(ops) or {*map(type, keys), *map(type, values)} != {bytes}:
+        return None
+    return commands.op_puts(keys, values)
+
+
+def _operation(table: _Table, new_lease_id: LeaseIdGenerator) -> Operation:
+    operation = table.word("op", _OPERATIONS)(table, new_lease_id)
+    table.close()
+    return operation  # type: ignore[no-any-return]  # `word` returns Any
+
+
+def _result(operation: Operation, result: Any, *, binary: bool) -> dict[str, Any]:
+    op = operation[0]
+    if op == _PUT:
+        return _DONE
+    if op == commands.Op.PUT_LEASED:
+        return {"op": "put", "lease": lease_id(operation[3])}
+    if op == commands.Op.ADD:
+        return {"op": "add", "value": result}
+    if op == commands.Op.DELETE:
+        return {"op": "delete", "deleted": result[0]}
+    return {"op": "get", "rows": [row_of(key, decode_record(row), binary=binary) for key, row in result]}

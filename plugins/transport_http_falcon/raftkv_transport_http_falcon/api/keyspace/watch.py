@@ -1,0 +1,216 @@
+"""Changes as they happen: `/v1/watch` as server-sent events, `/v1/changes` page by page.
+
+Both resume after a revision. If changes after it have been compacted, the answer is 410, never a silent gap. A node
+that is cut off from its peers sends the error `no_leader` instead of waiting, so that the client goes to another.
+
+    id: 8
+    event: put
+    data: {"type":"put","revision":8,"key":"a","value":"x","create_revision":8,"mod_revision":8,"version":1}
+
+Only the last change of a revision has an `id`, so that a client that resumes with Last-Event-ID gets all changes of
+a transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Final
+
+from falcon.asgi import Response
+
+from raftkv_core.errors import InvalidRequest, NotApplied, RequestError
+from raftkv_core.interfaces.transport import ChangesPage, LeaderMonitor, Store
+from raftkv_transport_http_falcon.api.description import Answer, document, reads
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import EVENTS, change_row, wants_msgpack
+from raftkv_transport_http_falcon.api.messages.events import Events, event, resume_point
+from raftkv_transport_http_falcon.api.messages.large import STEP_BYTES, respond_with
+from raftkv_transport_http_falcon.api.messages.parameters import RANGE
+from raftkv_transport_http_falcon.api.messages.ranges import read_range
+from raftkv_transport_http_falcon.api.messages.requests import REVISION_MAX, Request
+from raftkv_transport_http_falcon.api.service import Resource, Service
+from raftkv_transport_http_falcon.problems import Problem, from_error
+
+__all__ = ["ChangesResource", "WatchResource"]
+
+_CHANGES_LIMIT: Final = 100
+_SEARCH_S: Final = 1.0
+"""How long to search a long history for the next change. The client continues from there with its next request."""
+_RETRY: Final = b"retry: 1000\n\n"
+
+
+class WatchResource(Resource):
+    """GET `/v1/watch`: an endless stream of events."""
+
+    def __init__(self, service: Service) -> None:
+        super().__init__(service)
+        self._events = Events()
+
+    @reads(
+        "[watch changes](#changes) as server-sent events",
+        Answer(200, {EVENTS: None}),
+        *(*RANGE, "after.revision", "previous", "Last-Event-ID"),
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        try:
+            await self._begin(req, resp)
+        except NotApplied as error:
+            if EVENTS not in req.text_field(b"accept"):
+                raise
+            # A browser's EventSource only reconnects after a stream that ends, not after an error status.
+            resp.content_type = EVENTS
+            resp.data = _RETRY + event("error", from_error(error).body())
+
+    async def _begin(self, req: Request, resp: Response) -> None:
+        query = req.query()
+        start, end = read_range(query)
+        after = query.number("after")
+        if last := req.text_field(b"last-event-id"):
+            after = _resumed(last)  # an EventSource reconnects with the same URL and this header
+        store = req.store
+        if after is None:
+            after = await _current_revision(req.store, start, end)
+        # Read the first page now, while an error can still become a status.
+        first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT, is_early=True)
+        if first.revision <= after:
+            store.leader_monitor().raise_if_cut_off()
+        await _check_reached(req.store, start, end, after, first)
+        resp.content_type = EVENTS
+        resp.set_header("x-accel-buffering", "no")  # otherwise nginx buffers events
+        resp.stream = _events(
+            first,
+            self._events,
+            store.watch(first.revision, start=start, end=end, heartbeat_s=self._service.settings.heartbeat_s),
+            store.leader_monitor(),
+            with_previous=query.flag("previous"),
+        )
+
+
+class ChangesResource(Resource):
+    """GET `/v1/changes`: one page of changes, at once or as soon as there are some."""
+
+    @reads(
+        "list changes page by page, or wait for the next ones",
+        document(schemas.Changes, "Raftkv-Revision", "Raftkv-Epoch"),
+        *(*RANGE, "after.revision", "previous", "limit.some", "wait_s"),
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        query = req.query()
+        start, end = read_range(query)
+        limit = query.number("limit") or _CHANGES_LIMIT
+        wait_s = query.seconds("wait_s")
+        after = query.number("after")
+        store = req.store
+        if after is None:
+            after = await _current_revision(store, start, end)
+        page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
+        if wait_s is not None and page.revision <= after:
+            store.leader_monitor().raise_if_cut_off()
+        await _check_reached(req.store, start, end, after, page)
+        clock = asyncio.get_running_loop().time
+        until = clock() + _SEARCH_S
+        while not page.changes and page.revision > after and clock() < until:  # there may be changes after this page
+            after = page.revision
+            page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
+        if wait_s is not None and not page.changes:
+            pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
+            with store.leader_monitor().guard():
+                page = _limited(await _wait(page, pages, wait_s), limit)
+        binary = wants_msgpack(req)
+        with_previous = query.flag("previous")
+        rows = (change_row(change, binary=binary, with_previous=with_previous) for change in page.changes)
+        resp.set_header("raftkv-revision", str(page.revision))
+        resp.set_header("raftkv-epoch", store.standing().history_id.hex())
+        await respond_with(req, resp, page, lambda: {"revision": page.revision, "changes": [*rows]})
+
+
+def _limited(page: ChangesPage, limit: int) -> ChangesPage:
+    """End a page with the revision in which it reaches `limit` changes."""
+    if len(page.changes) <= limit:
+        return page
+    last = page.changes[limit - 1].revision
+    return ChangesPage([change for change in page.changes if change.revision <= last], last)
+
+
+def _resumed(last: str) -> int:
+    """Parse Last-Event-ID. Raises Problem 400 if it is invalid, because ignoring it would lose changes silently."""
+    if not (last.isascii() and last.isdigit() and len(last) <= 19 and int(last) <= REVISION_MAX):
+        raise Problem(400, "bad_last_event_id", "Last-Event-ID must be the id of an event, which is a revision")
+    return int(last)
+
+
+async def _check_reached(store: Store, start: bytes, end: bytes | None, after: int, page: ChangesPage) -> None:
+    """Raise InvalidRequest if the revision `after` does not exist yet. `page`: the changes after it on this node.
+
+    If only this node is behind, the watch waits for it, and also if the cluster's revision cannot be determined.
+    """
+    if page.revision > after:
+        return
+    try:
+        if (
+            await store.raise_floor(after) >= after
+            or (current := await _current_revision(store, start, end)) >= after
+        ):
+            return
+    except NotApplied:
+        return
+    raise InvalidRequest(
+        f"revision {after} is in the future; the store is at {current}. Read the keys again and watch from there",
+        code="future_revision",
+    )
+
+
+async def _current_revision(store: Store, start: bytes, end: bytes | None) -> int:
+    """The present revision, after which a watch gets all new changes. The caller may only read its own range."""
+    page = await store.range(start, end, limit=1, keys_only=True)
+    return page.info.revision
+
+
+async def _wait(page: ChangesPage, pages: AsyncIterator[ChangesPage], wait_s: float) -> ChangesPage:
+    """Return the first page with changes, or an empty one after `wait_s`."""
+    clock = asyncio.get_running_loop().time
+    until = clock() + wait_s / 2  # an earlier empty page only reports changes of other keys
+    try:
+        while not page.changes and clock() < until:
+            page = await anext(pages)
+    finally:
+        await _close(pages)
+    return page
+
+
+async def _close(pages: AsyncIterator[ChangesPage]) -> None:
+    if (close := getattr(pages, "aclose", None)) is not None:
+        await close()
+
+
+async def _events(
+    page: ChangesPage,
+    events: Events,
+    pages: AsyncIterator[ChangesPage],
+    leader: LeaderMonitor,
+    *,
+    with_previous: bool,
+) -> AsyncGenerator[bytes, None]:
+    """The body of a watch: `page`, then `pages`. An error, such as a withdrawn right, is the last event.
+
+    Pages are dropped before they are sent, because a slow client would keep them in memory for long."""
+    try:
+        parts = [_RETRY]
+        if page.changes:
+            parts += await events.of(page, with_previous=with_previous)
+        parts.append(resume_point(page))
+        guard = leader.guard()
+        while True:
+            del page
+            while parts:
+                if len(parts[0]) >= STEP_BYTES:  # all watchers of a large event would write it in the same turn
+                    await events.pause()
+                yield parts.pop(0)
+            with guard:
+                page = await anext(pages)
+            parts += await events.of(page, with_previous=with_previous)
+    except RequestError as error:
+        yield event("error", from_error(error).body())
+    finally:
+        await _close(pages)

@@ -1,0 +1,1 @@
+"""The routes for operators: members, settings, users, backups and monitoring."""

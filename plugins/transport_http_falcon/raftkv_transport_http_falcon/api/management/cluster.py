@@ -1,0 +1,249 @@
+"""The cluster's routes: both listeners list members; the management listener changes them, and the settings."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import re
+from collections.abc import Sequence
+from typing import Any, Final, cast
+
+import msgspec
+from falcon.asgi import Response
+
+from raftkv_core import commands
+from raftkv_core.addresses import Address
+from raftkv_core.errors import InvalidRequest, Unavailable
+from raftkv_core.interfaces.consensus import Member
+from raftkv_core.interfaces.transport import Store
+from raftkv_core.limits import NODE_ID_PATTERN
+from raftkv_transport_http_falcon.api.description import NO_CONTENT, Answer, document, manages, reports, writes
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import JSON, MSGPACK, respond
+from raftkv_transport_http_falcon.api.messages.documents import read_document
+from raftkv_transport_http_falcon.api.messages.requests import Query, Request
+from raftkv_transport_http_falcon.api.service import Resource
+
+__all__ = [
+    "ADD_S",
+    "CHANGE_S",
+    "LeaderResource",
+    "MembersAdminResource",
+    "MembersResource",
+    "SettingsResource",
+    "UpgradeResource",
+    "add_member",
+    "check_member",
+    "remove_member",
+]
+
+Members = Sequence[dict[str, Any]]
+"""The members as in the JSON answer."""
+
+ADD_S: Final = 600.0
+"""Default timeout for adding a member, which first gets a copy of the whole store."""
+CHANGE_S: Final = 30.0
+_ELECTION_S: Final = 3.0
+"""How long to wait for a leader: longer than an election, but short enough to report a lost majority soon."""
+_POLL_INTERVAL_S: Final = 0.05
+
+_HOST: Final = re.compile(r"[A-Za-z0-9._:%-]+")
+
+
+class MembersResource(Resource):
+    """GET `/v1/members`: list the members as the leader sees them."""
+
+    @reports("[the members and their state](#members)", document(schemas.Members), right="any")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        respond(req, resp, {"members": await _members(req.store)})
+
+    on_head = on_get
+
+
+class MembersAdminResource(MembersResource):
+    """Adds POST and DELETE.
+
+    POST `?node_id=…&address=host:port` adds a member; with `replaces=…` it replaces one. DELETE `?node_id=…` removes
+    a member.
+    """
+
+    @manages("[add a member](#members)", "node_id", "address", "replaces")
+    async def on_post(self, req: Request, resp: Response) -> None:
+        query = req.query()
+        node_id, address = query.text("node_id"), query.text("address")
+        timeout_s = _timeout_s(query, ADD_S)
+        if old := query.text("replaces"):
+            await self._replace(req.store, old, node_id, address, timeout_s)
+        else:
+            check_member("node_id", node_id, "address", address)
+            await _wait_for_leader(req.store)
+            await add_member(req.store, Member(node_id, address), timeout_s=timeout_s)
+        resp.status = 204
+
+    async def _replace(self, store: Store, old: str, node_id: str, address: str, timeout_s: float) -> None:
+        """Add the new member, then remove `old`, so that the data is never on fewer members than before. The list of
+        members shows which steps are left, so an interrupted request can be repeated."""
+        clock = asyncio.get_running_loop().time
+        end = clock() + timeout_s
+        known = _voters(await _members(store))
+        if old == node_id:
+            raise InvalidRequest(
+                f"{old} cannot replace itself; a node that lost its disk needs a new id",
+                code="bad_parameter",
+            )
+        if old not in known and node_id not in known:
+            raise InvalidRequest(f"{old} is not a member; the members are {', '.join(known)}", code="no_such_member")
+        address = address or known.get(node_id) or known[old]
+        check_member("node_id", node_id, "address", address)
+        await _wait_for_leader(store)
+        await store.add_member(Member(node_id, address), timeout_s=timeout_s)
+        if old in _voters(await _members(store)):  # a repeated request may have removed it already
+            if too_few := await _too_few_without(old, store):
+                raise Unavailable(
+                    f"{node_id} was added, but {old} was not removed: {too_few}. Restart them, then retry"
+                )
+            await store.remove_member(old, timeout_s=max(end - clock(), 1.0))
+
+    @manages("remove a member", "node_id", "force")
+    async def on_delete(self, req: Request, resp: Response) -> None:
+        query = req.query()
+        node_id, force, timeout_s = query.text("node_id"), query.flag("force"), _timeout_s(query, CHANGE_S)
+        if not node_id:
+            raise InvalidRequest("give the member to remove: ?node_id=…", code="bad_parameter")
+        await remove_member(req.store, node_id, force=force, timeout_s=timeout_s)
+        resp.status = 204
+
+
+class LeaderResource(Resource):
+    """POST `/v1/leader`: transfer leadership to `?node_id=…`, or to the member with the most complete log."""
+
+    @manages("transfer leadership", "node_id")
+    async def on_post(self, req: Request, resp: Response) -> None:
+        query = req.query()
+        await _wait_for_leader(req.store)
+        await req.store.transfer_leadership(query.text("node_id") or None, timeout_s=_timeout_s(query, CHANGE_S))
+        resp.status = 204
+
+
+class SettingsResource(Resource):
+    """GET: show the replicated settings. PUT: change those in the document, at one log entry on all members."""
+
+    @reports("[the replicated settings](#settings)", document(schemas.Settings), right="admin")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        respond(req, resp, {"settings": (await req.store.status())["settings"]})
+
+    on_head = on_get
+
+    @writes("change settings", NO_CONTENT, "timeout_s", body={JSON: dict[str, int], MSGPACK: None}, right="admin")
+    async def on_put(self, req: Request, resp: Response) -> None:
+        timeout_s = req.timeout_s
+        await req.propose(commands.settings(await read_document(req)), timeout_s=timeout_s)
+        resp.status = 204
+
+
+class UpgradeResource(Resource):
+    """POST `/v1/upgrade`: raise the store to the newest format, if all members read it."""
+
+    @writes(
+        "[finish an upgrade](clustering.md#restart-upgrade)",
+        Answer(204, {}, ("Raftkv-Format",)),
+        "timeout_s",
+        right="admin",
+    )
+    async def on_post(self, req: Request, resp: Response) -> None:
+        timeout_s = req.timeout_s
+        await req.store.audit({"event": "upgrade_request"})
+        await req.propose(commands.format_6(), timeout_s=timeout_s)
+        resp.set_header("raftkv-format", "6")
+        resp.status = 204
+
+
+async def add_member(store: Store, member: Member, *, timeout_s: float) -> None:
+    """Add a member. Raises InvalidRequest if another member has the same address, as only one of them could run."""
+    for each in await _members(store):
+        if each["address"] == member.address and each["node_id"] != member.node_id:
+            raise InvalidRequest(
+                f"{each['node_id']} is already the member at {member.address}; nothing was changed. To replace it by "
+                f"{member.node_id}, use `raftkv members replace {each['node_id']} {member.node_id}`",
+                code="address_taken",
+            )
+    await store.add_member(member, timeout_s=timeout_s)
+
+
+async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: float) -> None:
+    """Remove a member. Unless `force` is set, raises InvalidRequest if the remaining ones cannot form a majority."""
+    await _wait_for_leader(store)
+    if not force and (too_few := await _too_few_without(node_id, store)):
+        raise InvalidRequest(
+            f"nothing was changed: {too_few}. Restart or remove them first, or force the removal: `raftkv members "
+            f"remove {node_id} --force`, or force=true over HTTP",
+            code="too_few_left",
+        )
+    await store.remove_member(node_id, timeout_s=timeout_s)
+
+
+async def _wait_for_leader(store: Store) -> None:
+    """Raise Unavailable if no leader appears in the time of an election, since no change can succeed without one."""
+    clock = asyncio.get_running_loop().time
+    end = clock() + _ELECTION_S
+    while not (await store.status()).get("leader"):
+        if clock() >= end:
+            away = [each["node_id"] for each in await _members(store) if each["reachable"] is False]
+            raise Unavailable(
+                f"nothing was changed: no leader, with {', '.join(away) or 'no member'} away. A change needs a "
+                "majority: restart these nodes or, if they are lost for good, run `raftkv recover` on a survivor"
+            )
+        await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+async def _members(store: Store) -> Members:
+    return cast("Members", msgspec.to_builtins(list(await store.members())))
+
+
+def _voters(found: Members) -> dict[str, str]:
+    """The addresses of the voting members by node id."""
+    return {each["node_id"]: each["address"] for each in found if each["role"] != "learner"}
+
+
+def _timeout_s(query: Query, default_s: float) -> float:
+    return query.seconds("timeout_s") or default_s
+
+
+async def _too_few_without(node_id: str, store: Store) -> str:
+    """Explain why the remaining members could not form a majority. Returns "" if they could, if none would remain, or
+    if `node_id` is not a voting member."""
+    found = await _members(store)
+    left = [each for each in found if each["node_id"] != node_id and each["role"] != "learner"]
+    away = [each["node_id"] for each in left if each["reachable"] is False]
+    if not left or len(left) == len(found) or len(left) - len(away) > len(left) // 2:
+        return ""
+    return (
+        f"without {node_id}, {len(left) - len(away)} of {len(left)} members would be reached, too few for a "
+        f"majority (unreachable: {', '.join(away)})"
+    )
+
+
+def check_member(id_name: str, node_id: str, address_name: str, address: str) -> None:
+    """Raise InvalidRequest if the id or the address is invalid. `id_name`, `address_name`: the parameters' names."""
+    if not re.fullmatch(NODE_ID_PATTERN, node_id):
+        raise InvalidRequest(
+            f"{id_name} must have 1 to 64 letters, digits, dots, dashes and underscores", code="bad_parameter"
+        )
+    try:
+        parsed = Address.parse(address)
+    except ValueError as error:
+        raise InvalidRequest(f"{address_name}: {error}", code="bad_parameter") from None
+    if parsed.port <= 0 or not _HOST.fullmatch(parsed.host) or parsed.is_wildcard or _is_reserved(parsed.host):
+        raise InvalidRequest(
+            f"{address_name}: members cannot connect to {address!r}; give a reachable host and port",
+            code="bad_parameter",
+        )
+
+
+def _is_reserved(host: str) -> bool:
+    """Whether the address is unfit for a member: multicast, or link-local like a cloud's metadata service."""
+    try:
+        ip = ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return ip.is_link_local or ip.is_multicast

@@ -1,0 +1,70 @@
+"""`GET /v1/backup` and `POST /v1/compact` on the management listener: copy the data, and drop its history."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+
+from falcon.asgi import Response
+
+from raftkv_core import commands
+from raftkv_core.errors import RequestError
+from raftkv_core.interfaces.transport import Store
+from raftkv_core.values import Status
+from raftkv_server.frontend import raise_for_status
+from raftkv_server.frontend.requests import open_backup
+from raftkv_transport_http_falcon.api.description import Answer, document, reads, writes
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import OCTETS, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.connections.exchange import FINITE
+from raftkv_transport_http_falcon.problems import from_error
+
+__all__ = ["BackupResource", "CompactResource"]
+
+
+class BackupResource(Resource):
+    """GET only. After a failure the connection is closed before the end of the body, so that clients notice."""
+
+    @reads("[download a backup](#backup-and-compaction)", Answer(200, {OCTETS: None}), "stale", right="admin")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        parts = _backup_parts(req.store, stale=req.query().flag("stale"))
+        await anext(parts)  # raises while the status can still say why
+        resp.content_type = OCTETS
+        resp.set_header("Cache-Control", "no-store")
+        req.scope[FINITE] = True
+        resp.stream = parts
+
+
+async def _backup_parts(store: Store, *, stale: bool) -> AsyncGenerator[bytes, None]:
+    """Yield b"" once the backup has begun, then its bytes."""
+    async with open_backup(store, stale=stale) as backup:
+        yield b""
+        try:
+            async for chunk in backup.chunks():
+                yield chunk
+        except RequestError as error:
+            raise from_error(error) from error
+
+
+class CompactResource(Resource):
+    """POST only. It may be repeated: a history that is already shorter is no error."""
+
+    @writes(
+        "[drop the history](#backup-and-compaction)",
+        document(schemas.Revision),
+        *("revision.oldest", "timeout_s"),
+        right="admin",
+    )
+    async def on_post(self, req: Request, resp: Response) -> None:
+        wants_msgpack(req)  # raises 406 before anything is dropped
+        revision, timeout_s = req.query().number("revision"), req.timeout_s
+        if revision is None:
+            revision = (await req.store.get_many([], timeout_s=timeout_s))[1].revision
+        outcome = await req.store.propose(commands.compact(revision), timeout_s=timeout_s)
+        if outcome.status != Status.COMPACTED:
+            raise_for_status(outcome)
+        with suppress(RequestError):  # it is done, whether or not this read succeeds
+            await req.store.get_many([], timeout_s=timeout_s)  # now storage shows it, to watches and stale reads
+        respond(req, resp, {"revision": revision})

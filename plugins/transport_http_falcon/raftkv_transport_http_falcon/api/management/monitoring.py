@@ -1,0 +1,142 @@
+"""Endpoints for operators and their tools: status, health, metrics, version."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+from falcon import HTTP_503
+from falcon.asgi import Response
+
+import raftkv_core
+from raftkv_core.errors import RequestError
+from raftkv_core.interfaces.transport import Store
+from raftkv_transport_http_falcon.api.description import Answer, Operation, document, reports, text
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import TEXT, respond
+from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.metrics import exposition
+
+__all__ = [
+    "ClusterResource",
+    "HealthResource",
+    "LiveResource",
+    "MetricsResource",
+    "ReadyResource",
+    "StatusResource",
+    "VersionResource",
+]
+
+
+async def _reasons(store: Store) -> tuple[bool, list[str]]:
+    """Return whether the node is ready, with its alarms, or the reasons why it is not."""
+    try:
+        status = await store.status()
+    except RequestError as error:
+        return False, [str(error)]
+    ready = bool(status.get("ready"))
+    return ready, [str(reason) for reason in status.get("alarms" if ready else "reasons", ())]
+
+
+class StatusResource(Resource):
+    """GET `/v1/status`: the node's status."""
+
+    @reports("[the node's status](#status-health-metrics)", document(schemas.Status), right="any")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        respond(req, resp, await req.store.status())
+
+    on_head = on_get
+
+
+class ClusterResource(Resource):
+    """GET `/v1/cluster`: every member's state, and the findings of `raftkv doctor`."""
+
+    @Operation(
+        "[the cluster's health](health.md#over-http)",
+        "metrics",
+        (document(schemas.Cluster),),
+        ("statuses",),
+        errors=frozenset({406}),
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        from raftkv_client.health import Survey, report  # noqa: PLC0415 - a node starts beside any client
+
+        with_statuses = req.query().flag("statuses")
+        statuses, members = await asyncio.gather(req.store.statuses(), req.store.members())
+        found = report(Survey(self._service.config.node.id, statuses, msgspec.to_builtins(list(members))))
+        settings = self._service.settings
+        if settings.management_bind and req.store.whoami()["admin"]:
+            found["management_url"] = f"http{'s' * bool(settings.tls_cert_file)}://{settings.management_bind}"
+        respond(req, resp, {**found, "statuses": statuses} if with_statuses else found)
+
+
+class LiveResource(Resource):
+    """GET `/livez`: this process answers. It ignores the node's state, as restarting this process would not help."""
+
+    @reports("whether this process answers", text(), right="open")
+    async def on_get(self, _req: Request, resp: Response) -> None:
+        resp.content_type = TEXT
+        resp.data = b"ok\n"
+
+    on_head = on_get
+
+
+class ReadyResource(Resource):
+    """GET `/readyz`: whether the node is ready; with `?verbose`, one line per check."""
+
+    @Operation("whether the node is ready", "open", (text(), text(503)), ("verbose",))
+    async def on_get(self, req: Request, resp: Response) -> None:
+        verbose = req.query().flag("verbose")
+        ready, reasons = await _reasons(self._service.node)
+        resp.content_type = TEXT
+        if not ready:
+            resp.status = HTTP_503
+        if not verbose:
+            why = "; ".join(reasons)
+            resp.text = f"ok{', but ' if why else ''}{why}\n" if ready else f"not ready: {why or 'no reason given'}\n"
+            return
+        lines = ["[+]http ok", "[+]node ok" if ready else "[-]node not ready"]
+        lines += [f"[{'!' if ready else '-'}]{reason}" for reason in reasons]
+        resp.text = "\n".join([*lines, "readyz check passed" if ready else "readyz check failed", ""])
+
+    on_head = on_get
+
+
+class HealthResource(Resource):
+    """GET `/health`: whether the node is ready, in etcd's format."""
+
+    @reports(
+        "the same in etcd's format", document(schemas.Health), document(schemas.Health, status=503), right="open"
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        ready, reasons = await _reasons(self._service.node)
+        answer: dict[str, Any] = {"health": "true" if ready else "false"}
+        if not ready:
+            resp.status = HTTP_503
+            answer["reason"] = "; ".join(reasons)
+        respond(req, resp, answer)
+
+    on_head = on_get
+
+
+class VersionResource(Resource):
+    """GET `/version`: the versions of the release and the API."""
+
+    @reports("the versions of the release and the API", document(schemas.Version), right="any")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        respond(req, resp, {"version": raftkv_core.__version__, "api": "v1"})
+
+
+class MetricsResource(Resource):
+    """GET `/metrics`: the counters of all workers and the node's metrics, for Prometheus."""
+
+    @reports("metrics for Prometheus", Answer(200, {"*/*": None}), right="metrics")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        try:
+            status = await req.store.status()
+        except RequestError:
+            status = None
+        content_type, resp.data = exposition(self._service.counters, status, req.text_field(b"accept"))
+        resp.content_type = content_type

@@ -1,0 +1,117 @@
+"""`/v1/names` and `/v1/can`: manage users, their rights and their tokens, for `raftkv token`.
+`/v1/whoami` tells any caller its own."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from falcon.asgi import Response
+
+from raftkv_server.auth import Administration
+from raftkv_transport_http_falcon.api.description import document, reads, reports, writes
+from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.answers import JSON, MSGPACK, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.messages.documents import read_document
+from raftkv_transport_http_falcon.api.messages.requests import Query, Request
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.problems import Problem
+
+__all__ = ["CanResource", "UserResource", "UsersResource", "WhoamiResource"]
+
+_FLAGS: Final = ("admin", "metrics", "subject")
+
+
+class UsersResource(Resource):
+    """GET: list the users."""
+
+    @reads("[list names](#names-and-rights) with their rights", document(schemas.Names), right="admin")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        req.query()
+        respond(req, resp, await Administration(req.store).list())
+
+    on_head = on_get
+
+
+class UserResource(Resource):
+    """POST: create a user or add to it. DELETE: remove it, or parts of it."""
+
+    @writes(
+        "create a name, or add rights or a token to it",
+        document(schemas.NameChanged),
+        body={JSON: schemas.Grant, MSGPACK: None},
+        right="admin",
+    )
+    async def on_post(self, req: Request, resp: Response, caller: bytes) -> None:
+        req.query()
+        wants_msgpack(req)  # raises 406 before a token is made that nobody would see
+        try:
+            grant = msgspec.convert(await read_document(req) if req.body() else {}, schemas.Grant)
+        except msgspec.ValidationError as error:
+            fields = ", ".join(schemas.Grant.__struct_fields__)
+            raise Problem(400, "malformed_body", f"{error}; the fields are {fields}") from None
+        respond(req, resp, await Administration(req.store).add(_text(caller), **msgspec.structs.asdict(grant)))
+
+    @writes(
+        "remove a name, or parts of it", document(schemas.NameChanged), "id", "read", "write", *_FLAGS, right="admin"
+    )
+    async def on_delete(self, req: Request, resp: Response, caller: bytes) -> None:
+        wants_msgpack(req)  # raises 406 before anything is removed
+        respond(req, resp, await Administration(req.store).remove(_text(caller), **_parts(req)))
+
+
+class CanResource(Resource):
+    """GET: whether a user has a right."""
+
+    @reads(
+        "whether a name has a right",
+        document(schemas.Allowed),
+        "name.caller",
+        "right",
+        "key",
+        errors={404},
+        right="admin",
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        query = req.query()
+        name, right, key = (query.get(each) or b"" for each in ("name", "right", "key"))
+        respond(req, resp, await Administration(req.store).can(_text(name), _text(right), key))
+
+    on_head = on_get
+
+
+class WhoamiResource(Resource):
+    """GET: the caller's own name and rights."""
+
+    @reports("[the caller's own name and rules](#names-and-rights)", document(schemas.Caller), right="any")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        req.query()
+        respond(req, resp, req.store.whoami())
+
+    on_head = on_get
+
+
+def _parts(req: Request) -> dict[str, Any]:
+    """Read which parts of a user to remove.
+
+    Raises Problem 400 for a parameter that selects nothing, because a request without parts removes the whole user.
+    """
+    parts: dict[str, Any] = {"read": [], "write": []}
+    for pair in req.scope["query_string"].split(b"&"):  # one by one, because rules may be repeated
+        query = Query(pair, req.limits)
+        for name, value in query:
+            selected = query.flag(name) if name in _FLAGS else _text(value)
+            if not selected:
+                raise Problem(400, "bad_parameter", f"{name} selects nothing; give it a value, or leave it out")
+            if name in ("read", "write"):
+                parts[name].append(selected)
+            elif parts.setdefault("token_id" if name == "id" else name, selected) != selected:
+                raise Problem(400, "repeated_parameter", f"the parameter {name!r} is given twice")
+    return parts
+
+
+def _text(raw: bytes) -> str:
+    try:
+        return raw.decode()
+    except UnicodeDecodeError:
+        raise Problem(400, "bad_parameter", "names and rules must be UTF-8 text") from None

@@ -1,0 +1,1 @@
+"""Reads requests and encodes answers, for all routes."""

@@ -1,0 +1,72 @@
+"""`raftkv doctor`: checks every member, and says what to do about each finding."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from itertools import groupby
+from typing import Any, Final
+
+import typer
+
+from raftkv_client.cli.asking import Config, Connect, Json, client_command
+from raftkv_client.cli.cluster.surveying import ask_every_url, ask_locally
+from raftkv_client.cli.printing import printable
+from raftkv_client.health import Finding, Survey, report
+
+__all__ = ["doctor"]
+
+_COLOURS: Final = {"critical": "red", "warning": "yellow", "note": None}
+_INDENT: Final = 10
+_PATIENCE_S: Final = 60.0
+"""For members that are checking their files, which takes a second on an idle machine."""
+
+
+@client_command
+def doctor(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
+    """Check every member, and say what to do about each finding.
+
+    Each member checks whether it could start from its present files, and connect to
+    the others with them. Also looks at quorum, lag, digests, disks, certificates,
+    listeners, releases and each URL. Exits with 0 if nothing needs action, and with 1
+    if something does or could not be checked. All checks need an admin's token.
+    """
+    survey, more = _finished(lambda: (ask_locally(context, config), []) if config else ask_every_url(connect))
+    found = report(survey, more, needs_all=True)
+    if as_json:
+        typer.echo(json.dumps(found, indent=2))
+    else:
+        _print_findings(found["findings"])
+        typer.echo(printable(_verdict(found)))
+    if found["state"] != "ok":
+        raise typer.Exit(1)
+
+
+def _finished(ask: Callable[[], tuple[Survey, list[Finding]]]) -> tuple[Survey, list[Finding]]:
+    """Ask again while a member is still checking. Each question waits up to two seconds for that."""
+    deadline = time.monotonic() + _PATIENCE_S
+    while (found := ask())[0].checking and time.monotonic() < deadline:
+        time.sleep(0.1)
+    return found
+
+
+def _print_findings(findings: list[dict[str, Any]]) -> None:
+    """Print a remedy once below all findings that share it."""
+    for (remedy, command), group in groupby(findings, lambda finding: (finding["remedy"], finding["command"])):
+        for finding in group:
+            label = typer.style(finding["severity"].ljust(_INDENT), fg=_COLOURS[finding["severity"]], bold=True)
+            typer.echo(f"{label}{printable(finding['summary'])}")
+        typer.echo(f"{' ' * _INDENT}{printable(remedy)}{':' if command else '.'}")
+        if command:
+            typer.secho(f"{' ' * _INDENT}  {printable(command)}", bold=True)
+        typer.echo()
+
+
+def _verdict(found: dict[str, Any]) -> str:
+    count = sum(finding["severity"] != "note" for finding in found["findings"])
+    verdict = {0: "nothing needs action", 1: "1 finding needs action"}.get(count, f"{count} findings need action")
+    members = found["members"]
+    if not members:
+        return verdict
+    return f"checked {sum(member['answered'] for member in members)} of {len(members)} members: {verdict}"

@@ -1,0 +1,242 @@
+"""`raftkv members`: lists and changes the members of a cluster, through the management listener of any node."""
+
+from __future__ import annotations
+
+import json
+import time
+from functools import partial
+from typing import Annotated, Any, Final
+from urllib.parse import urlencode
+
+import typer
+
+from raftkv_client.cli.asking import MANAGEMENT_URL, MOVED_URL, Config, Connect, Json, document, management_command
+from raftkv_client.cli.cluster.newcomer import Newcomer
+from raftkv_client.cli.cluster.surveying import ask_locally, suggesting_config
+from raftkv_client.cli.printing import print_result, print_table, progress
+from raftkv_client.cli.progress_bar import progress_bar
+from raftkv_client.errors import InvalidRequest, OutcomeUnknown, Unavailable
+
+__all__ = ["app"]
+
+Members = list[dict[str, Any]]
+
+ADD_S: Final = 600.0
+"""How long a new member may make no progress, by default; also the timeout of each request to add it."""
+CHANGE_S: Final = 30.0
+_CORRECT_FILES: Final = (
+    "Now correct cluster.members in every node's file: a restore needs it. `raftkv doctor` prints the line, and "
+    "warns until that node's next restart."
+)
+_RETRY_INTERVAL_S: Final = 2.0
+_GRACE_S: Final = 5.0
+"""How much longer than the node itself the command waits for a change."""
+
+app = typer.Typer(name="members", help="The members of a cluster.", no_args_is_help=False)
+
+NodeId = Annotated[str, typer.Argument(help="The member's node id.", show_default=False)]
+Timeout = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the change.", min=0.001)]
+AddTimeout = Annotated[
+    float | None,
+    typer.Option(
+        "--timeout",
+        help=f"Seconds to wait for the change; default: until the new node makes no progress for {ADD_S:g} seconds.",
+        min=0.001,
+        show_default=False,
+    ),
+]
+
+
+def _read_members(connect: Connect) -> Members:
+    with connect() as db:
+        return list(db.ask("GET", "/v1/members", read=document)["members"])
+
+
+def _change(connect: Connect, method: str, path: str, timeout_s: float, **parameters: str) -> None:
+    """Request a change. Raises the node's error."""
+    target = f"{path}?{urlencode({**parameters, 'timeout_s': f'{timeout_s:g}'})}"
+    try:
+        with connect(timeout=timeout_s + _GRACE_S) as db:
+            db.ask_once(method, target)
+    except InvalidRequest as error:
+        if error.code not in ("method_not_allowed", "not_found"):
+            raise
+        raise InvalidRequest(
+            "this address does not accept changes of members; use a management address ([transport.http] "
+            f"management_bind), as in --url {MANAGEMENT_URL}"
+        ) from error
+
+
+def _example(connect: Connect, command: str) -> Connect:
+    """Add an example with --url to the error for an unreachable node."""
+    return partial(connect, example=f"raftkv members {command} --url {MOVED_URL}")
+
+
+@app.callback(invoke_without_command=True)
+@management_command
+def members(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
+    """Show the members of a cluster, and change them. Works with any node."""
+    if context.invoked_subcommand is None:
+        list_members(connect, context, config=config, as_json=as_json)
+        return
+    for parameter in context.command.params:
+        source = context.get_parameter_source(parameter.name or "")
+        if source is not None and source.name == "COMMANDLINE":
+            command = context.invoked_subcommand
+            raise InvalidRequest(
+                f"write {parameter.opts[0]} after the command: raftkv members {command} … {parameter.opts[0]} …"
+            )
+
+
+def list_members(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
+    """Show the members with their roles, whether they are reachable, and how far they are behind."""
+    with suggesting_config("members"):
+        found = ask_locally(context, config).members if config else _read_members(_example(connect, "list"))
+    if as_json:
+        typer.echo(json.dumps(found, indent=2))
+        return
+    columns = ("node_id", "address", "role", "reachable", "match_index", "lag")
+    rows = [[_shown(each[name]) for name in columns] for each in found]
+    print_table(rows, ("node", "address", "role", "reachable", "match index", "lag"))
+
+
+app.command("list")(management_command(list_members))
+
+
+def _shown(value: Any) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, int):
+        return f"{value:,}"
+    return "-" if value is None else str(value)
+
+
+@app.command()
+@management_command
+def add(
+    connect: Connect,
+    node_id: NodeId,
+    address: Annotated[
+        str, typer.Argument(help="Address at which other members reach it, host:port.", show_default=False)
+    ],
+    *,
+    as_json: Json = False,
+    timeout: AddTimeout = None,
+) -> None:
+    """Add a node, started with an empty data directory and without bootstrap.
+
+    The node first gets a copy of the data, and then becomes a voting member.
+    The command waits for a node that is still starting. Nodes with JOIN_ADDR
+    add themselves.
+    """
+    connect = _example(connect, f"add {node_id} {address}")
+    _admit(connect, timeout, node_id=node_id, address=address)
+    print_result({"added": node_id}, f"{node_id} is a member", as_json=as_json)
+
+
+@app.command("replace")
+@management_command
+def replace_member(
+    connect: Connect,
+    old: Annotated[str, typer.Argument(help="The member to replace, running or not.", show_default=False)],
+    new: Annotated[str, typer.Argument(help="The node id of the new member.", show_default=False)],
+    address: Annotated[
+        str,
+        typer.Argument(
+            help="Address at which other members reach it, host:port; default: that of OLD.", show_default=False
+        ),
+    ] = "",
+    *,
+    as_json: Json = False,
+    timeout: AddTimeout = None,
+) -> None:
+    """Replace a member by a new node, for example after a disk failure.
+
+    Start NEW with an empty data directory and without bootstrap. It gets a copy
+    of the data and becomes a voting member, and then OLD is removed. If this is
+    interrupted, run the same command again. A NEW that is already a member at
+    another address is refused.
+    """
+    connect = _example(connect, f"replace {old} {new} {address}".strip())
+    _check_newcomer(old, new, address, _read_members(connect))
+    _admit(connect, timeout, node_id=new, replaces=old, **({"address": address} if address else {}))
+    text = f"{new} has replaced {old}; never start a node on the data directory of {old} again\n{_CORRECT_FILES}"
+    print_result({"added": new, "removed": old}, text, as_json=as_json)
+
+
+def _admit(connect: Connect, timeout_s: float | None, **parameters: str) -> None:
+    """Add a member. Retries until the timeout, as the new node may still be starting; every step can be repeated, and
+    a copy goes on meanwhile."""
+    with connect():  # fails at once if the address is wrong
+        pass
+    began, left_s = time.monotonic(), timeout_s or ADD_S
+    with progress_bar(f"adding {parameters['node_id']}") as show:
+        newcomer = Newcomer(parameters["node_id"], connect, show)
+        with newcomer.watched():
+            while True:
+                try:
+                    return _change(connect, "POST", "/v1/members", left_s, **parameters)
+                except (Unavailable, OutcomeUnknown) as error:
+                    end = newcomer.advanced_at + ADD_S if timeout_s is None else began + timeout_s
+                    if not error.retryable or time.monotonic() + _RETRY_INTERVAL_S >= end:
+                        raise
+                    newcomer.say(f"error {error}", f"{error}; retrying")
+                time.sleep(_RETRY_INTERVAL_S)
+                left_s = max(end - time.monotonic(), 0.001)
+
+
+def _check_newcomer(old: str, new: str, address: str, found: Members) -> None:
+    """Raise InvalidRequest if NEW is already a member, unless the same replacement was interrupted: then it is at
+    ADDRESS, or at OLD's by default."""
+    known = {each["node_id"]: each["address"] for each in found if each["role"] != "learner"}
+    if new not in known or known[new] == (address or known.get(old)):
+        return
+    again = f"if this replacement was interrupted, add the address: replace {old} {new} {known[new]}"
+    if old in known:
+        raise InvalidRequest(
+            f"{new} is already a member, so it cannot replace {old}; nothing was changed. To remove {old} without a "
+            f"replacement, use `raftkv members remove {old}`; {again}"
+        )
+    raise InvalidRequest(
+        f"{new} is already a member and {old} is not; nothing was changed. Give the old member first; {again}"
+    )
+
+
+@app.command()
+@management_command
+def remove(
+    connect: Connect,
+    node_id: NodeId,
+    *,
+    force: Annotated[
+        bool, typer.Option("--force", help="Remove it even if the remaining members cannot form a majority.")
+    ] = False,
+    as_json: Json = False,
+    timeout: Timeout = CHANGE_S,
+) -> None:
+    """Remove a member for good; its node id cannot be used again. A leader first hands over to another member."""
+    connect = _example(connect, f"remove {node_id}")
+    with progress(f"removing {node_id}"):
+        _change(connect, "DELETE", "/v1/members", timeout, node_id=node_id, **({"force": "true"} if force else {}))
+    text = f"{node_id} is no longer a member; stop it, and never start a node on its data directory again"
+    print_result({"removed": node_id}, f"{text}\n{_CORRECT_FILES}", as_json=as_json)
+
+
+@app.command()
+@management_command
+def transfer(
+    connect: Connect,
+    node_id: Annotated[
+        str,
+        typer.Argument(help="The next leader; default: the member with the most complete log.", show_default=False),
+    ] = "",
+    *,
+    as_json: Json = False,
+    timeout: Timeout = CHANGE_S,
+) -> None:
+    """Make another member the leader. No writes are lost."""
+    connect = _example(connect, f"transfer {node_id}".strip())
+    with progress("transferring leadership"):
+        _change(connect, "POST", "/v1/leader", timeout, **({"node_id": node_id} if node_id else {}))
+    text = f"leadership was transferred{f' to {node_id}' if node_id else ''}"
+    print_result({"leader": node_id or None}, text, as_json=as_json)

@@ -1,0 +1,108 @@
+"""Follows a node that is being added, for `raftkv members add` and `replace`."""
+
+from __future__ import annotations
+
+import math
+import sys
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+import typer
+
+from raftkv_client.cli.asking import Connect, document
+from raftkv_client.cli.cluster.surveying import ask_node
+from raftkv_client.cli.printing import printable
+from raftkv_client.cli.progress_bar import ShowProgress, copy_text
+from raftkv_client.errors import ClientError
+from raftkv_client.health.copies import copy_to
+
+__all__ = ["Newcomer"]
+
+_POLL_INTERVAL_S: Final = 0.3
+_SURVEY_INTERVAL_S: Final = 1.0
+_REPEAT_S: Final = 30.0
+
+
+class Newcomer:
+    """Shows how far a new member is: as a bar on a terminal, and elsewhere as a line for each step, which is repeated
+    with new figures now and then."""
+
+    def __init__(self, node_id: str, connect: Connect, show: ShowProgress) -> None:
+        self._node_id = node_id
+        self._connect = connect
+        self._show = show
+        self._showing = threading.Lock()
+        self._printed = ("", "", 0.0)
+        """The step, text and time of the last line."""
+        self._copy: Mapping[str, Any] | None = None
+        self._surveyed_at = -math.inf
+        self._done_bytes, self._lag = 0, math.inf
+        self.advanced_at = time.monotonic()
+        """When it last came further than ever before."""
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        done = threading.Event()
+
+        def watch() -> None:
+            while not done.wait(_POLL_INTERVAL_S):
+                with suppress(ClientError):  # the change reports its own errors
+                    self._look()
+
+        watching = threading.Thread(target=watch)
+        watching.start()
+        try:
+            yield
+        finally:
+            done.set()
+            watching.join()
+
+    def say(self, step: str, text: str) -> None:
+        if sys.stderr.isatty():
+            self._draw(0, 0, text)
+            return
+        last_step, last_text, printed_at = self._printed
+        if step != last_step or (text != last_text and time.monotonic() >= printed_at + _REPEAT_S):
+            self._printed = step, text, time.monotonic()
+            typer.echo(printable(text), err=True)
+
+    def _draw(self, done: int, total: int, title: str) -> None:
+        with self._showing:  # the command's thread and the watching one both draw
+            self._show(done, total, title)
+
+    def _look(self) -> None:
+        node_id = self._node_id
+        with self._connect() as db:
+            members = db.ask("GET", "/v1/members", read=document)["members"]
+        member = next((each for each in members if each["node_id"] == node_id), None)
+        if member is None or member["role"] != "learner":
+            return
+        if member["match_index"] and member["lag"] is not None:
+            self._note(self._done_bytes, member["lag"])
+            self.say("log", f"{node_id}: {member['lag']:,} entries behind")
+        elif (copy := self._read_copy()) is not None:
+            self._note(copy["done_bytes"], self._lag)
+            if sys.stderr.isatty() and not copy["lacking_bytes"]:
+                self._draw(copy["done_bytes"], copy["total_bytes"], f"copying to {node_id}")
+            else:
+                self.say("room" if copy["lacking_bytes"] else "figures", f"{node_id}: {copy_text(copy)}")
+        elif not member["reachable"] and not self._done_bytes:
+            self.say("silent", f"{node_id}: no answer yet at {member['address']}; is it running?")
+        elif not self._done_bytes:
+            self.say("copy", f"{node_id}: copying the store")
+
+    def _read_copy(self) -> Mapping[str, Any] | None:
+        """Ask all members, but no more often than the leader learns something new."""
+        if time.monotonic() >= self._surveyed_at + _SURVEY_INTERVAL_S:
+            self._surveyed_at, self._copy = time.monotonic(), None
+            with suppress(ClientError), self._connect() as db:  # a token that only lets nodes join may not ask
+                self._copy = copy_to(ask_node(db), self._node_id)
+        return self._copy
+
+    def _note(self, done_bytes: int, lag: float) -> None:
+        if done_bytes > self._done_bytes or lag < self._lag:
+            self.advanced_at = time.monotonic()
+        self._done_bytes, self._lag = max(self._done_bytes, done_bytes), min(self._lag, lag)

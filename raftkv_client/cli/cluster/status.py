@@ -1,0 +1,87 @@
+"""`raftkv status`: the state of a cluster, as one of its nodes sees it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import typer
+
+from raftkv_client.cli.asking import Config, Connect, client_command
+from raftkv_client.cli.cluster.surveying import ask_locally, ask_node, suggesting_config
+from raftkv_client.cli.printing import print_table, printable
+from raftkv_client.cli.progress_bar import copy_text
+from raftkv_client.health import report, size
+
+__all__ = ["status"]
+
+
+@client_command
+def status(
+    connect: Connect,
+    context: typer.Context,
+    *,
+    config: Config = None,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print the node's whole status as JSON, with the rest under `cluster`.")
+    ] = False,
+) -> None:
+    """Show the cluster: its members with role, lag, release and disk, and what is wrong."""
+    if config:
+        survey = ask_locally(context, config)
+    else:
+        with suggesting_config("status"), connect() as db:
+            survey = ask_node(db)
+    found = report(survey)
+    if as_json:
+        typer.echo(json.dumps({**survey.own, "cluster": found}, indent=2))
+        return
+    print_table(_facts(survey.own))
+    if found["members"]:
+        typer.echo()
+        rows = [_row(member, member["node_id"] in survey.away) for member in found["members"]]
+        print_table(rows, ("member", "address", "role", "state", "lag", "release", "used", "free"))
+    for member in found["members"]:
+        if copy := member["copy"]:
+            typer.echo(printable(f"{member['node_id']}: {copy_text(copy)}"))
+    if found["state"] != "ok":
+        typer.echo()
+        print_table(
+            [(each["severity"].upper(), each["summary"]) for each in found["findings"] if each["severity"] != "note"]
+        )
+        typer.echo("`raftkv doctor` says what to do.")
+
+
+def _facts(own: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """The most important facts of the asked node's status."""
+    reasons = "; ".join(own.get("reasons", ()))
+    state = "ready" if own.get("ready") else f"not ready: {reasons or 'no reason given'}"
+    facts = [
+        ("cluster", f"{own.get('cluster_name')} {own.get('cluster_id')}"),
+        ("leader", f"{own.get('leader') or 'none'} in term {own.get('term')}"),
+        ("node", f"{own.get('node_id')}, {own.get('role')}, {state}"),
+        ("revision", f"{own.get('revision')} (history from {own.get('compacted_revision')})"),
+        ("applied index", str(own.get("applied_index"))),
+        ("digest", str(own.get("digest"))),
+        ("storage", str(own.get("storage"))),
+        ("consensus", str(own.get("consensus"))),
+        ("version", f"{own.get('version')} {own.get('commit', '')}".strip()),
+    ]
+    if "format" in own:
+        facts.append(("format", str(own["format"])))
+    if python := own.get("python"):  # missing from nodes of the first release
+        facts.append(("python", f"{python['version']}, {'' if python['optimised'] else 'un'}optimised build"))
+    return facts
+
+
+def _row(member: Mapping[str, Any], is_away: bool) -> list[str]:
+    if is_away:
+        state = "AWAY"
+    elif member["answered"]:
+        state = "ready" if member["ready"] else "not ready"
+    else:
+        state = "connected" if member["reachable"] else "-"
+    lag = "-" if member["lag"] is None or is_away else f"{member['lag']:,}"
+    space = ["-" if member[name] is None else size(member[name]) for name in ("used_bytes", "free_bytes")]
+    return [member["node_id"], member["address"], member["role"] or "-", state, lag, member["release"] or "-", *space]

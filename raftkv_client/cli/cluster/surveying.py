@@ -1,0 +1,172 @@
+"""Collects the members' statuses for `raftkv status` and `doctor`: at one URL, at all, or with --config."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, cast
+
+import typer
+
+from raftkv_client.cli.asking import CliClient, Connect, document
+from raftkv_client.connections.wire import NotSent, Response
+from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, RequestError, Unavailable
+from raftkv_client.health import Finding, Survey
+
+__all__ = ["ask_every_url", "ask_locally", "ask_node", "suggesting_config"]
+
+Local = Callable[[Path], tuple[str, dict[str, Any], list[Any]]]
+"""Returns the first fields of a `Survey` from the node with this configuration. Only the server can do that, so it
+passes this function as the object of the command's context."""
+
+NO_LEADER: Final = "names_unconfirmed"
+"""The code with which a node without a leader refuses tokens."""
+
+
+def ask_locally(context: typer.Context, config: Path) -> Survey:
+    """Ask the node on this machine through its socket. Raises Unavailable if it does not run."""
+    if context.obj is None:
+        raise InvalidRequest("--config needs the server, 0.1.3 or newer, on the node's machine; use --url here")
+    return Survey(*cast(Local, context.obj)(config))
+
+
+@contextmanager
+def suggesting_config(command: str) -> Iterator[None]:
+    """If a node without a leader refuses the token, name the way that needs none. With several URLs, the last error
+    is often that of a node that is down."""
+    try:
+        yield
+    except Unavailable as error:
+        if error.code not in (NO_LEADER, "unreachable"):
+            raise
+        remedy = f"without a leader, run `raftkv {command} --config FILE` on a member's machine"
+        raise Unavailable(f"{error}; {remedy}", code=error.code) from error
+
+
+def ask_node(db: CliClient, *, needs_right: bool = False) -> Survey:
+    """Ask one node about all members. If the node is too old for that, or the caller lacks the right `metrics` and
+    `needs_right` is not set, the survey has only that node's status and the list of members."""
+    try:
+        found = db.ask("GET", "/v1/cluster?statuses=true", read=document)
+    except RequestError as error:
+        if error.code != "not_found" and (needs_right or not isinstance(error, Forbidden)):
+            raise
+        status, members = (db.ask("GET", path, read=document) for path in ("/v1/status", "/v1/members"))
+        return Survey(status["node_id"], {status["node_id"]: status}, members["members"], has_asked_all=False)
+    return Survey(found["asked"], found["statuses"], found["members"])
+
+
+def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
+    """Ask each URL for its node's status, and the best of these nodes about all members. Also returns what is wrong
+    with the URLs. If no node sends its status, raises an error, preferably that of a node that answered."""
+    answers = _statuses_by_url(connect)
+    statuses = {url: answer for url, answer in answers.items() if not isinstance(answer, ClientError)}
+    errors = {url: answer for url, answer in answers.items() if isinstance(answer, ClientError)}
+    findings = [_failed(url, error, _why_not_ready(connect, url, error)) for url, error in errors.items()]
+    if not statuses:
+        if not any(_has_no_leader(error) for error in errors.values()):
+            error = min(errors.values(), key=lambda each: isinstance(each, Unavailable))
+            if isinstance(error, Unavailable) and len(errors) > 1:
+                raise Unavailable(f"all {len(errors)} URLs fail; {error}", code=error.code) from error
+            raise error
+        summary = "no node that answers has a leader: writes and default reads fail, and tokens cannot be checked"
+        remedy = (
+            "Start the nodes that are down, and give them a few seconds to elect a leader. To see more without a "
+            "token, ask on a member's machine"
+        )
+        quorum = Finding("quorum", "critical", None, summary, remedy, "raftkv doctor --config FILE")
+        return Survey("", {}, []), [quorum, *findings]
+    histories = Counter(status.get("history_id") for status in statuses.values())
+
+    def rank(url: str) -> tuple[int, bool, bool]:
+        status = statuses[url]
+        return histories[status.get("history_id")], bool(status["leader"]), "older_members" in status
+
+    best = max(statuses, key=rank)
+    try:
+        with connect(url=best) as db:
+            survey = ask_node(db, needs_right=True)
+    except Unavailable as error:  # it has failed just now, and what it said before still counts
+        findings.append(_failed(best, error))
+        own = statuses[best]
+        survey = Survey(own["node_id"], {own["node_id"]: own}, own["members"], has_asked_all=False)
+    merged = dict(survey.statuses)
+    for url, status in statuses.items():
+        if stranger := _stranger(url, status, survey):
+            findings.append(stranger)
+        elif not merged.get(status["node_id"]):
+            merged[status["node_id"]] = status
+    return survey._replace(statuses=merged), findings
+
+
+def _statuses_by_url(connect: Connect) -> dict[str, dict[str, Any] | ClientError]:
+    """Ask all URLs at the same time, each once."""
+    found: dict[str, dict[str, Any] | ClientError] = {}
+
+    def ask(url: str) -> None:
+        try:
+            with connect(url=url) as db:
+                found[url] = _status_of(db.ask_once("GET", "/v1/status"))
+        except ClientError as error:
+            found[url] = error
+
+    urls = list(dict.fromkeys(connect().urls))
+    threads = [threading.Thread(target=ask, args=(url,), daemon=True) for url in urls]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return {url: found[url] for url in urls}
+
+
+def _status_of(answer: Response) -> dict[str, Any]:
+    with suppress(ValueError):
+        found = document(answer)
+        if isinstance(found, dict) and {"node_id", "leader"} <= found.keys():
+            return found
+    raise ClientError("the answer is not the status of a RaftKV node")
+
+
+def _has_no_leader(error: ClientError) -> bool:
+    return isinstance(error, RequestError) and error.code == NO_LEADER
+
+
+def _why_not_ready(connect: Connect, url: str, error: ClientError) -> str:
+    """Return what a node that refuses tokens tells everybody, such as for whom it waits; "" if nothing."""
+    if _has_no_leader(error):
+        with suppress(ClientError, ValueError, KeyError), connect(url=url) as db:
+            return str(json.loads(db.exchange_once("GET", "/health").body)["reason"])
+    return ""
+
+
+def _failed(url: str, error: ClientError, reason: str = "") -> Finding:
+    remedy = (
+        "Wait if that node is starting; otherwise start it, or repair its listener. If it is no member any more, "
+        "take its URL out of RAFTKV_URL"
+    )
+    if _has_no_leader(error):
+        summary = f"the node at {url} has no contact with a leader, so it refuses tokens{reason and f' ({reason})'}"
+        remedy = "It serves again once it reaches a leader"
+    elif isinstance(error, Unavailable) and isinstance(error.__cause__, NotSent):
+        summary = f"nothing answers at {url} ({error.__cause__})"
+    else:
+        summary = str(error) if url in str(error) else f"{url}: {error}"
+    return Finding("url", "warning", None, summary, remedy)
+
+
+def _stranger(url: str, status: dict[str, Any], survey: Survey) -> Finding | None:
+    """Return a finding unless the node at `url` is a member of the surveyed cluster."""
+    node_id, history_id = status["node_id"], status.get("history_id")
+    if history_id and history_id != survey.own.get("history_id"):
+        summary = f"{node_id} at {url} belongs to another cluster or history than {survey.asked}, with other data"
+        remedy = "Clients must not use both. Take the wrong URL out of RAFTKV_URL, or stop that node"
+        return Finding("url", "critical", None, summary, remedy)
+    if survey.members and all(member["node_id"] != node_id for member in survey.members):
+        remedy = "If it was removed, stop it and take its URL out of RAFTKV_URL. If it is new, add it"
+        command = f"raftkv members add {node_id} HOST:PORT"
+        return Finding("url", "warning", None, f"{node_id} at {url} is not a member", remedy, command)
+    return None

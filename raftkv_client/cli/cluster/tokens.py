@@ -1,0 +1,216 @@
+"""`raftkv token`: names, their rights and their tokens.
+
+Each command asks the management listener of any node. With --config it uses the socket of a node on this machine
+instead, which needs no token; that is how the first admin gets one. Only the server can do that, so it passes
+a `Local` function as the object of the command's context.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Annotated, Any, Final, cast
+from urllib.parse import urlencode
+
+import typer
+
+from raftkv_client.cli.asking import MOVED_URL, Config, Connect, Json, document, management_command
+from raftkv_client.cli.cluster.rules import team_rules, warning_for
+from raftkv_client.cli.past import parse_duration
+from raftkv_client.cli.printing import print_result, print_table, printable
+from raftkv_client.errors import InvalidRequest, OutcomeUnknown
+from raftkv_client.steps.operations import quoted
+
+__all__ = ["app"]
+
+_TIMEOUT_S: Final = 45.0
+"""A node waits up to 30 s for the other members to confirm a removal."""
+
+app = typer.Typer(name="token", help="Give callers names, rights and tokens.", no_args_is_help=True)
+
+Local = Callable[[Path, Callable[[Any], Awaitable[dict[str, Any]]]], Any]
+"""Runs a call on the `Administration` of the node with this configuration, and returns its answer."""
+
+Name = Annotated[str, typer.Argument(help="The caller's name.", show_default=False)]
+Read = Annotated[
+    list[str] | None,
+    typer.Option("--read", help="The right to read a key, or a prefix with *; repeatable.", show_default=False),
+]
+Write = Annotated[
+    list[str] | None,
+    typer.Option("--write", help="Like --read, plus the right to write; repeatable.", show_default=False),
+]
+Team = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--team",
+        help="The right to write the keys, locks, elections and semaphores whose names begin with TEAM/; repeatable.",
+        metavar="TEAM",
+        show_default=False,
+    ),
+]
+Admin = Annotated[bool, typer.Option("--admin", help="The right to do everything.")]
+Metrics = Annotated[bool, typer.Option("--metrics", help="The right to read /metrics and the cluster's health.")]
+
+
+@app.command()
+@management_command
+def add(
+    connect: Connect,
+    context: typer.Context,
+    name: Name,
+    *,
+    team: Team = None,
+    read: Read = None,
+    write: Write = None,
+    admin: Admin = False,
+    metrics: Metrics = False,
+    subject: Annotated[
+        str,
+        typer.Option("--subject", help="The common name of its client certificate.", show_default=False),
+    ] = "",
+    expires: Annotated[
+        str | None,
+        typer.Option("--expires", help="How long the new token lasts, such as 12h or 90d.", show_default="for ever"),
+    ] = None,
+    no_token: Annotated[bool, typer.Option("--no-token", help="Only add rights; make no new token.")] = False,
+    config: Config = None,
+    as_json: Json = False,
+) -> None:
+    """Create a name or add rights to it, and print a new token.
+
+    The token is shown only this once. Standard output has nothing else, so it can
+    go straight into a token file. The name's earlier tokens stay valid.
+    """
+    given: dict[str, Any] = {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
+    given |= {"admin": admin, "metrics": metrics, "subject": subject, "token": not no_token}
+    if expires is not None:
+        given["ttl_s"] = parse_duration(expires)
+    if config:
+        done = _local(context)(config, lambda users: users.add(name, **given))
+    else:
+        done = _ask(connect, "POST", f"/v1/names/{quoted(name)}", json.dumps(given).encode())
+    for warning in filter(None, map(warning_for, dict.fromkeys([*(read or []), *(write or [])]))):
+        typer.echo(f"warning: {printable(warning)}", err=True)
+    if not (no_token or as_json):
+        until = f", valid until {_moment(done['expires'])}" if "expires" in done else ""
+        typer.echo(f"{name} has a new token with the id {done['id']}{until}; it is shown only once", err=True)
+    print_result(done, done["token"] or f"{name} is updated", as_json=as_json)
+    if late := done["unconfirmed"]:
+        typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it works there once they catch up", err=True)
+
+
+@app.command("list")
+@management_command
+def list_names(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
+    """Show all names with their rights, and the ids of their tokens."""
+    found = _local(context)(config, lambda users: users.list()) if config else _ask(connect, "GET", "/v1/names")
+    if as_json:
+        typer.echo(json.dumps(found["names"], indent=2))
+    elif found["names"]:
+        print_table([_row(each) for each in found["names"]], ("name", "rights", "tokens"))
+    else:
+        typer.echo("there are no names yet; `raftkv token add` makes one", err=True)
+
+
+def _row(known: dict[str, Any]) -> tuple[str, str, str]:
+    rights = [right for right in ("admin", "metrics") if known[right]]
+    rights += [f"{right} {shlex.quote(rule)}" for right in ("write", "read") for rule in known[right]]
+    tokens = [*map(_describe_token, known["tokens"])]
+    if known["subject"]:
+        tokens.append(f"certificate of {shlex.quote(known['subject'])}")
+    return known["name"], ", ".join(rights) or "-", ", ".join(tokens) or "-"
+
+
+def _describe_token(token: dict[str, Any]) -> str:
+    until = f", until {_moment(token['expires'])}" if "expires" in token else ""
+    return f"{token['id']} ({time.strftime('%Y-%m-%d', time.gmtime(token['created']))}{until})"
+
+
+def _moment(time_s: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_s))
+
+
+@app.command()
+@management_command
+def remove(
+    connect: Connect,
+    context: typer.Context,
+    name: Name,
+    *,
+    token_id: Annotated[
+        str | None, typer.Option("--id", help="A token's id, from `raftkv token list`.", show_default=False)
+    ] = None,
+    team: Team = None,
+    read: Read = None,
+    write: Write = None,
+    admin: Admin = False,
+    metrics: Metrics = False,
+    subject: Annotated[bool, typer.Option("--subject", help="The name's certificate.")] = False,
+    config: Config = None,
+    as_json: Json = False,
+) -> None:
+    """Remove a name with all its tokens, or only the parts that the options select.
+
+    Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
+    """
+    if token_id == "":  # most likely an unset shell variable, which must not remove the whole name
+        raise InvalidRequest("--id is empty; give a token's id, or leave the option out to remove the whole name")
+    given: dict[str, Any] = {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
+    given |= {"admin": admin, "metrics": metrics, "subject": subject}
+    if config:
+        done = _local(context)(config, lambda users: users.remove(name, token_id=token_id or "", **given))
+    else:
+        parts = {key: "true" if part is True else part for key, part in {"id": token_id, **given}.items() if part}
+        options = urlencode(parts, doseq=True, errors="surrogateescape")
+        done = _ask(connect, "DELETE", f"/v1/names/{quoted(name)}?{options}".removesuffix("?"))
+    print_result(
+        done, f"removed from {name}" if token_id or any(given.values()) else f"{name} is removed", as_json=as_json
+    )
+    if late := done["unconfirmed"]:
+        raise OutcomeUnknown(
+            f"the change is stored, but not confirmed by {', '.join(late)}; they may allow the old access until they "
+            "catch up. Check them with `raftkv members`"
+        )
+
+
+@app.command()
+@management_command
+def can(
+    connect: Connect,
+    context: typer.Context,
+    name: Name,
+    right: Annotated[str, typer.Argument(help="read, write, admin or metrics.", show_default=False)],
+    key: Annotated[str, typer.Argument(help="The key, for read and write.", show_default=False)] = "",
+    *,
+    config: Config = None,
+    as_json: Json = False,
+) -> None:
+    """Say whether a name has a right, and by which rule. Exit code 1 if it does not."""
+    if config:
+        found = _local(context)(config, lambda users: users.can(name, right, os.fsencode(key)))
+    else:
+        asked = {"name": name, "right": right, **({"key": key} if key else {})}
+        found = _ask(connect, "GET", f"/v1/can?{urlencode(asked, errors='surrogateescape')}")
+    rule = f", by the rule {printable(shlex.quote(found['rule']))}" if found["rule"] else ""
+    print_result(found, f"yes{rule}" if found["allowed"] else "no", as_json=as_json)
+    if not found["allowed"]:
+        raise typer.Exit(1)
+
+
+def _ask(connect: Connect, method: str, target: str, body: bytes = b"") -> Any:
+    """Return a node's answer. Changes are sent only once: a repeated `add` would make a token that nobody sees."""
+    with connect(timeout=_TIMEOUT_S, example=f"raftkv token list --url {MOVED_URL}") as db:
+        return (
+            db.ask(method, target, read=document) if method == "GET" else document(db.ask_once(method, target, body))
+        )
+
+
+def _local(context: typer.Context) -> Local:
+    if context.obj is None:
+        raise InvalidRequest("--config needs the server, 0.1.3 or newer, on the node's machine; use --url here")
+    return cast(Local, context.obj)

@@ -1,0 +1,1 @@
+"""The commands for keys, their history, and files of them."""

@@ -1,0 +1,165 @@
+"""`raftkv cp` and `mv`: copy or rename a key, or all keys of a folder."""
+
+from __future__ import annotations
+
+import os
+from typing import Annotated, Any, NamedTuple
+
+import typer
+
+from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
+from raftkv_client.cli.difference import Difference, difference_row, print_differences
+from raftkv_client.cli.formats.contents import key_name
+from raftkv_client.cli.keyspace import syncing
+from raftkv_client.cli.printing import print_result, progress
+from raftkv_client.errors import ClientError, InvalidRequest
+from raftkv_client.values import Entry, octets
+
+__all__ = ["cp", "mv"]
+
+Source = Annotated[str, typer.Argument(help="A key, or a folder, which ends with /.", show_default=False)]
+Destination = Annotated[str, typer.Argument(help="The new name, or a folder to put the key in.", show_default=False)]
+Prefix = Annotated[bool, typer.Option("--prefix", help="Take both names as prefixes, whatever they end with.")]
+Overwrite = Annotated[bool, typer.Option("--overwrite", help="Replace keys that have another value.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would change, and write nothing.")]
+
+
+class _Names(NamedTuple):
+    source: bytes
+    destination: bytes
+    is_prefix: bool
+
+
+@client_command
+def cp(
+    connect: Connect,
+    source: Source,
+    destination: Destination,
+    *,
+    prefix: Prefix = False,
+    overwrite: Overwrite = False,
+    dry_run: DryRun = False,
+    as_json: Json = False,
+) -> None:
+    """Copy a key or a folder, as of one revision.
+
+    Keys with a lease are refused. Up to 1,024 keys and 2 MiB are one transaction.
+    More are written in parts; after a failure, run the command again.
+    """
+    names = _names(source, destination, prefix=prefix)
+    with connect() as db:
+        _execute(db, names, moves=False, overwrite=overwrite, dry_run=dry_run, as_json=as_json)
+
+
+@client_command
+def mv(
+    connect: Connect,
+    source: Source,
+    destination: Destination,
+    *,
+    prefix: Prefix = False,
+    overwrite: Overwrite = False,
+    dry_run: DryRun = False,
+    as_json: Json = False,
+) -> None:
+    """Rename a key or a folder.
+
+    Each key is written and removed in one transaction, and only if nobody has
+    changed it meanwhile. Keys with a lease are refused. Up to 512 keys and 2 MiB
+    are one transaction. More are moved in parts; after a failure, run the command
+    again.
+    """
+    names = _names(source, destination, prefix=prefix)
+    with connect() as db:
+        _execute(db, names, moves=True, overwrite=overwrite, dry_run=dry_run, as_json=as_json)
+
+
+def _names(source: str, destination: str, *, prefix: bool) -> _Names:
+    """Resolve the arguments. Raises InvalidRequest."""
+    old, new = os.fsencode(source), os.fsencode(destination)
+    if not (old and new):
+        raise InvalidRequest("neither the source nor the destination may be empty")
+    is_prefix = prefix or old.endswith(b"/")
+    if not prefix and is_prefix and not new.endswith(b"/"):
+        raise InvalidRequest(f"{key_name(old)} is a folder, so give one as destination: {key_name(new + b'/')}")
+    if not is_prefix and new.endswith(b"/"):
+        new += old.rpartition(b"/")[2]
+    if old == new or (is_prefix and (old.startswith(new) or new.startswith(old))):
+        raise InvalidRequest(f"{key_name(old)} and {key_name(new)} overlap; choose a destination outside the source")
+    return _Names(old, new, is_prefix)
+
+
+def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_run: bool, as_json: bool) -> None:
+    with progress("comparing"):
+        plan = _plan(db, names, moves=moves, overwrite=overwrite)
+    done, count = "moved" if moves else "copied", len(plan.writes)
+    summary = f"{count:,} key{'s' * (count != 1)} {'would be ' * dry_run}{done}"
+    summary += f", {plan.unchanged:,} already there" if plan.unchanged else ""
+    result: dict[str, Any] = {done: count, "unchanged": plan.unchanged, "revision": plan.revision}
+    if not plan.fits_one_transaction:
+        typer.echo("this takes several transactions, and readers see the states between them", err=True)
+    if dry_run:
+        if as_json:
+            result["differences"] = [difference_row(each) for each in plan.differences]
+        else:
+            print_differences(plan.differences)
+        print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
+        return
+    with progress("writing") as report:
+        revision, transactions = syncing.apply(db, plan, is_guarded=True, report=report)
+    parts = f" in {transactions:,} transactions" if transactions > 1 else ""
+    result |= {"revision": revision, "transactions": transactions}
+    print_result(result, f"{summary}{parts}, revision {revision}", as_json=as_json)
+    if moves and names.is_prefix and list(db.range(names.source, limit=1, keys_only=True)):
+        raise ClientError(f"another client created keys in {key_name(names.source)} meanwhile; run the command again")
+
+
+def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> syncing.Plan:
+    """Read both sides, and check all keys before any is written. Raises ClientError."""
+    sources = {
+        names.destination + octets(entry.key)[len(names.source) :]: entry for entry in _read_sources(db, names)
+    }
+    longest = max(sources, key=len)
+    if len(longest) > syncing.LONG_KEY_BYTES_MAX:
+        raise InvalidRequest(
+            f"the key {key_name(longest)} would have more than {syncing.LONG_KEY_BYTES_MAX} bytes; choose a shorter "
+            "destination"
+        )
+    stored, revision = syncing.read_keys(db, sources)
+    if leased := [entry for entry in (*sources.values(), *stored.values()) if entry.lease]:
+        raise ClientError(
+            f"{_some(leased)} a lease or a time to live, so nothing was changed. Wait until it ends, or put the key "
+            "again without one"
+        )
+    same = {
+        key
+        for key, entry in stored.items()
+        if (entry.value, entry.content_type) == (sources[key].value, sources[key].content_type)
+    }
+    if not overwrite and (others := [entry for key, entry in stored.items() if key not in same]):
+        raise ClientError(f"{_some(others)} another value, so nothing was changed. Pass --overwrite to replace it")
+    writes = []
+    for key, entry in sources.items():
+        if moves or key not in same:
+            before, changed = (stored[key].value, stored[key].revision) if key in stored else (None, 0)
+            options = {"content_type": entry.content_type}
+            writes.append(
+                syncing.Write(Difference(key, before, entry.value), changed, options, entry if moves else None)
+            )
+    return syncing.Plan(writes, len(sources) - len(writes), 0, revision)
+
+
+def _read_sources(db: CliClient, names: _Names) -> list[Entry]:
+    if names.is_prefix:
+        if entries := list(db.range(names.source)):
+            return entries
+        raise ClientError(f"no key begins with {key_name(names.source)}; nothing was changed")
+    if entry := db.get(names.source):
+        return [entry]
+    raise ClientError(f"{key_name(names.source)}: the key does not exist; for a folder, end both names with /")
+
+
+def _some(entries: list[Entry]) -> str:
+    """Begin a sentence about what these keys have."""
+    others = len(entries) - 1
+    return f"{key_name(octets(entries[0].key))} {f'and {others:,} more have' if others else 'has'}"

@@ -1,0 +1,175 @@
+"""`raftkv history` and `revert`: see what happened to keys, and take it back."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import deque
+from typing import Annotated, Any, Final
+
+import typer
+
+from raftkv_client.cli.asking import CliClient, Connect, Json, JsonLines, client_command
+from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
+from raftkv_client.cli.keyspace.keys import Key
+from raftkv_client.cli.past import format_time, resolve_revision
+from raftkv_client.cli.printing import one_line, print_result, print_table, printable, progress
+from raftkv_client.connections.wire import document
+from raftkv_client.errors import ClientError, Compacted
+from raftkv_client.steps.batches import PAGE, change_of
+from raftkv_client.steps.history import Version, check_room
+from raftkv_client.steps.operations import query, quoted
+from raftkv_client.values import Change, octets, put_octets
+
+__all__ = ["history", "revert"]
+
+_VALUE_LETTERS_MAX: Final = 60
+
+
+@client_command
+def history(
+    connect: Connect,
+    key: Key,
+    *,
+    prefix: Annotated[
+        bool, typer.Option("--prefix", help="List the changes of all keys that begin with this.")
+    ] = False,
+    limit: Annotated[
+        int | None,
+        typer.Option("--limit", help="Maximum number of versions; default: all.", min=1, show_default=False),
+    ] = None,
+    as_json: JsonLines = False,
+) -> None:
+    """List the kept versions of a key, newest first; for a folder/, the changes of its keys.
+
+    Long values are shortened: --json and `raftkv get --revision` show them whole.
+    Exit code 1 if there is no version.
+    """
+    with connect() as db:
+        versions = [] if prefix else db.history(os.fsencode(key), limit=limit)
+        if prefix or (key.endswith("/") and not versions):
+            _print_folder(key, _folder_changes(db, os.fsencode(key), limit), as_json=as_json)
+            return
+    if not versions:
+        raise ClientError(
+            f"the key {key!r} has no version in the kept history; older ones are only in backups. For a folder, "
+            "end the name with /"
+        )
+    if as_json:
+        for version in versions:
+            typer.echo(json.dumps(_version_row(version)))
+        return
+    rows = [
+        (str(revision), format_time(time) if time else "-", writer or "-", _excerpt(value))
+        for revision, value, time, writer in versions
+    ]
+    print_table(rows, ("revision", "time", "writer", "value"))
+
+
+def _folder_changes(db: CliClient, prefix: bytes, limit: int | None) -> list[Change]:
+    """Return the kept changes of the keys with a prefix, newest first."""
+
+    def ask_compacted() -> int:
+        return int(
+            db.ask("GET", f"/v1/history/{quoted(prefix or b'/')}?limit=1", read=document)["compacted_revision"]
+        )
+
+    def ask_changes(after: int | None) -> Any:
+        return db.ask("GET", f"/v1/changes{query(prefix=prefix, after=after, limit=PAGE)}", read=document)
+
+    changes: deque[Change] = deque(maxlen=limit)
+    after, newest = ask_compacted(), ask_changes(None)["revision"]
+    while after < newest:
+        try:
+            page = ask_changes(after)
+        except Compacted:  # a busy store compacts at each write, so get ahead of it
+            changes.clear()
+            after += 2 * max(1, ask_compacted() - after)
+        else:
+            changes.extend(map(change_of, page["changes"]))
+            after = page["revision"]
+    return [*reversed(changes)]
+
+
+def _print_folder(folder: str, changes: list[Change], *, as_json: bool) -> None:
+    if not changes:
+        raise ClientError(f"no key below {folder!r} changed in the kept history; older changes are only in backups")
+    versions = [
+        (each.key, Version(each.revision, each.value if each.type == "put" else None, None, "")) for each in changes
+    ]
+    if as_json:
+        for key, version in versions:
+            row = _version_row(version)
+            put_octets(row, "key", octets(key))
+            typer.echo(json.dumps(row))
+    else:
+        rows = [(str(version.revision), printable(key), _excerpt(version.value)) for key, version in versions]
+        print_table(rows, ("revision", "key", "value"))
+
+
+def _version_row(version: Version) -> dict[str, Any]:
+    row: dict[str, Any] = {"type": "delete" if version.value is None else "put", "revision": version.revision}
+    if version.time:
+        row["time"] = version.time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    if version.writer:
+        row["writer"] = version.writer
+    if version.value is not None:
+        put_octets(row, "value", version.value)
+    return row
+
+
+def _excerpt(value: bytes | None) -> str:
+    if value is None:
+        return "(deleted)"
+    text = one_line(value, f"({len(value):,} bytes of binary data)")
+    return text if len(text) <= _VALUE_LETTERS_MAX else f"{text[:_VALUE_LETTERS_MAX]}..."
+
+
+@client_command
+def revert(
+    connect: Connect,
+    prefix: Annotated[str, typer.Argument(help="Keys that begin with this; '' for all keys.", show_default=False)],
+    *,
+    to: Annotated[
+        str,
+        typer.Option(
+            "--to", metavar="REVISION|TIME", help='A revision, or a time such as "10 min ago".', show_default=False
+        ),
+    ],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the difference.")] = False,
+    yes: Yes = False,
+    as_json: Json = False,
+) -> None:
+    """Bring keys back to an older state, as a new change.
+
+    Shows the difference and asks first. Fails if a key with the prefix is created,
+    changed or deleted meanwhile. Keys with leases are left alone.
+    """
+    with connect() as db:
+        revision = int(to) if to.isascii() and to.isdigit() else resolve_revision(db, None, to)
+        assert revision is not None
+        with progress("comparing"):
+            plan = db.plan_revert(os.fsencode(prefix), revision)
+        differences = [Difference(octets(key), current, old) for key, current, old in plan.changes]
+        print_differences(differences, err=as_json)
+        for key in plan.leased:
+            typer.echo(f"{printable(key)} is left alone, because it has or had a lease", err=True)
+        check_room(plan)
+        if plan.transactions > 1:
+            typer.echo(
+                f"This takes {plan.transactions:,} transactions, and readers see the states between them. If one "
+                "fails, run the command again for the rest.",
+                err=True,
+            )
+        counts, revision = count_differences(differences), plan.revision
+        summary = ", ".join(f"{count:,} {what}" for what, count in counts.items())
+        if not differences:
+            summary = "nothing to revert"
+        elif dry_run:
+            summary = f"dry run: {summary}"
+        else:
+            confirm(f"Revert to revision {plan.to} ({summary})?", yes=yes)
+            with progress("reverting"):
+                revision = db.revert(plan, in_parts=True)
+    result = {**counts, "leased": len(plan.leased), "to": plan.to, "revision": revision}
+    print_result(result, f"{summary}, revision {revision}", as_json=as_json)

@@ -1,0 +1,202 @@
+"""Brings many keys into the store, from a file or another folder: finds what differs, and writes only that.
+
+plan = compare(db, place(contents, b"app/", prune=False, allow_empty=False), prune_prefix=None)
+revision, transactions = apply(db, plan, is_guarded=False, report=print)
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftkv_client import transactions
+from raftkv_client.cli.asking import CliClient
+from raftkv_client.cli.difference import Difference
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, check_prefix, key_name
+from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, RequestError
+from raftkv_client.steps.bulk import PART, TOO_LARGE
+from raftkv_client.transactions import Compare, Operation
+from raftkv_client.values import Entry, octets
+
+__all__ = ["LONG_KEY_BYTES_MAX", "Plan", "Write", "apply", "compare", "place", "read_keys"]
+
+# The store's limits. With them, a file is refused before its first part is written.
+LONG_KEY_BYTES_MAX: Final = 4 << 10
+LARGE_VALUE_BYTES_MAX: Final = 3 << 19
+TXN_OPERATIONS_MAX: Final = 1_024
+COMMAND_BYTES_MAX: Final = 2 << 20
+
+
+class Write(NamedTuple):
+    """The change of one key. `revision`: of its last change when it was compared; 0 if it did not exist."""
+
+    difference: Difference
+    revision: int
+    options: Mapping[str, Any] = {}
+    source: Entry | None = None
+    """For a move: the key to remove in the same transaction."""
+
+    @property
+    def differences(self) -> list[Difference]:
+        source = self.source
+        return [self.difference, Difference(octets(source.key), source.value, None)] if source else [self.difference]
+
+    def guards(self) -> list[Compare]:
+        """Return the conditions that hold as long as nobody has changed its keys."""
+        seen = [(self.difference.key, self.revision)]
+        if self.source:
+            seen.append((octets(self.source.key), self.source.revision))
+        return [transactions.compare(key, "mod_revision", "=", revision) for key, revision in seen]
+
+    def operations(self) -> list[Operation]:
+        # As text, control characters would take six bytes each, and valid values could be too large to send.
+        return [
+            transactions.delete(key)
+            if value is None
+            else {"op": "put", "key_base64": _base64(key), "value_base64": _base64(value), **self.options}
+            for key, _before, value in self.differences
+        ]
+
+
+def _base64(data: bytes) -> str:
+    return b64encode(data).decode()
+
+
+class Plan(NamedTuple):
+    """What an import, a copy or a move will do. Pruned keys come last, so a failure between parts loses no key."""
+
+    writes: list[Write]
+    unchanged: int
+    leased: int
+    """Keys that are left alone, because they have a lease in the file, or in the store if the import prunes."""
+    revision: int
+
+    @property
+    def differences(self) -> list[Difference]:
+        return [each for write in self.writes for each in write.differences]
+
+    @property
+    def fits_one_transaction(self) -> bool:
+        """Whether it does by the limits of every store; the settings of this one may be lower."""
+        return _fitting(self.writes, 0, TXN_OPERATIONS_MAX) == len(self.writes)
+
+
+def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) -> dict[bytes, Row]:
+    """Return the rows by their keys in the store, and add notes to `contents`. Raises BadFile."""
+    if prune and contents.maybe_cut:
+        raise BadFile(f"--prune needs a whole file, and this may have broken off: {contents.maybe_cut}")
+    if not (contents.rows or allow_empty) and (prune or contents.format is not Format.ndjson):
+        raise BadFile(
+            "it is empty: it has no keys. If an export wrote it, that export may have failed; otherwise pass "
+            f"--allow-empty{', which lets --prune remove all keys' * prune}"
+        )
+    if prefix and contents.rows and not contents.format.is_relative:
+        outside = [row for row in contents.rows if not row.key.startswith(prefix)]
+        if not outside:
+            contents.notes.append(f"all keys begin with {key_name(prefix)} already, so it was not added again")
+            prefix = b""
+        elif prune and len(outside) < len(contents.rows):
+            raise BadFile(
+                f"some keys begin with {key_name(prefix)}, but {key_name(outside[0].key)} does not; for --prune, "
+                "export that prefix alone",
+                outside[0].line,
+            )
+    check_prefix(prefix)
+    rows: dict[bytes, Row] = {}
+    for row in contents.rows:
+        key = prefix + row.key
+        if not key or (not row.key and not contents.format.is_relative):
+            raise BadFile("a value has an empty key; give it one", row.line)
+        if len(key) > LONG_KEY_BYTES_MAX:
+            raise BadFile(f"the key {key_name(key)} has more than {LONG_KEY_BYTES_MAX} bytes; shorten it", row.line)
+        if len(row.value) > LARGE_VALUE_BYTES_MAX:
+            raise BadFile(
+                f"the value of {key_name(key)} has more than {LARGE_VALUE_BYTES_MAX:,} bytes; split it", row.line
+            )
+        if (first := rows.setdefault(key, row)).value != row.value:
+            where = f" on line {first.line}" if first.line else ""
+            raise BadFile(f"{key_name(row.key)} already has another value{where}; remove one", row.line)
+    return rows
+
+
+def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | None) -> Plan:
+    """Compare rows with the store. Keys under `prune_prefix` that are not among them are to be removed."""
+    stored, revision = _read(db, rows, prune_prefix)
+    writes, unchanged, leased = [], 0, 0
+    for key, row in sorted(rows.items()):
+        entry = stored.pop(key, None)
+        options = {"content_type": entry.content_type if entry else "", **row.options}
+        expires = "ttl_s" in options
+        wanted = (row.value, options["content_type"], None)
+        if row.is_leased or (prune_prefix is not None and entry and entry.lease and not expires):
+            leased += 1
+        elif entry and not expires and (entry.value, entry.content_type, entry.lease) == wanted:
+            unchanged += 1
+        else:
+            before, changed = (entry.value, entry.revision) if entry else (None, 0)
+            writes.append(Write(Difference(key, before, row.value), changed, options))
+    for key, entry in stored.items():
+        if entry.lease:
+            leased += 1
+        else:
+            writes.append(Write(Difference(key, entry.value, None), entry.revision))
+    return Plan(writes, unchanged, leased, revision)
+
+
+def _read(db: CliClient, rows: Mapping[bytes, Row], prefix: bytes | None) -> tuple[dict[bytes, Entry], int]:
+    """Read the prefix, or else only the file's keys: the store may be much larger, and partly forbidden."""
+    if prefix is not None:
+        entries = db.range(prefix)
+        return {octets(entry.key): entry for entry in entries}, entries.revision
+    return read_keys(db, rows)
+
+
+def read_keys(db: CliClient, keys: Iterable[bytes]) -> tuple[dict[bytes, Entry], int]:
+    """Return those of the keys that exist, and the revision at which the last was read."""
+    found: list[list[Entry]] = []
+    revision = db.execute(map(transactions.get, keys), found) or db.txn().revision
+    return {octets(entry.key): entry for each in found for entry in each}, revision
+
+
+def apply(db: CliClient, plan: Plan, *, is_guarded: bool, report: Callable[[str], None]) -> tuple[int, int]:
+    """Write the plan, as one transaction if it fits. Returns the last revision and the number of transactions.
+
+    `is_guarded`: fail if a key to write has changed since it was compared. Raises ClientError.
+    """
+    revision, count, done = plan.revision, 0, 0
+    maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
+    while done < len(plan.writes):
+        part = plan.writes[done : done + _fitting(plan.writes, done, maximum)]
+        guards = [guard for each in part for guard in each.guards()] if is_guarded else []
+        try:
+            result = db.txn(guards, [operation for each in part for operation in each.operations()])
+        except RequestError as error:
+            if isinstance(error, InvalidRequest) and error.code in TOO_LARGE and len(part) > 1:
+                maximum = sum(len(each.differences) for each in part) // 2
+                continue
+            if not done:
+                raise
+            kind = OutcomeUnknown if error.outcome == "unknown" else ClientError  # others say that nothing changed
+            raise kind(f"{error}; {_stopped(done, plan)}") from error
+        if not result.succeeded:
+            raise ClientError(f"another client changed a key after it was compared; {_stopped(done, plan)}")
+        revision, count, done = result.revision, count + 1, done + len(part)
+        report(f"{done:,} of {len(plan.writes):,} changes written")
+    return revision, count
+
+
+def _stopped(done: int, plan: Plan) -> str:
+    state = f"{done:,} of {len(plan.writes):,} changes were written before" if done else "nothing was changed"
+    return f"{state}. Run the command again"
+
+
+def _fitting(writes: Sequence[Write], start: int, maximum: int) -> int:
+    """Return how many writes from `start` on go into one transaction of at most `maximum` operations."""
+    size, operations, candidates = 0, 0, writes[start : start + maximum]
+    for count, write in enumerate(candidates):
+        size += sum(len(key) + len(value or b"") for key, _before, value in write.differences)
+        operations += len(write.differences)
+        if count and (size > COMMAND_BYTES_MAX or operations > maximum):
+            return count
+    return len(candidates)

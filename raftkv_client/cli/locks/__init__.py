@@ -1,0 +1,1 @@
+"""The commands that hold a lock or a lease while they run the user's command."""

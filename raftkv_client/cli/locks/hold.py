@@ -1,0 +1,118 @@
+"""`raftkv lock` and `raftkv elect`: run a command while holding a lock or leading an election."""
+
+from __future__ import annotations
+
+import json
+import sys
+from socket import gethostname
+from typing import Annotated
+
+import typer
+
+from raftkv_client.cli.asking import CliClient, Connect, client_command, document
+from raftkv_client.cli.failures import HELD
+from raftkv_client.cli.locks.running import run
+from raftkv_client.cli.printing import printable
+from raftkv_client.client import Lock
+from raftkv_client.errors import ClientError, Held, Lost
+from raftkv_client.steps.operations import quoted
+
+__all__ = ["elect", "lock"]
+
+Command = Annotated[list[str] | None, typer.Argument(help="The command to run, after --.", show_default=False)]
+Wait = Annotated[
+    float | None,
+    typer.Option(
+        "--wait",
+        help="Seconds to wait for the lock; 0: not at all; default: without limit.",
+        min=0,
+        show_default=False,
+    ),
+]
+Ttl = Annotated[float, typer.Option("--ttl", help="Seconds after which others can take over if this machine fails.")]
+State = Annotated[bool, typer.Option("--json", help="Without a command: print holder and waiters as JSON.")]
+
+
+@client_command
+def lock(
+    connect: Connect,
+    name: Annotated[str, typer.Argument(help="The lock's name.", show_default=False)],
+    command: Command = None,
+    *,
+    wait: Wait = None,
+    ttl: Ttl = 10.0,
+    keep: Annotated[
+        bool,
+        typer.Option(
+            "--keep", help="Keep the lock after the command until --ttl is over, so that latecomers skip the job."
+        ),
+    ] = False,
+    shared: Annotated[
+        bool, typer.Option("--shared", help="Hold the lock as a reader, together with other readers.")
+    ] = False,
+    as_json: State = False,
+) -> None:
+    """Run a command on one machine at a time. Without a command, print the lock's holder.
+
+    RAFTKV_LOCK_TOKEN contains the fencing token. The exit code is that of the
+    command, or 7 if another client holds the lock. The lock is held until the
+    command and all processes it started have ended. If it cannot be renewed, they
+    get SIGTERM and then SIGKILL before others can take the lock.
+    """
+    with connect() as db:
+        if not command:
+            _print_holders(db, "locks", name, as_json=as_json)
+        else:
+            _run_while(db.lock(name, ttl=ttl, wait=wait, shared=shared), name, ttl, command, keep=keep)
+
+
+@client_command
+def elect(
+    connect: Connect,
+    name: Annotated[str, typer.Argument(help="The election's name.", show_default=False)],
+    command: Command = None,
+    *,
+    holder: Annotated[
+        str,
+        typer.Option("--as", help="The name that others see; default: this machine's host name.", show_default=False),
+    ] = "",
+    wait: Wait = None,
+    ttl: Ttl = 10.0,
+    as_json: State = False,
+) -> None:
+    """Run a command on one machine, and on another if that one fails. Without a command, print the leader.
+
+    Otherwise this works like `raftkv lock`.
+    """
+    with connect() as db:
+        if not command:
+            _print_holders(db, "elections", name, as_json=as_json)
+        else:
+            _run_while(db.elect(name, holder or gethostname(), ttl=ttl, wait=wait), name, ttl, command)
+
+
+def _print_holders(db: CliClient, kind: str, name: str, *, as_json: bool) -> None:
+    state = db.ask("GET", f"/v1/{kind}/{quoted(name)}", read=document)
+    if as_json:
+        typer.echo(json.dumps(state))
+    else:
+        for each in state["holders"]:
+            typer.echo(printable(each["holder"]))
+    if not state["holders"]:
+        raise ClientError(f"{name!r} has no holder")
+
+
+def _run_while(held: Lock, name: str, ttl: float, command: list[str], *, keep: bool = False) -> None:
+    """Raises Exit with the command's status, and Lost if the lock was lost."""
+    try:
+        with held:
+            status = run(command, {"RAFTKV_LOCK_TOKEN": str(held.token)}, lost=held.lost, ttl=ttl)
+            if keep:
+                held.keep_taken()
+    except Held as error:
+        if sys.stderr.isatty():  # cron would send a mail for each message
+            typer.echo(f"raftkv: {printable(str(error))}", err=True)
+        raise typer.Exit(HELD) from None
+    except Lost as error:
+        raise Lost(f"{name!r} was lost while the command ran: others may have held it since") from error
+    raise typer.Exit(status)

@@ -1,0 +1,79 @@
+"""`raftkv lease`: keeps a key while a command runs, for example to register a service."""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import Annotated, Final
+
+import typer
+
+from raftkv_client.cli.asking import CliClient, Connect, client_command
+from raftkv_client.cli.locks.running import run
+from raftkv_client.errors import ClientError
+
+__all__ = ["lease"]
+
+_POLL_INTERVAL_S: Final = 1.0
+
+
+@client_command
+def lease(
+    connect: Connect,
+    key: Annotated[str, typer.Argument(help="The key.", show_default=False)],
+    value: Annotated[str, typer.Argument(help="Its value.", show_default=False)],
+    command: Annotated[list[str], typer.Argument(help="The command to run, after --.", show_default=False)],
+    *,
+    ttl: Annotated[
+        float, typer.Option("--ttl", help="Seconds after which the key is removed if this machine fails.")
+    ] = 10.0,
+) -> None:
+    """Keep a key while a command runs, so that others can find the service.
+
+    If the store becomes unreachable, the command keeps running, and the key is
+    set again as soon as possible. The exit code is that of the command.
+    """
+    with connect() as db:
+        registration = _Registration(db, os.fsencode(key), os.fsencode(value), ttl)
+        try:
+            registration.begin()
+            status = run(command, {})
+        finally:
+            registration.end()
+    raise typer.Exit(status)
+
+
+class _Registration:
+    """A key that a thread sets, and sets again whenever its lease is lost."""
+
+    def __init__(self, db: CliClient, key: bytes, value: bytes, ttl: float) -> None:
+        self._db, self._key, self._value, self._ttl = db, key, value, ttl
+        self._has_begun, self._is_over = threading.Event(), threading.Event()
+        self._error: ClientError | None = None
+        self._thread = threading.Thread(target=self._keep_registered, daemon=True)
+
+    def begin(self) -> None:
+        """Return once the key is set. Raises RequestError."""
+        self._thread.start()
+        self._has_begun.wait()
+        if self._error is not None:
+            raise self._error
+
+    def end(self) -> None:
+        self._is_over.set()
+        self._thread.join()
+
+    def _keep_registered(self) -> None:
+        while not self._is_over.is_set():
+            try:
+                with self._db.lease(self._ttl) as held:
+                    self._db.put(self._key, self._value, lease=held)
+                    self._has_begun.set()
+                    while not held.lost and not self._is_over.wait(_POLL_INTERVAL_S):
+                        pass
+            except ClientError as error:
+                if not self._has_begun.is_set():
+                    self._error = error
+                    self._has_begun.set()
+                    return
+                self._is_over.wait(_POLL_INTERVAL_S)

@@ -1,0 +1,112 @@
+"""Connects to a host with several addresses, some of which may be silent, as RFC 8305 describes.
+
+The next address is tried when the previous one has failed or has not answered for a moment. Earlier attempts stay
+open, and the first connection wins. The standard library gives each address the whole timeout, and uvloop cannot race
+them. If the whole host is silent, other nodes join the race.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import select
+import socket
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftkv_client.connections.nodes import Node, Overtaken, Rivals
+
+__all__ = ["Addresses", "Race"]
+
+NEXT_S: Final = 0.25
+"""How long an address may be silent before the next one is tried too."""
+
+Addresses = Sequence[tuple[Any, Any, int, str, Any]]
+"""Addresses in the form that `getaddrinfo` returns."""
+
+
+class Race:
+    """Connection attempts to one node, and later to its rivals.
+
+    The caller waits until one of `pending` is writable, for as long as `advance` says, and then asks for the
+    `winner`. Without one, it looks up the `due_rivals` and lets them `join`. Leaving the `with` block closes all
+    other sockets.
+    """
+
+    def __init__(self, node: Node, addresses: Addresses, timeout: float, rivals: Rivals) -> None:
+        self.pending: dict[int, tuple[Node, socket.socket]] = {}
+        self._node = node
+        self._untried = list(addresses)
+        self._next = 0.0
+        self._until = time.monotonic() + timeout
+        self._rivals = rivals.without(node).nodes
+        self._rivals_at = time.monotonic() + rivals.after_s if self._rivals else math.inf
+        self._error = OSError("the host has no address")
+
+    def __enter__(self) -> Race:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for _node, sock in self.pending.values():
+            sock.close()
+
+    def advance(self) -> float:
+        """Begin the node's attempts that are due, and return the seconds to wait. Raises OSError if all have failed,
+        or the time is over."""
+        now = time.monotonic()
+        while self._untried and (now >= self._next or not self.pending):
+            self._next = now + NEXT_S
+            self.join(self._node, [self._untried.pop(0)])
+        if not self.pending:
+            raise self._error
+        if now >= self._until:
+            raise TimeoutError("timed out")
+        return max(0.0, min(self._until, self._rivals_at, self._next if self._untried else math.inf) - now)
+
+    def due_rivals(self) -> Sequence[Node]:
+        """Return the rivals, once, when the node has been silent for long enough."""
+        if time.monotonic() < self._rivals_at:
+            return ()
+        self._rivals_at = math.inf
+        return self._rivals
+
+    def join(self, node: Node, addresses: Addresses) -> None:
+        """Begin an attempt at each of these addresses."""
+        for family, kind, protocol, _name, address in addresses:
+            try:
+                sock = socket.socket(family, kind, protocol)
+            except OSError as error:  # for example, this machine has no IPv6
+                self._note(node, error)
+                continue
+            self.pending[sock.fileno()] = node, sock
+            sock.setblocking(False)
+            if (code := sock.connect_ex(address)) not in (0, errno.EINPROGRESS):
+                self._fail(sock.fileno(), code)
+
+    def winner(self, wait: float = 0.0) -> socket.socket | None:
+        """Return a socket that is connected to the node, which now belongs to the caller, or None. Blocks for up to
+        `wait` seconds. Raises Overtaken if a rival wins."""
+        ready = select.poll()
+        for number in self.pending:
+            ready.register(number, select.POLLOUT)
+        for number, _events in ready.poll(wait * 1_000):
+            node, sock = self.pending[number]
+            if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                self._fail(number, code)
+            elif node is self._node:
+                del self.pending[number]
+                return sock
+            else:
+                raise Overtaken(node)
+        return None
+
+    def _fail(self, number: int, code: int) -> None:
+        node, sock = self.pending.pop(number)
+        sock.close()
+        self._note(node, OSError(code, os.strerror(code)))
+
+    def _note(self, node: Node, error: OSError) -> None:
+        if node is self._node:
+            self._error, self._next = error, 0.0

@@ -1,0 +1,223 @@
+"""Executes steps on an event loop, with a pool of connections."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import socket
+import time
+from collections import defaultdict
+from contextlib import suppress
+from typing import TypeVar, cast
+
+from raftkv_client.connections.addresses import Addresses, Race
+from raftkv_client.connections.attempts import Pause, Steps
+from raftkv_client.connections.nodes import Node, Rivals
+from raftkv_client.connections.semaphore import FifoSemaphore
+from raftkv_client.connections.sockets import IDLE_S, set_socket_options
+from raftkv_client.connections.wire import BrokenAnswer, NotSent, Response, SpeaksTls
+
+__all__ = ["AsyncPool"]
+
+T = TypeVar("T")
+
+
+class AsyncConnection(asyncio.Protocol):
+    """A connection to one node, for one task at a time."""
+
+    def __init__(self) -> None:
+        self.since = 0.0
+        self.transport: asyncio.Transport | None = None
+        self.answer = Response()
+        self._over: asyncio.Future[Response] | None = None
+
+    def ask(self, data: bytes) -> asyncio.Future[Response]:
+        """Send a request. The future returns the answer, or raises OSError."""
+        self.answer = Response()
+        self._over = over = asyncio.get_running_loop().create_future()
+        if self.transport is None:
+            self.fail(BrokenAnswer("the connection was closed"))
+        else:
+            self.transport.write(data)
+        return over
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)  # uvloop's transports do not inherit from asyncio's
+        set_socket_options(transport.get_extra_info("socket"))
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            is_over = self.answer.feed(data)
+        except BrokenAnswer as error:
+            self.fail(error)
+        else:
+            if is_over and self._over is not None and not self._over.done():
+                self._over.set_result(self.answer)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.abort()  # after a TLS error, Python 3.10 would warn of an unclosed transport
+        self.transport = None
+        if exc is None:
+            self.data_received(b"")
+        else:
+            self.fail(exc)
+
+    def fail(self, error: Exception) -> None:
+        if self._over is not None and not self._over.done():
+            self._over.set_exception(error)
+
+    def abort(self) -> None:
+        if self.transport is not None:
+            self.transport.abort()
+
+
+_Home = tuple[int, asyncio.AbstractEventLoop]
+"""A process id and an event loop. Connections cannot be used in any other."""
+_Pool = tuple[FifoSemaphore, list[AsyncConnection]]
+"""The connections to one node: a limit on their number, and those that are idle."""
+
+
+class AsyncPool:
+    """A connection pool that any number of tasks may use, on any event loop."""
+
+    def __init__(self, maximum: float = math.inf) -> None:
+        """`maximum`: connections per node. Further requests wait for one, and that counts towards their timeout."""
+        self._maximum = maximum
+        self._homes: dict[_Home, defaultdict[Node, _Pool]] = {}
+
+    def _add_loop(self, home: _Home) -> None:
+        for process, loop in list(self._homes):
+            if process != home[0] or loop.is_closed():
+                self._homes.pop((process, loop), None)
+        self._homes[home] = defaultdict(lambda: (FifoSemaphore(self._maximum), []))
+
+    async def run(self, steps: Steps[T]) -> T:
+        """Execute steps and return their result. Passes on their exceptions."""
+        try:
+            step = next(steps)
+            while True:
+                if isinstance(step, Pause):
+                    await asyncio.sleep(step.seconds)
+                    step = next(steps)
+                    continue
+                try:
+                    answer = await self._exchange(*step)
+                except OSError as error:
+                    step = steps.throw(error)
+                else:
+                    step = steps.send(answer)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        except BaseException:
+            steps.close()  # now, not when the traceback is freed
+            raise
+
+    async def _exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals) -> Response:
+        """Send a request and return the answer. Raises OSError."""
+        home = (os.getpid(), asyncio.get_running_loop())
+        if home not in self._homes:
+            self._add_loop(home)
+        until = time.monotonic() + timeout
+        semaphore, idle = self._homes[home][node]
+        if not await semaphore.acquire(timeout):
+            raise NotSent(f"all {self._maximum} connections to it were in use")
+        try:
+            connection = _take(idle) or await _connect(node, until - time.monotonic(), rivals)
+            try:
+                answer = await self._ask(connection, data, until - time.monotonic())
+            except ConnectionError as error:
+                if node.may_want_tls(connection.answer):
+                    from raftkv_client.connections.diagnosis import speaks_tls  # noqa: PLC0415 - only failures pay for the import
+
+                    if await asyncio.to_thread(speaks_tls, node, timeout):
+                        raise SpeaksTls from error
+                raise
+            if answer.is_reusable:
+                connection.since = time.monotonic()
+                idle.append(connection)
+            else:
+                connection.abort()
+        finally:
+            semaphore.release()
+        return answer
+
+    async def _ask(self, connection: AsyncConnection, data: bytes, timeout: float) -> Response:
+        over = connection.ask(data)
+        timer = asyncio.get_running_loop().call_later(timeout, connection.fail, TimeoutError("timed out"))
+        try:
+            return await over
+        except BaseException:  # closing the connection withdraws a claim that still waits
+            connection.abort()
+            raise
+        finally:
+            timer.cancel()
+
+    def close(self) -> None:
+        """Close the idle connections of this event loop."""
+        for _semaphore, idle in self._homes.get((os.getpid(), asyncio.get_running_loop()), {}).values():
+            while idle:
+                idle.pop().abort()
+
+
+def _take(idle: list[AsyncConnection]) -> AsyncConnection | None:
+    while idle:
+        connection = idle.pop()
+        if connection.transport is not None and time.monotonic() - connection.since < IDLE_S:
+            return connection
+        connection.abort()
+    return None
+
+
+async def _connect(node: Node, timeout: float, rivals: Rivals) -> AsyncConnection:
+    """Connect to a node. Raises NotSent. Avoids `wait_for`, which can swallow a cancellation before Python 3.12."""
+    made = AsyncConnection()
+    task = asyncio.ensure_future(_open(node, made, timeout, rivals))
+    try:
+        if not (await asyncio.wait({task}, timeout=timeout))[0]:
+            raise NotSent("timed out")
+        task.result()
+    except BaseException as error:
+        task.cancel()
+        made.abort()
+        if isinstance(error, (OSError, UnicodeError)) and not isinstance(error, NotSent):
+            raise NotSent(str(error) or type(error).__name__) from error
+        raise
+    return made
+
+
+async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals: Rivals) -> None:
+    """Connect to the first of the node's addresses that accepts. Raises OSError."""
+    with Race(node, await _look_up(node), timeout, rivals) as race:
+        while (sock := race.winner()) is None:
+            for rival in race.due_rivals():
+                with suppress(OSError, UnicodeError):  # reported when it is that node's turn
+                    race.join(rival, await _look_up(rival))
+            wait = race.advance()
+            await _writable(list(race.pending), wait)
+    context, name = (node.tls.context(), node.host) if node.tls else (None, None)
+    loop = asyncio.get_running_loop()
+    await loop.create_connection(lambda: connection, sock=sock, ssl=context, server_hostname=name)
+
+
+async def _look_up(node: Node) -> Addresses:
+    try:  # an IP address needs no look-up in a thread
+        return socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        return await asyncio.to_thread(socket.getaddrinfo, node.host, node.port, type=socket.SOCK_STREAM)
+
+
+async def _writable(numbers: list[int], wait: float) -> None:
+    """Wait until one of these file descriptors is writable, at most `wait` seconds."""
+    loop = asyncio.get_running_loop()
+    woken = asyncio.Event()
+    timer = loop.call_later(wait, woken.set)
+    try:
+        for number in numbers:
+            loop.add_writer(number, woken.set)
+        await woken.wait()
+    finally:
+        timer.cancel()
+        for number in numbers:
+            loop.remove_writer(number)

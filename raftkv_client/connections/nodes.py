@@ -1,0 +1,154 @@
+"""The nodes of a cluster: their addresses, credentials and TLS settings."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import urlsplit
+
+from raftkv_client.connections.idempotency import SequenceNumbers
+from raftkv_client.connections.wire import NotSent, Response
+
+if TYPE_CHECKING:
+    from raftkv_client.connections.tls import TlsFiles
+
+__all__ = ["CERTIFICATE_FILE", "DEFAULT_URL", "NO_RIVALS", "Node", "Nodes", "Overtaken", "Rivals"]
+
+DEFAULT_URL: Final = "http://127.0.0.1:8080"
+CERTIFICATE_FILE: Final = "RAFTKV_CERT_FILE"
+"""The variable with the path of a PEM file: a client certificate and its key, for nodes that require one."""
+
+
+class Node:
+    """One node of a cluster."""
+
+    __slots__ = ("has_answered", "head", "host", "port", "tls", "url")
+
+    def __init__(self, url: str, host: str, port: int, tls: TlsFiles | None) -> None:
+        self.url = url
+        self.host = host
+        self.port = port
+        self.tls = tls
+        self.head = ""
+        """Header lines for every request to this node."""
+        self.has_answered = False
+
+    def may_want_tls(self, answer: Response) -> bool:
+        """Whether a broken connection may mean that the node expects TLS; `diagnosis.speaks_tls` finds out."""
+        return not (answer.status or self.tls or self.has_answered)
+
+
+class Rivals(NamedTuple):
+    """The nodes to try too if one does not accept a connection for `after_s`, like a machine without power."""
+
+    nodes: Sequence[Node]
+    after_s: float = 0.25
+
+    def without(self, node: Node) -> Rivals:
+        return Rivals([each for each in self.nodes if each is not node], self.after_s)
+
+
+NO_RIVALS: Final = Rivals(())
+
+
+class Overtaken(NotSent):
+    """One of the `Rivals` accepted a connection first. Nothing was sent to either node."""
+
+    def __init__(self, winner: Node) -> None:
+        super().__init__(f"{winner.url} accepted a connection sooner")
+        self.winner = winner
+
+
+class Nodes:
+    """The nodes of one cluster. All requests go to the same one as long as it answers."""
+
+    def __init__(
+        self, urls: str | Sequence[str] | None, token: str | None, token_file: str | None, ca_file: str | None
+    ) -> None:
+        """Parameters that are None come from the environment. Raises ValueError for an invalid URL or token, and
+        OSError for an unreadable file."""
+        if urls is None:
+            urls = os.environ.get("RAFTKV_URL") or DEFAULT_URL
+        given = urls.split(",") if isinstance(urls, str) else urls
+        self._token = None if token is None else _in_head(token)
+        self._token_file = None if token else token_file or os.environ.get("RAFTKV_TOKEN_FILE")
+        self._ca_file = ca_file or os.environ.get("RAFTKV_CA_FILE") or None
+        self._tls: TlsFiles | None = None
+        self.all = [self._node(url.strip().rstrip("/")) for url in given if url.strip()]
+        if not self.all:
+            raise ValueError(f"no node URL given; expected one like {DEFAULT_URL}")
+        self.current = self.all[0]
+        self.rivals = Rivals(self.all)
+        self.sequence_numbers = SequenceNumbers()
+        self._read_token()
+
+    def __str__(self) -> str:
+        return ",".join(node.url for node in self.all)
+
+    @property
+    def have_answered(self) -> bool:
+        """Whether any node has ever answered. Until then the URL may be wrong, so calls limit their retries."""
+        return any(node.has_answered for node in self.all)
+
+    def leave(self, node: Node, to: Node | None = None) -> None:
+        """Switch to another node, by default the next, unless another thread has already done so."""
+        if self.current is node:
+            self.current = to or self.all[(self.all.index(node) + 1) % len(self.all)]
+
+    def has_new_token(self) -> bool:
+        """Read the token file again, in case the token was rotated. Returns whether it changed."""
+        before = self._token
+        try:
+            self._read_token()
+        except (OSError, ValueError):
+            return False
+        return self._token != before
+
+    def _read_token(self) -> None:
+        if self._token_file:
+            from pathlib import Path  # noqa: PLC0415 - slow to import, and few clients have a token file
+
+            try:
+                text = Path(self._token_file).read_text("utf-8-sig")
+            except (OSError, UnicodeDecodeError) as error:
+                why = (error.strerror if isinstance(error, OSError) else "") or "it is not UTF-8 text"
+                raise OSError(f"token file {self._token_file} cannot be read: {why}") from error
+            lines = (line.strip() for line in text.splitlines())
+            tokens = [line for line in lines if line and not line.startswith("#")]
+            if not tokens:
+                raise ValueError(f"token file {self._token_file} contains no token")
+            self._token = _in_head(tokens[0])
+        authorization = f"authorization: Bearer {self._token}\r\n" if self._token else ""
+        for node in self.all:
+            node.head = f"host: {node.url.partition('://')[2]}\r\n{authorization}"
+
+    def _node(self, given: str) -> Node:
+        url = given
+        if "://" not in given and given.rpartition(":")[2].isdigit():
+            # A client that is set up for TLS must not send its token in the clear.
+            url = f"{'https' if self._ca_file or os.environ.get(CERTIFICATE_FILE) else 'http'}://{given}"
+        parts = urlsplit(url)
+        try:
+            port = parts.port
+        except ValueError:
+            port = 0
+        is_odd = port == 0 or parts.path or parts.query or parts.username
+        if parts.scheme not in ("http", "https") or not parts.hostname or is_odd:
+            raise ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {given!r}")
+        is_safe = parts.scheme == "https"
+        return Node(url, parts.hostname, port or (443 if is_safe else 80), self._tls_files() if is_safe else None)
+
+    def _tls_files(self) -> TlsFiles:
+        if self._tls is None:
+            from raftkv_client.connections.tls import TlsFiles  # noqa: PLC0415 - `ssl` takes a third as long as all other imports
+
+            self._tls = TlsFiles(self._ca_file, os.environ.get(CERTIFICATE_FILE))
+        return self._tls
+
+
+def _in_head(token: str) -> str:
+    """The token as it goes into a header. Raises ValueError if it is not one line of text."""
+    if not token.isprintable():
+        raise ValueError("the token must be one line without a line end; to read it from a file, use token_file")
+    return token.encode().decode("latin-1")  # requests are encoded as latin-1

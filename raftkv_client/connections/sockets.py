@@ -1,0 +1,245 @@
+"""Executes steps on the calling thread, with a pool of connections."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, TypeVar
+
+from raftkv_client.connections.addresses import Addresses, Race
+from raftkv_client.connections.attempts import Pause, Steps
+from raftkv_client.connections.nodes import NO_RIVALS, Node, Nodes, Overtaken, Rivals
+from raftkv_client.connections.wire import NotSent, Response, SpeaksTls
+
+__all__ = ["IDLE_S", "BlockingConnection", "BlockingPool", "Connection", "Stopped", "set_socket_options"]
+
+T = TypeVar("T")
+IDLE_S: Final = 10.0
+"""Connections that were idle for longer are not reused: the node closes them after 15 s, perhaps just then."""
+PART_BYTES: Final = 64 << 10
+"""Bytes to receive at a time: larger buffers cost a system call each, which takes longer than a small answer."""
+
+
+def set_socket_options(sock: socket.socket) -> None:
+    """Make a dead peer break the connection within half a minute, even during a long wait for an answer."""
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, number in (("TCP_KEEPIDLE", 15), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3)):
+        if hasattr(socket, name):  # not every system has all of them
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), number)
+
+
+def connect(node: Node, timeout: float, rivals: Rivals) -> BlockingConnection:
+    """Connect to a node. Raises NotSent."""
+    try:
+        with Race(node, _look_up(node), timeout, rivals) as race:
+            while (sock := race.winner(race.advance())) is None:
+                for rival in race.due_rivals():
+                    with suppress(OSError, UnicodeError):  # reported when it is that node's turn
+                        race.join(rival, _look_up(rival))
+        sock.settimeout(timeout)
+        set_socket_options(sock)
+        if node.tls:
+            sock = node.tls.context().wrap_socket(sock, server_hostname=node.host)
+        return BlockingConnection(sock)
+    except Overtaken:
+        raise
+    except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
+        raise NotSent(str(error) or type(error).__name__) from error
+
+
+def _look_up(node: Node) -> Addresses:
+    host = node.host.encode() if node.host.isascii() else node.host  # for text, Python would import a codec
+    return socket.getaddrinfo(host, node.port, type=socket.SOCK_STREAM)
+
+
+class BlockingConnection:
+    """A connection to one node, for one thread at a time."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.sock = sock
+        self.since = 0.0
+        self.timeout = -1.0
+        self.is_new = True
+        """Whether nothing was sent yet. With TLS, data from the handshake may then still be unread."""
+        self.arrived = select.poll()  # select() fails for file descriptors from 1,024
+        self.arrived.register(sock, select.POLLIN)
+
+    def __del__(self) -> None:
+        """Close without a shutdown, which would break the connection for a parent process that still uses it."""
+        self.sock.close()
+
+    def limit(self, timeout: float) -> None:
+        """Set the timeout for sending and receiving."""
+        self.sock.settimeout(timeout)
+        self.timeout = timeout
+
+    def send(self, data: bytes) -> bool:
+        """Send data. Returns False if the node has closed the connection: it may have refused the request before
+        reading the whole body, and its answer can still be read."""
+        self.is_new = False
+        try:
+            self.sock.sendall(data)
+        except (BrokenPipeError, ConnectionResetError):
+            return False
+        except OSError as error:
+            if type(error).__name__ != "SSLEOFError":  # ssl is imported only where it is used
+                raise
+            return False
+        return True
+
+    def end(self) -> None:
+        """Shut the connection down. That wakes a thread waiting for an answer, and reaches the node even if a child
+        process still has the socket."""
+        with suppress(OSError):
+            socket.socket.shutdown(self.sock, socket.SHUT_RDWR)  # the TLS socket's own method is not thread-safe
+
+    def close(self) -> None:
+        self.end()
+        self.sock.close()
+
+
+Connection = BlockingConnection
+"""The name of this class in release 0.1.1."""
+
+
+class Stopped(Exception):
+    """Another thread called `BlockingPool.stop`."""
+
+
+class BlockingPool:
+    """A connection pool for any number of threads. After a fork, the child opens its own connections."""
+
+    def __init__(self) -> None:
+        self._process = os.getpid()
+        self._idle: defaultdict[Node, deque[BlockingConnection]] = defaultdict(deque)
+        self._used: set[BlockingConnection] = set()
+        self._is_stopped = False
+
+    def run(self, steps: Steps[T], sleep: Callable[[float], object] = time.sleep) -> T:
+        """Execute steps and return their result. Passes on their exceptions, and raises Stopped."""
+        try:
+            step = next(steps)
+            while True:
+                if isinstance(step, Pause):
+                    sleep(step.seconds)
+                    step = next(steps)
+                    continue
+                try:
+                    answer = self.exchange(*step)
+                except OSError as error:
+                    if self._is_stopped:
+                        raise Stopped from None
+                    step = steps.throw(error)
+                else:
+                    step = steps.send(answer)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        except BaseException:
+            steps.close()  # now, not when the traceback is freed
+            raise
+
+    def reach(self, nodes: Nodes, timeout: float) -> None:
+        """Connect to the first node that accepts, for the next request. Raises NotSent if none does."""
+        untried = nodes.rivals
+        while True:
+            node = nodes.current
+            untried = untried.without(node)
+            try:
+                return self._keep(node, connect(node, timeout / len(nodes.all), untried))
+            except NotSent as error:
+                if not untried.nodes:
+                    raise
+                nodes.leave(node, error.winner if isinstance(error, Overtaken) else untried.nodes[0])
+
+    def exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals = NO_RIVALS) -> Response:
+        """Send a request and return the answer. Raises OSError."""
+        until = time.monotonic() + timeout
+        connection = self._take(node) or connect(node, timeout, rivals)
+        self._used.add(connection)
+        answer = Response()
+        try:
+            if self._is_stopped:  # checked after `_used.add`, so that `stop` cannot miss the connection
+                raise ConnectionAbortedError
+            self.round_trip(connection, data, answer, timeout, until)
+        except BaseException as error:  # closing the connection withdraws a claim that still waits
+            connection.close()
+            if isinstance(error, ConnectionError) and node.may_want_tls(answer) and not self._is_stopped:
+                from raftkv_client.connections.diagnosis import speaks_tls  # noqa: PLC0415 - only failures pay for the import
+
+                if speaks_tls(node, timeout):
+                    raise SpeaksTls from error
+            raise
+        finally:
+            self._used.discard(connection)
+        if answer.is_reusable:
+            self._keep(node, connection)
+        else:
+            connection.close()
+        return answer
+
+    def round_trip(
+        self, connection: BlockingConnection, data: bytes, answer: Response, timeout: float, until: float
+    ) -> None:
+        """Send a request and read until the answer is complete. Raises OSError."""
+        if abs(connection.timeout - timeout) >= 0.001:  # saves a system call
+            connection.limit(timeout)
+        connection.send(data)
+        while not answer.feed(connection.sock.recv(PART_BYTES)):
+            left = until - time.monotonic()
+            if left <= 0:
+                raise TimeoutError("timed out")
+            connection.limit(left)
+
+    def _drop_inherited(self) -> None:
+        """Leave the connections to the parent process."""
+        self._idle, self._used = defaultdict(deque), set()
+        self._process = os.getpid()  # last, so that no other thread takes one meanwhile
+
+    def _take(self, node: Node) -> BlockingConnection | None:
+        if self._process != os.getpid():
+            self._drop_inherited()
+        while True:
+            try:
+                connection = self._idle[node].pop()
+            except IndexError:
+                return None
+            # Anything that arrived while the connection was idle means that the node has closed it.
+            if time.monotonic() - connection.since <= IDLE_S and (
+                connection.is_new or not connection.arrived.poll(0)
+            ):
+                return connection
+            connection.close()
+
+    def _keep(self, node: Node, connection: BlockingConnection) -> None:
+        connection.since = time.monotonic()
+        idle = self._idle[node]
+        idle.append(connection)
+        if self._is_stopped:  # `stop` may have come just before
+            self.close()
+        try:  # after a burst, close surplus connections
+            if idle[0].since < connection.since - IDLE_S:
+                idle.popleft().close()
+        except IndexError:  # another thread took it
+            pass
+
+    def close(self) -> None:
+        """Close idle connections. Those in use return to the pool after their call."""
+        for node in list(self._idle):
+            while connection := self._take(node):
+                connection.close()
+
+    def stop(self) -> None:
+        """End the calls of all threads, now and in the future, with Stopped, and close the connections."""
+        self._is_stopped = True
+        if self._process != os.getpid():
+            self._drop_inherited()
+        for connection in list(self._used):
+            connection.end()
+        self.close()

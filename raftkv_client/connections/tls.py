@@ -1,0 +1,62 @@
+"""A client's TLS files. They are read again when they change, so a renewal needs no restart."""
+
+from __future__ import annotations
+
+import ssl
+from contextlib import suppress
+from pathlib import Path
+from stat import S_ISREG
+
+from raftkv_client.connections.nodes import CERTIFICATE_FILE
+
+__all__ = ["TlsFiles"]
+
+
+class TlsFiles:
+    """The authorities to trust, by default the system's, and an optional certificate with its key. Any thread may use
+    it."""
+
+    def __init__(self, ca_file: str | None, certificate_file: str | None) -> None:
+        """Raises OSError if a file is unusable."""
+        # A daemon changes its working directory.
+        self._files = [Path(file).absolute() if file else None for file in (ca_file, certificate_file)]
+        self._stamps = self._read_stamps()
+        self._context = _load(ca_file, certificate_file)
+
+    def context(self) -> ssl.SSLContext:
+        """Return the context for a new connection. While the files are unusable, it is that of the previous ones."""
+        if (stamps := self._read_stamps()) != self._stamps:
+            try:
+                self._context = _load(*self._files)
+            except OSError as error:
+                import logging  # noqa: PLC0415 - it would slow down every start
+
+                logging.getLogger("raftkv_client").warning("the previous TLS files stay in use: %s", error)
+            self._stamps = stamps
+        return self._context
+
+    def _read_stamps(self) -> list[tuple[int, int, int]]:
+        stamps = []
+        for file in filter(None, self._files):
+            with suppress(OSError):
+                found = file.stat()
+                if not S_ISREG(found.st_mode):  # a pipe can be read only once
+                    return []
+                stamps.append((found.st_ino, found.st_size, found.st_ctime_ns))
+        return stamps
+
+
+def _load(ca_file: str | Path | None, certificate_file: str | Path | None) -> ssl.SSLContext:
+    try:
+        context = ssl.create_default_context(cafile=ca_file)
+    except OSError as error:
+        raise OSError(f"{ca_file}: {error}; expected PEM certificates") from error
+    if certificate_file:
+        try:
+            context.load_cert_chain(certificate_file, password="")
+        except OSError as error:
+            raise OSError(
+                f"{CERTIFICATE_FILE} {certificate_file}: {error}; expected a certificate and its key, unencrypted, "
+                "as PEM"
+            ) from error
+    return context

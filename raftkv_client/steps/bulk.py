@@ -1,0 +1,105 @@
+"""Changes too large for one transaction, and the removal of ranges, executed in parts.
+
+Each part is a transaction with an idempotency key: it is applied entirely or not at all, and only once.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from raftkv_client import transactions
+from raftkv_client.connections.attempts import Steps
+from raftkv_client.errors import InvalidRequest
+from raftkv_client.steps.batches import PAGE, Pages, bounds
+from raftkv_client.steps.operations import Operations
+from raftkv_client.transactions import Operation
+from raftkv_client.values import Data, Leased, octets
+
+__all__ = ["PART", "TOO_LARGE", "batch", "delete_range", "in_parts", "put_many"]
+
+PART: Final = 256
+"""Operations in a transaction: few enough to delay others no longer than one large value does."""
+PART_BYTES: Final = 256 << 10
+"""Size of the keys and values at which a transaction is sent."""
+TOO_LARGE: Final = ("too_large", "txn_too_large", "command_too_large", "body_too_large")
+"""The codes of refusals that a smaller transaction may avoid."""
+
+
+def batch(operations: Operations, changes: Iterable[Operation], *, timeout: float | None = None) -> Steps[list[Any]]:
+    results: list[Any] = []
+    yield from in_parts(operations, changes, results, timeout)
+    return results
+
+
+def put_many(
+    operations: Operations,
+    entries: Mapping[Any, Data] | Iterable[tuple[Data, Data]],
+    *,
+    lease: str | Leased | None = None,
+    timeout: float | None = None,
+) -> Steps[int]:
+    pairs = entries.items() if isinstance(entries, Mapping) else entries
+    changes = (transactions.put(key, value, lease=lease) for key, value in pairs)
+    return (yield from in_parts(operations, changes, deque(maxlen=0), timeout))
+
+
+def delete_range(
+    operations: Operations,
+    prefix: Data = "",
+    *,
+    start: Data | None = None,
+    end: Data | None = None,
+    timeout: float | None = None,
+) -> Steps[int]:
+    if not prefix and start is None and end is None:
+        raise ValueError("this would remove every key; pass start='' if you mean that")
+    options = {**bounds(prefix, start, end), "keys_only": "true"}
+    removed, after = 0, None
+    while True:
+        page = yield from Pages(operations, {**options, "after": after}, limit=PAGE, timeout=timeout).next_batch()
+        if not page:
+            return removed
+        deletions = (transactions.delete(entry.key) for entry in page)
+        removed += sum((yield from batch(operations, deletions, timeout=timeout)))
+        after = octets(page[-1].key)
+
+
+def in_parts(
+    operations: Operations, changes: Iterable[Operation], results: list[Any] | deque[Any], timeout: float | None
+) -> Steps[int]:
+    """Execute changes, and append their results to `results`. Returns the last revision, 0 without changes."""
+    revision, waiting, size = 0, list[Operation](), 0
+    for change in changes:
+        if not isinstance(change, Mapping) or "op" not in change:
+            raise TypeError(
+                f"expected a change made by put(), add() or another function of transactions, not {change!r:.50}"
+            )
+        waiting.append(change)
+        size += sum(len(field) for field in change.values() if isinstance(field, str))
+        if len(waiting) == PART or size >= PART_BYTES:
+            revision = yield from _execute(operations, waiting, results, timeout)
+            waiting, size = [], 0
+    if waiting:
+        revision = yield from _execute(operations, waiting, results, timeout)
+    return revision
+
+
+def _execute(
+    operations: Operations, waiting: Sequence[Operation], results: list[Any] | deque[Any], timeout: float | None
+) -> Steps[int]:
+    """Send one part, in smaller transactions if the server refuses it as too large."""
+    revision, maximum = 0, PART
+    while waiting:
+        try:
+            done = yield from operations.txn(then=waiting[:maximum], timeout=timeout)
+        except InvalidRequest as error:
+            if error.code not in TOO_LARGE or min(maximum, len(waiting)) == 1:
+                raise
+            maximum = min(maximum, len(waiting)) // 2
+            continue
+        revision = done.revision
+        results.extend(done.results)
+        waiting = waiting[maximum:]
+    return revision

@@ -1,0 +1,163 @@
+"""The past of the store: the versions of a key, the revision for a time, and reverts. Steps for both clients."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime, timedelta, timezone
+from operator import index
+from typing import Any, NamedTuple
+
+from raftkv_client.connections.attempts import Call, Steps, attempts
+from raftkv_client.connections.wire import Request, document
+from raftkv_client.errors import Compacted, RequestError
+from raftkv_client.steps.batches import PAGE
+from raftkv_client.steps.operations import Operations, query, quoted
+from raftkv_client.values import Data, field_of, octets
+
+__all__ = [
+    "KeyRevert",
+    "RevertPlan",
+    "Time",
+    "Version",
+    "check_room",
+    "history",
+    "plan_revert",
+    "revert",
+    "revision_at",
+]
+
+Time = datetime | timedelta
+"""A time, local unless it has a zone; or how long ago."""
+
+
+class Version(NamedTuple):
+    """The state in which one revision left a key."""
+
+    revision: int
+    value: bytes | None
+    """None if the revision deleted the key."""
+    time: datetime | None
+    """In UTC, accurate to about a second. None if the change has no time, or none yet."""
+    writer: str
+    """The user who made the change; empty if the caller was no user."""
+
+
+class KeyRevert(NamedTuple):
+    """What a revert does to one key. None stands for a key that does not exist."""
+
+    key: str
+    current: bytes | None
+    old: bytes | None
+
+
+class RevertPlan(NamedTuple):
+    """The difference between the keys of a prefix at `revision` and at the older revision `to`."""
+
+    prefix: Data
+    to: int
+    revision: int
+    changes: list[KeyRevert]
+    leased: list[str]
+    """Keys that differ too, but are left alone because they have or had a lease."""
+    transactions: int
+    """How many it takes to write the changes."""
+    missing_history: dict[str, int]
+    """By how much an admin must first raise `history_revisions` and `history_bytes`; empty if the history is long
+    enough. Otherwise the first transactions would push `to` out of it, and the others could not follow."""
+
+
+def history(operations: Operations, key: Data, *, limit: int | None, timeout: float | None) -> Steps[list[Version]]:
+    if limit is not None and limit < 1:
+        raise ValueError(f"limit must be at least 1, not {limit}")
+    versions: list[Version] = []
+    target = f"/v1/history/{quoted(key)}?limit={min(limit or PAGE, PAGE)}"
+    while target and (limit is None or len(versions) < limit):
+        page = yield from _get(operations, target, timeout)
+        versions += map(_version_of, page["versions"])
+        target = page.get("next")
+    return versions[:limit]
+
+
+def revision_at(operations: Operations, time: Time, *, timeout: float | None) -> Steps[int]:
+    if isinstance(time, timedelta):
+        if time < timedelta(0):
+            raise ValueError(f"a timedelta says how long ago, so it must not be negative: {time!r}")
+        time = datetime.now(timezone.utc) - time
+    elif not isinstance(time, datetime):
+        raise TypeError(f"a time is a datetime, or a timedelta for how long ago, not {time!r}")
+    answer = yield from _get(
+        operations, f"/v1/revision{query(time=time.astimezone(timezone.utc).isoformat())}", timeout
+    )
+    return int(answer["revision"])
+
+
+def plan_revert(operations: Operations, prefix: Data, to: int | Time, *, timeout: float | None) -> Steps[RevertPlan]:
+    to = index(to) if isinstance(to, int) else (yield from revision_at(operations, to, timeout=timeout))
+    changes: list[KeyRevert] = []
+    leased: list[str] = []
+    needs: list[Mapping[str, int]] = []
+    target = f"/v1/revert{query(prefix=octets(prefix), to=to)}"
+    while True:
+        part = yield from _get(operations, target, timeout)
+        changes += (
+            KeyRevert(_key_of(row), _value_in(row, "current"), _value_in(row, "old")) for row in part["changes"]
+        )
+        leased += map(_key_of, part["leased"])
+        if part["changes"]:
+            needs.append(part["history_needed"])
+        if not (target := part.get("next")):
+            break
+    missing = {  # `to` is no longer needed once the last transaction is built
+        f"history_{unit}": amount
+        for unit, room in part["history_room"].items()
+        if (amount := sum(need[unit] for need in needs[:-1]) - room) > 0
+    }
+    return RevertPlan(prefix, to, part["revision"], changes, leased, len(needs), missing)
+
+
+def check_room(plan: RevertPlan) -> None:
+    """Raise Compacted if the history is too short for the plan's own transactions."""
+    if plan.missing_history:
+        amounts = " and ".join(f"{name} by at least {amount:,}" for name, amount in plan.missing_history.items())
+        raise Compacted(
+            f"this revert would push revision {plan.to} out of the history before it is complete, so nothing was "
+            f"changed. An admin can raise {amounts} with `raftkv settings`",
+            code="history_too_short",
+        )
+
+
+def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout: float | None) -> Steps[int]:
+    if plan.transactions > 1 and not in_parts:
+        raise ValueError(f"this revert takes {plan.transactions} transactions; pass in_parts=True to allow that")
+    check_room(plan)
+    revision, written = plan.revision, 0
+    target = f"/v1/revert{query(prefix=octets(plan.prefix), to=plan.to, revision=plan.revision)}"
+    while target and written < len(plan.changes):
+        call = Call(Request("POST", target), document, timeout=timeout, is_sequenced=True)
+        try:
+            done = yield from attempts(operations.nodes, call, operations.timeout)
+        except RequestError as error:
+            if written:
+                error.args = (f"the first {written:,} of {len(plan.changes):,} keys were reverted, then: {error}",)
+            raise
+        revision, written, target = done["revision"], written + done["changed"], done.get("next")
+    return revision
+
+
+def _get(operations: Operations, target: str, timeout: float | None) -> Steps[Any]:
+    return attempts(operations.nodes, Call(Request("GET", target), document, timeout=timeout), operations.timeout)
+
+
+def _version_of(row: Mapping[str, Any]) -> Version:
+    time = datetime.fromisoformat(row["time"].replace("Z", "+00:00")) if "time" in row else None
+    return Version(
+        row["revision"], field_of(row, "value") if row["type"] == "put" else None, time, row.get("writer", "")
+    )
+
+
+def _key_of(row: Mapping[str, Any]) -> str:
+    return field_of(row, "key").decode("utf-8", "surrogateescape")
+
+
+def _value_in(row: Mapping[str, Any], name: str) -> bytes | None:
+    return field_of(row[name], "value") if name in row else None

@@ -1,0 +1,110 @@
+"""Keeps a client's leases and locks alive. Those with the same time to live share a request, and a thread or task.
+
+renewers = Renewers(operations, start)      # `start` drives `Renewer.rounds` and returns a function that stops it
+renewer = renewers.keep(home, hold, lost)   # `home`: the process, or the event loop, that drives it
+...
+renewer.leave(hold)
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from raftkv_client.connections.attempts import Pause, Steps
+from raftkv_client.errors import RequestError
+from raftkv_client.forks import is_uwsgi_master
+from raftkv_client.steps.leases import Hold, LostFlag, clock, renew
+from raftkv_client.steps.operations import Operations
+
+__all__ = ["Renewer", "Renewers"]
+
+RENEWALS: Final = 3
+"""Number of renewals within one time to live."""
+
+
+class Renewer:
+    """Renews all holds that have the same time to live. Any thread may add a hold, until it has ended."""
+
+    def __init__(
+        self, operations: Operations, home: object, hold: Hold, lost: LostFlag[Any], life_min_s: float
+    ) -> None:
+        self._operations = operations
+        self._home = home
+        self._holds = {hold: lost}
+        self._every = hold.ttl / RENEWALS
+        self._next = clock() + self._every
+        self._stay_s = min(life_min_s, self._every / 10)
+        """While this is not 0, it goes on without holds."""
+        self._has_ended = False
+        self._lock = threading.Lock()
+        self.stop: Callable[[], object] = lambda: None
+
+    def accept(self, home: object, hold: Hold, lost: LostFlag[Any]) -> bool:
+        """Take over a hold, and return True, unless the next round might come too late for it."""
+        if self._home != home:  # after a fork, the thread is gone and the lock may be stuck
+            return False
+        with self._lock:
+            if self._has_ended or hold.until < self._next + self._every:
+                return False
+            self._holds[hold] = lost
+            return True
+
+    def leave(self, hold: Hold) -> None:
+        with self._lock:
+            self._holds.pop(hold, None)
+            if not self._holds and not self._stay_s:
+                self._has_ended = True
+                self.stop()
+
+    def end(self) -> None:
+        """Report all holds as lost, because nothing renews them any more."""
+        with self._lock:
+            self._has_ended = True
+            for lost in self._holds.values():
+                lost.set()
+
+    def rounds(self) -> Steps[None]:
+        """Renew until no holds are left. Failed renewals are retried until the holds expire."""
+        if self._stay_s:
+            yield Pause(self._stay_s)
+            self._stay_s = 0.0
+        while holds := self._held():
+            first = min(hold.until for hold in holds)
+            due = first - holds[0].ttl + self._every
+            self._next = min(first, max(due, clock() + self._every / 10))
+            yield Pause(max(0.0, self._next - clock()))
+            if holds := self._held():  # the machine may have been suspended
+                with suppress(RequestError):
+                    yield from renew(self._operations, holds)
+
+    def _held(self) -> list[Hold]:
+        """Drop the holds that were lost, and return the others."""
+        with self._lock:
+            self._holds = {hold: lost for hold, lost in self._holds.items() if not lost}
+            self._has_ended = not self._holds
+            return list(self._holds)
+
+
+class Renewers:
+    """Hands each hold of a client to the `Renewer` for its time to live."""
+
+    def __init__(
+        self, operations: Operations, start: Callable[[Renewer], Callable[[], object]], life_min_s: float = 0.0
+    ) -> None:
+        """A renewer ends when its last hold leaves, but no sooner than `life_min_s` after its start."""
+        self._life_min_s = life_min_s
+        self._operations = operations
+        self._start = start
+        self._latest: dict[float, Renewer] = {}
+
+    def keep(self, home: object, hold: Hold, lost: LostFlag[Any]) -> Renewer:
+        """Renew a hold until `Renewer.leave`. Sets `lost` if it is lost."""
+        renewer = self._latest.get(hold.ttl)
+        if renewer is None or not renewer.accept(home, hold, lost):
+            renewer = Renewer(self._operations, home, hold, lost, 0.0 if is_uwsgi_master() else self._life_min_s)
+            renewer.stop = self._start(renewer)
+            self._latest[hold.ttl] = renewer
+        return renewer

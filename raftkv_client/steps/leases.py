@@ -1,0 +1,308 @@
+"""Leases, locks, semaphores and elections: the protocol of a holder, as steps without threads or tasks.
+
+This module and `keepalive.py` make sure that a holder notices in time when others may take over. The holder renews
+three times within each time to live, and before it starts work if it had to wait long. It counts that time from when
+the claim or the last successful renewal was *sent*, on a clock that keeps running while the machine is suspended.
+
+Only the process that took a lease renews and releases it, or a leftover child could keep a dead program's lock for
+ever. Children see its expiry in shared memory.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import threading
+from collections.abc import Iterable
+from contextlib import suppress
+from socket import gethostname
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+from raftkv_client.connections.attempts import Call, Pause, Steps, attempts, clock
+from raftkv_client.connections.wire import Request, Response, document
+from raftkv_client.errors import Held, Lost, RequestError, Unavailable
+from raftkv_client.forks import shared_float
+from raftkv_client.steps.operations import Operations, query, quoted
+from raftkv_client.transactions import Compare, compare
+from raftkv_client.values import Seconds, seconds
+
+__all__ = ["INHERITED_POLL_S", "Claim", "FencedHandle", "Handle", "Hold", "LostFlag", "clock", "renew"]
+
+WAIT_MAX_S: Final = 3_600.0
+UNRENEWED_MIN: Final = 2 / 3
+"""A claim is renewed before work starts if less than this part of its time to live is left."""
+GIVE_UP_S: Final = 1.0
+"""Seconds to spend on releasing a claim when the caller gives up."""
+INHERITED_POLL_S: Final = 0.1
+"""Seconds between the checks of a child process that waits for the loss of its parent's lease."""
+
+
+class Hold:
+    """A lease, from its grant until it is released or lost."""
+
+    def __init__(self, operations: Operations, ttl: Seconds) -> None:
+        self._operations = operations
+        self.ttl = seconds(ttl)
+        self._until: list[float] | memoryview[float] = [-math.inf]
+        self._process = os.getpid()
+        self.lease = ""
+        self.what = "the lease"
+        self.in_use = threading.Lock()
+        self.is_taken = False
+
+    @property
+    def until(self) -> float:
+        """When it expires and others may take it, by `clock`."""
+        return self._until[0]
+
+    @until.setter
+    def until(self, time: float) -> None:
+        self._until[0] = time
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether it belongs to a parent process."""
+        return self._process != os.getpid()
+
+    def adopt(self) -> None:
+        """Make it this process's, before it is acquired."""
+        self._process, self._until = os.getpid(), shared_float(-math.inf)
+
+    def has_ended(self) -> bool:
+        return clock() >= self._until[0]
+
+    def acquire(self, *, blocking: bool = True) -> Steps[None]:  # noqa: ARG002 - nobody waits for a lease
+        """Return once the lease is held. Raises RequestError."""
+        request = Request("POST", f"/v1/leases{query(ttl_s=self.ttl)}")
+        yield from self._claim(Call(request, self._read_grant, timeout=None))
+        self.is_taken = True
+
+    def _claim(self, call: Call[None]) -> Steps[None]:
+        yield from attempts(self._operations.nodes, call, self._operations.timeout, clock)
+        self.until = call.sent + self.ttl
+
+    def _read_grant(self, answer: Response) -> None:
+        """Store the lease as soon as the answer arrives: a caller that gives up now must still release it."""
+        self.lease = document(answer)["lease"]
+
+    def release(self) -> Steps[bool]:
+        """Release the lease. Returns False if it had already ended.
+
+        If no node can be reached, the lease expires by itself, and the result is True.
+        """
+        was_lost = self.is_taken and self.has_ended()
+        lease, self.lease, self.until, self.is_taken = self.lease, "", -math.inf, False
+        if not lease:
+            return True
+        if was_lost:  # nothing is left to release, and perhaps no node answers
+            return False
+        call = Call(self._removal(lease), lambda _answer: True, timeout=min(self.ttl, self._operations.timeout))
+        call.absent = {"lease_not_found": False, "claim_not_found": False}
+        try:
+            was_there = yield from attempts(self._operations.nodes, call, self._operations.timeout)
+        except RequestError:
+            return True
+        return was_there or call.tried > 1  # an earlier attempt may have released it
+
+    def _removal(self, lease: str) -> Request:
+        return Request("DELETE", f"/v1/leases/{lease}")
+
+
+def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
+    """Renew all holds with one request. Raises RequestError if that keeps failing until the first one expires."""
+    leases = {hold.lease: hold for hold in holds if hold.lease}  # some may just have been released
+    if not leases:
+        return
+    body = json.dumps({"leases": list(leases)}).encode()
+    request = Request("POST", "/v1/leases/keepalive", {"content-type": "application/json"}, body)
+    call = Call(request, _renewed, timeout=min(hold.until for hold in leases.values()) - clock())
+    renewed = yield from attempts(operations.nodes, call, 0.0, clock)
+    for lease, hold in leases.items():
+        if hold.lease == lease and not hold.has_ended():  # once reported as lost, it stays lost
+            hold.until = call.sent + hold.ttl if lease in renewed else -math.inf
+
+
+def _renewed(answer: Response) -> set[str]:
+    return {row["lease"] for row in document(answer)["leases"] if row["ttl_s"]}
+
+
+class Event(Protocol):
+    def is_set(self) -> bool: ...
+
+    def set(self) -> None: ...
+
+
+E = TypeVar("E", bound=Event)
+
+
+class LostFlag(Generic[E]):
+    """A flag that is true from the moment of expiry, even if no thread or task has run since, and then stays true."""
+
+    def __init__(self, hold: Hold, event: E) -> None:
+        self._hold = hold
+        self._event = event
+
+    def __bool__(self) -> bool:
+        if self._hold.has_ended():
+            self._event.set()
+        return self._event.is_set()
+
+    def __repr__(self) -> str:
+        return str(bool(self))
+
+    @property
+    def left(self) -> float:
+        """Seconds until it expires unless a renewal succeeds; minus infinity if the claim or lease was removed."""
+        return self._hold.until - clock()
+
+    def set(self) -> None:
+        self._event.set()
+
+
+class Claim(Hold):
+    """A claim to a lock, an election or a semaphore."""
+
+    def __init__(
+        self,
+        operations: Operations,
+        kind: str,
+        name: str,
+        *,
+        holder: str | None,
+        ttl: Seconds,
+        wait: Seconds | None,
+        holders: int | None = None,
+        shared: bool = False,
+    ) -> None:
+        """`wait`: seconds; None: without limit; 0: not at all. `holders`: how many can hold a semaphore at a time."""
+        super().__init__(operations, ttl)
+        self.what = repr(name)
+        self._path = f"/v1/{kind}/{quoted(name)}"
+        self._prefix = f"{kind}/{name.replace('%', '%25').replace('/', '%2F')}/"
+        self._holder = holder
+        self._terms = {"holders": holders, "shared": "true" if shared else None}
+        self._wait = math.inf if wait is None else seconds(wait)
+        self._pending_key = ""
+        """The idempotency key of a request that is not answered yet."""
+        self.token = 0
+        """The fencing token. 0 for a semaphore: it has several holders, and fencing would exclude all but the
+        newest."""
+
+    @property
+    def fence(self) -> Compare:
+        """Return a transaction condition that is true only while this claim is held."""
+        return compare(f"{self._prefix}{self.lease}", "create_revision", "=", self.token)
+
+    def is_locked(self) -> Steps[bool]:
+        """Ask the store whether anybody holds it."""
+        call = Call(Request("GET", self._path), lambda answer: bool(document(answer)["holders"]), timeout=None)
+        return attempts(self._operations.nodes, call, self._operations.timeout)
+
+    def acquire(self, *, blocking: bool = True) -> Steps[None]:
+        """Return once the claim is held. Raises Held after its time to wait, or without `blocking` at once."""
+        nodes = self._operations.nodes
+        until = clock() + (self._wait if blocking else 0.0)
+        while True:
+            # As long as no node has answered, the URL may be wrong.
+            left = max(0.0, until - clock()) if nodes.have_answered else 0.0
+            try:
+                yield from self._enqueue(min(left, WAIT_MAX_S))
+                if self.until - clock() < self.ttl * UNRENEWED_MIN:
+                    self.until = clock() + self.ttl  # only to allow the renewal, which sets it exactly
+                    yield from renew(self._operations, [self])
+                if not self.has_ended():
+                    self.is_taken = True
+                    return
+                raise Unavailable("the claim ended before it was renewed", code="claim_lost", retryable=True)
+            except RequestError as error:
+                if not error.retryable or not nodes.have_answered or clock() >= until:
+                    raise
+            yield from self.release()  # otherwise the next claim would wait for this one
+            yield Pause(0.1)
+
+    def _enqueue(self, wait: float) -> Steps[None]:
+        self._pending_key = os.urandom(12).hex()
+        try:
+            yield from self._claim(self._call(wait, wait + self._operations.timeout if wait else None))
+        except RequestError:
+            self._pending_key = ""
+            raise
+
+    def _call(self, wait: float, timeout: float | None) -> Call[None]:
+        """Retries share an idempotency key: after a lost answer, a second claim would compete with the first."""
+        holder = self._holder or f"{gethostname()}:{self._process}"
+
+        def request(wait: float) -> Request:
+            options = query(ttl_s=self.ttl, wait_s=wait or None, holder=holder, **self._terms)
+            return Request("POST", self._path + options, {"idempotency-key": self._pending_key})
+
+        return Call(request(wait), self._read_grant, timeout=timeout, waits=wait, with_wait=request if wait else None)
+
+    def release(self) -> Steps[bool]:
+        """Release the claim, even one that may have been granted just as the caller gave up.
+
+        Sending the same claim again either returns its lease, or removes it from the queue.
+        """
+        if self._pending_key:
+            with suppress(RequestError):
+                yield from self._claim(self._call(0.001, GIVE_UP_S))
+            self._pending_key = ""
+        return (yield from super().release())
+
+    def _read_grant(self, answer: Response) -> None:
+        won: dict[str, Any] = document(answer)
+        self.lease, self.token, self._pending_key = won["lease"], won.get("token", 0), ""
+
+    def _removal(self, lease: str) -> Request:
+        return Request("DELETE", f"{self._path}{query(lease=lease)}")
+
+
+class Handle:
+    """The part of a lease object that both clients share."""
+
+    _hold: Hold
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.lease or 'not held'}>"
+
+    @property
+    def lease(self) -> str:
+        """The lease id; empty outside the `with` block."""
+        return self._hold.lease
+
+    def _begin(self, *, blocking: bool) -> None:
+        """Refuse a second, concurrent use, which would release the first one's lease. Raises RuntimeError, or without
+        `blocking`, Held."""
+        if self._hold.in_use.acquire(blocking=False):
+            self._hold.adopt()
+            return
+        if blocking:
+            raise RuntimeError("already in use; create a new one from the client for each `with` block")
+        raise Held(f"{self._hold.what} is in use in this program", code="held")
+
+    def _lost_error(self) -> Lost:
+        """Return the error for a block that lost its lease or lock before the end."""
+        return Lost(f"{self._hold.what} was lost while the block ran: others may have held it since")
+
+
+class FencedHandle(Handle):
+    """The part of a lock object that both clients share."""
+
+    _hold: Claim
+
+    @property
+    def token(self) -> int:
+        """The fencing token: the `create_revision` of the claim, higher than that of every earlier holder. The
+        protected resource should remember the highest token it has seen and refuse lower ones."""
+        return self._hold.token
+
+    @property
+    def fence(self) -> Compare:
+        """A condition for transactions: the lock is still held."""
+        return self._hold.fence
+
+    def keep_taken(self) -> None:
+        """Call this last in the `with` block to leave the lock taken until `ttl` is over, so that latecomers skip the
+        job."""
+        self._hold.lease = ""  # `release` then releases nothing

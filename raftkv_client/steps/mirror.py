@@ -1,0 +1,210 @@
+"""Keeps a copy of a prefix current, as steps without threads or tasks. `view.py` and `async_view.py` drive them.
+
+Why not a plain watch?
+
+- A silent watch proves nothing: its node may be cut off, hung or behind. So the follower regularly asks for the
+  store's revision with a linearizable read. Once the copy has that revision, it is as fresh as that request.
+- Changes only fit the store that the copy was read from. After a failed request, another store may answer at the same
+  address, with the same revisions: one that was wiped, or put back from a disk image. So the follower then lists the
+  keys again, as it does after a compaction and in a new epoch.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+from collections import deque
+from collections.abc import Callable
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from raftkv_client.connections.attempts import Call, Pause, Steps, attempts, clock
+from raftkv_client.connections.wire import Request, Response, document
+from raftkv_client.errors import Compacted, RequestError
+from raftkv_client.snapshots import Draft, Snapshot
+from raftkv_client.steps.batches import PAGE, RETRY_INTERVAL_S, WAIT_S, Pages, bounds, change_of
+from raftkv_client.steps.operations import Operations, query
+from raftkv_client.values import Change, Data, Seconds, octets, seconds
+
+__all__ = ["Follower", "State", "log"]
+
+V = TypeVar("V")
+ANSWER_S: Final = 5.0
+"""How long the store may take to answer before it counts as lost."""
+REFUSED_RETRY_S: Final = 2.0
+"""The longest pause after a refusal that only a person can end, such as a withdrawn right."""
+
+log: Final = logging.getLogger("raftkv_client")
+
+
+class State(NamedTuple):
+    """All that a follower knows. It is replaced as a whole, so no thread or forked child sees half of it."""
+
+    snapshot: Snapshot[object]
+    epoch: str
+    """Empty if the node did not say."""
+    fresh_at: float
+    """The snapshot has every write that was acknowledged before this time, by `clock`."""
+    changed: frozenset[str]
+    """The names that differ from the previous state."""
+
+
+class _Page(NamedTuple):
+    revision: int
+    epoch: str
+    changes: list[Change]
+
+
+class _Diverged(Exception):
+    """Changes can no longer bring the copy up to date."""
+
+
+class Follower(Generic[V]):
+    """A copy of a prefix. One thread or task at a time may drive it; any may read its attributes."""
+
+    def __init__(self, operations: Operations, prefix: Data, decode: Callable[[bytes], V], interval: Seconds) -> None:
+        if not callable(decode):
+            raise TypeError(f"decode must be a function that takes bytes, such as json.loads, not {decode!r}")
+        self.interval = seconds(interval)
+        if not 0.001 <= self.interval <= WAIT_S:
+            raise ValueError(f"interval must be between 0.001 and {WAIT_S:g} seconds, not {interval}")
+        self._operations = operations
+        self._decode = decode
+        self._bounds = bounds(prefix, None, None)
+        self._prefix_bytes = len(octets(prefix))
+        self.prefix = octets(prefix).decode("utf-8", "surrogateescape")
+        self.state = State(Snapshot(0, {}, {}, {}), "", -math.inf, frozenset())
+        self.error: RequestError | None = None
+        """Why the store was lost; None again once the copy has caught up."""
+        self._must_list = False
+        self._check_at = 0.0
+        self._checks: deque[tuple[int, float]] = deque(maxlen=100)
+        """Revisions of the store that the copy has not reached yet, and when each was asked for."""
+
+    @property
+    def age(self) -> float:
+        return clock() - self.state.fresh_at
+
+    @property
+    def is_connected(self) -> bool:
+        return self.error is None and self.age <= self.interval + ANSWER_S
+
+    def begin(self) -> Steps[None]:
+        """Read the keys for the first time. Raises RequestError."""
+        until = clock() + self._operations.timeout
+        while True:
+            try:
+                return (yield from self._list())
+            except Compacted:  # between two pages
+                if clock() >= until:
+                    raise
+
+    def advance(self) -> Steps[None]:
+        """Replace `state` at most once, within about `interval` if the store answers. Raises no RequestError."""
+        try:
+            if self._must_list:
+                yield from self._read_revision()  # a cheap request, which fails sooner than a list would
+                yield from self._list()
+            else:
+                yield from self._follow()
+        except _Diverged:
+            self._must_list = True
+        except RequestError as error:
+            was_listing, self._must_list = self._must_list, True
+            if not was_listing and (isinstance(error, Compacted) or error.code == "future_revision"):
+                return
+            if self.error is None:
+                revision = self.state.snapshot.revision
+                log.warning("view of %r lost the store and stays at revision %d: %s", self.prefix, revision, error)
+            self.error = error
+            may_pass = error.retryable or isinstance(error, Compacted)
+            longest = min(self.interval, RETRY_INTERVAL_S) if may_pass else REFUSED_RETRY_S
+            yield Pause(longest * (0.5 + os.urandom(1)[0] / 512))  # views that failed together do not list together
+
+    def _list(self) -> Steps[None]:
+        asked_at = clock()
+        draft = Draft(self.state.snapshot, self._decode)
+        gone = set(draft.stored)
+        pages = Pages(self._operations, self._bounds, limit=None, timeout=None)
+        while (entries := (yield from pages.next_batch())) is not None:
+            for entry in entries:
+                name = self._name(entry.key)
+                gone.discard(name)
+                draft.put(name, entry.value)
+        for name in gone:
+            draft.delete(name)
+        self._checks.clear()
+        self._publish(State(draft.finish(pages.revision), pages.epoch, asked_at, frozenset(draft.changed)))
+        self._must_list, self._check_at = False, asked_at + self.interval
+        if self.error is not None:
+            self.error = None
+            log.warning("view of %r has the store again, at revision %d", self.prefix, pages.revision)
+
+    def _follow(self) -> Steps[None]:
+        snapshot, epoch, fresh_at, _changed = self.state
+        now = clock()
+        if now < self._check_at:
+            page = yield from self._read_changes(max(0.001, round(self._check_at - now, 3)))
+            if not page.changes:  # a node may end a wait early; shorter and shorter ones would be wasted
+                self._check_at = 0.0
+        else:
+            page = yield from self._read_revision()
+            self._check_continues(page)
+            self._checks.append((page.revision, now))
+            self._check_at = clock() + self.interval
+            if page.revision > snapshot.revision:
+                page = yield from self._read_changes(None)
+        self._check_continues(page)
+        while self._checks and self._checks[0][0] <= page.revision:
+            fresh_at = self._checks.popleft()[1]
+        if not page.changes:
+            self.state = State(snapshot._at(page.revision), epoch or page.epoch, fresh_at, frozenset())
+            return
+        draft = Draft(snapshot, self._decode)
+        for change in page.changes:  # a page ends with a whole revision
+            if change.type == "put":
+                draft.put(self._name(change.key), change.value)
+            else:
+                draft.delete(self._name(change.key))
+        self._publish(State(draft.finish(page.revision), epoch or page.epoch, fresh_at, frozenset(draft.changed)))
+
+    def _check_continues(self, page: _Page) -> None:
+        """Raise _Diverged if the answer is not from the store that the copy was read from."""
+        is_other_epoch = page.epoch and self.state.epoch and page.epoch != self.state.epoch
+        if is_other_epoch or page.revision < self.state.snapshot.revision:
+            raise _Diverged
+
+    def _read_revision(self) -> Steps[_Page]:
+        """Ask for the store's revision. The read is linearizable, and within the prefix that the caller may read."""
+        return self._ask(f"/v1/kv{query(**self._bounds, limit=1, keys_only='true')}", 0.0)
+
+    def _read_changes(self, wait: float | None) -> Steps[_Page]:
+        options = query(**self._bounds, after=self.state.snapshot.revision, wait_s=wait, limit=PAGE)
+        return self._ask(f"/v1/changes{options}", wait or 0.0)
+
+    def _ask(self, target: str, wait: float) -> Steps[_Page]:
+        call = Call(Request("GET", target), _read_page, timeout=wait + ANSWER_S, waits=wait)
+        page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
+        if call.tried > 1 and not self._must_list:
+            raise _Diverged
+        return page
+
+    def _publish(self, state: State) -> None:
+        known, self.state = self.state.snapshot.errors, state
+        for name, error in state.snapshot.errors.items():
+            if known.get(name) is not error:  # its text stays out of the log: it may quote a secret
+                log.warning(
+                    "the value of %r cannot be decoded (%s); the view %s, and its `errors` has the cause",
+                    self.prefix + name,
+                    type(error).__name__,
+                    "keeps the last good one" if name in state.snapshot else "leaves the key out",
+                )
+
+    def _name(self, key: str) -> str:
+        return octets(key)[self._prefix_bytes :].decode("utf-8", "surrogateescape")
+
+
+def _read_page(answer: Response) -> _Page:
+    page = document(answer)
+    epoch = answer.headers.get("raftkv-epoch", "")
+    return _Page(page["revision"], epoch, [change_of(row) for row in page.get("changes", ())])

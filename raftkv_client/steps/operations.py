@@ -1,0 +1,195 @@
+"""The operations of both clients. Each method returns steps that a driver executes.
+
+The methods of `Client` with the same names describe them. Every operation takes `timeout`, in seconds for the whole
+call including retries; None means the client's.
+
+Reads and writes are retried until the timeout, even if an earlier attempt may have been applied. Each write has an
+idempotency key for that (`idempotency.py`). Without one, not even a plain put could be retried: its first attempt
+may still arrive after the second one, and would then undo other clients' writes in between.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from json import dumps
+from operator import index
+from typing import Any, Final, Literal, TypeVar
+from urllib.parse import quote_from_bytes, urlencode
+
+from raftkv_client import transactions
+from raftkv_client.connections.attempts import Call, Steps, attempts
+from raftkv_client.connections.nodes import Nodes
+from raftkv_client.connections.wire import Request, Response, document
+from raftkv_client.transactions import Compare, Operation
+from raftkv_client.values import Data, Entry, Leased, Line, Seconds, Transacted, lease_id, octets, seconds, value_of
+
+__all__ = ["Level", "Operations", "conditions", "query", "quoted"]
+
+T = TypeVar("T")
+Level = Literal["linearizable", "lease", "stale"]
+GET_MANY_MAX: Final = 1_024
+"""The number of operations that a transaction may have."""
+
+
+class Operations:
+    """Requests to the store, as steps that each client executes in its own way."""
+
+    def __init__(self, nodes: Nodes, timeout: float) -> None:
+        self.nodes = nodes
+        self.timeout = float(timeout)
+
+    def get(
+        self,
+        key: Data,
+        *,
+        level: Level | None = None,
+        revision: int | None = None,
+        min_revision: int | None = None,
+        timeout: float | None = None,
+    ) -> Steps[Entry | None]:
+        name = octets(key)
+        target = f"/v1/kv/{quote_from_bytes(name, safe='')}"
+        if level is not None or revision is not None or min_revision is not None:
+            target += query(level=level, revision=revision, min_revision=min_revision)
+
+        def read(answer: Response) -> Entry:
+            headers = answer.headers
+            content_type = headers.get("content-type", "")
+            if content_type == "application/octet-stream":
+                content_type = ""
+            text = name.decode("utf-8", "surrogateescape")
+            changed = int(headers["etag"].strip('"'))
+            lease, writer = headers.get("raftkv-lease"), headers.get("raftkv-writer", "")
+            return Entry(text, bytes(answer.body), changed, content_type, None, None, lease, writer)
+
+        call = Call(Request("GET", target), read, timeout=timeout, absent={"key_not_found": None})
+        return attempts(self.nodes, call, self.timeout)
+
+    def get_many(self, keys: Iterable[Data], *, timeout: float | None = None) -> Steps[list[Entry | None]]:
+        if isinstance(keys, str | bytes):
+            raise TypeError("get_many takes a list of keys; to read all keys with a prefix, use range()")
+        reads = [transactions.get(key) for key in keys]
+        if len(reads) > GET_MANY_MAX:
+            raise ValueError(
+                f"get_many takes up to {GET_MANY_MAX} keys, not {len(reads)}; split them, or use range()"
+            )
+        if not reads:
+            return []
+        done = yield from self.txn(then=reads, timeout=timeout)
+        return [entries[0] if entries else None for entries in done.results]
+
+    def ttl(self, key: Data, *, level: Level | None = None, timeout: float | None = None) -> Steps[float | None]:
+        def read(answer: Response) -> float:
+            return float(answer.headers.get("raftkv-left", math.inf))
+
+        request = Request("GET", f"/v1/kv/{quoted(key)}{query(left='true', level=level)}")
+        call = Call(request, read, timeout=timeout, absent={"key_not_found": None})
+        return attempts(self.nodes, call, self.timeout)
+
+    def put(
+        self,
+        key: Data,
+        value: Data | None = None,
+        *,
+        json: Any = ...,
+        ttl: Seconds | None = None,
+        lease: str | Leased | None = None,
+        if_revision: int | None = None,
+        content_type: str | None = None,
+        timeout: float | None = None,
+    ) -> Steps[int]:
+        headers = {} if if_revision is None else conditions(if_revision)
+        if content_type is not None:
+            if not (content_type.isascii() and content_type.isprintable()):
+                raise ValueError(f"content_type must be printable ASCII, not {content_type!r}")
+            headers["content-type"] = content_type
+        elif json is not ...:
+            headers["content-type"] = "application/json"
+        target = f"/v1/kv/{quoted(key)}"
+        if ttl is not None or lease is not None:
+            target += query(ttl_s=None if ttl is None else seconds(ttl), lease=lease_id(lease))
+        request = Request("PUT", target, headers, value_of(value, json))
+        call = Call(request, _revision, timeout=timeout, is_sequenced=True)
+        return attempts(self.nodes, call, self.timeout)
+
+    def delete(
+        self,
+        key: Data,
+        *,
+        if_revision: int | None = None,
+        return_revision: bool = False,
+        timeout: float | None = None,
+    ) -> Steps[int]:
+        headers = {} if if_revision is None else conditions(if_revision)
+
+        def was_there(answer: Response) -> bool:
+            return answer.headers.get("raftkv-deleted") != "0"
+
+        request = Request("DELETE", f"/v1/kv/{quoted(key)}", headers)
+        call = Call(request, _revision if return_revision else was_there, timeout=timeout, is_sequenced=True)
+        return attempts(self.nodes, call, self.timeout)
+
+    def add(self, key: Data, delta: int = 1, *, timeout: float | None = None) -> Steps[int]:
+        request = Request("POST", f"/v1/counters/{quoted(key)}?add={index(delta)}")
+        call = Call(request, lambda answer: int(answer.body), timeout=timeout, is_sequenced=True)
+        return attempts(self.nodes, call, self.timeout)
+
+    def txn(
+        self,
+        when: Iterable[Compare] = (),
+        then: Iterable[Operation] = (),
+        otherwise: Iterable[Operation] = (),
+        *,
+        timeout: float | None = None,
+    ) -> Steps[Transacted]:
+        headers = {"content-type": "application/json"}
+        transaction = {"compare": list(when), "then": list(then), "else": list(otherwise)}
+        request = Request("POST", "/v1/txn", headers, dumps(transaction).encode())
+        only_reads = transactions.only_reads(transaction)
+        call = Call(request, transactions.decode, timeout=timeout, is_sequenced=not only_reads, only_reads=only_reads)
+        return attempts(self.nodes, call, self.timeout)
+
+    def keep_alive(self, lease: str | Leased, *, timeout: float | None = None) -> Steps[bool]:
+        request = Request("POST", f"/v1/leases/{quoted(lease_id(lease) or '')}")
+        call = Call(request, lambda _answer: True, timeout=timeout, absent={"lease_not_found": False})
+        return attempts(self.nodes, call, self.timeout)
+
+    def line(
+        self, name: str, *, kind: Literal["locks", "elections", "semaphores"] = "locks", timeout: float | None = None
+    ) -> Steps[Line]:
+
+        def read(answer: Response) -> Line:
+            found = document(answer)
+            return Line(*([str(claim["holder"]) for claim in found[part]] for part in ("holders", "waiting")))
+
+        call = Call(Request("GET", f"/v1/{kind}/{quoted(name)}"), read, timeout=timeout)
+        return attempts(self.nodes, call, self.timeout)
+
+    def leader(self, election: str, *, timeout: float | None = None) -> Steps[str | None]:
+
+        def read(answer: Response) -> str | None:
+            holders = document(answer)["holders"]
+            return str(holders[0]["holder"]) if holders else None
+
+        call = Call(Request("GET", f"/v1/elections/{quoted(election)}"), read, timeout=timeout)
+        return attempts(self.nodes, call, self.timeout)
+
+
+def quoted(key: Data) -> str:
+    return quote_from_bytes(octets(key), safe="")
+
+
+def query(**options: object) -> str:
+    """The query string of the options that are not None, with its question mark."""
+    given = {name: option for name, option in options.items() if option is not None}
+    return f"?{urlencode(given)}" if given else ""
+
+
+def conditions(if_revision: int) -> dict[str, str]:
+    """Headers that make a write conditional on the revision of the key's last change; 0: on its absence."""
+    return {"if-match": f'"{index(if_revision)}"'} if if_revision else {"if-none-match": "*"}
+
+
+def _revision(answer: Response) -> int:
+    return int(answer.headers["raftkv-revision"])
