@@ -3,6 +3,7 @@
 #
 #     sh install.sh raftkv-*.whl
 #
+# Of several wheels, it takes the one for this machine's processor.
 # The program goes to /opt/raftkv, this folder's files to /etc/raftkv, the data to /var/lib/raftkv/NODE, and the audit
 # log to /var/log/raftkv.
 # An installed node keeps its options and secrets. Without a wheel, it gets only its certificates, and needs no restart.
@@ -25,13 +26,28 @@ put() {
     mv "/etc/raftkv/$1.new" "/etc/raftkv/$1"
 }
 
+# Sets $wheel to the one of the given wheels that fits this machine's processor.
+choose_wheel() {
+    wheel=
+    for each in "$@"; do
+        [ -f "$each" ] || fail "$each does not exist; give the wheels that \`make dist\` builds"
+        case $each in *_"$(uname -m)".whl | *-any.whl)
+            [ -z "$wheel" ] || fail "both $wheel and $each fit this machine; give only one of them"
+            wheel=$each
+            ;;
+        esac
+    done
+    [ -n "$wheel" ] || fail "no wheel for this machine's processor, $(uname -m), among $*; \`make dist\` builds one \
+for x86_64, for aarch64, and for the machine that it runs on"
+}
+
 here=$(dirname "$0")
 config=/etc/raftkv/raftkv.toml
 node=$(ids "$here/raftkv.toml" | tail -n 1)
 umask 022
 
 [ "$(id -u)" = 0 ] || fail "run this as root"
-[ $# -le 1 ] || fail "give one wheel, not $*"
+[ $# = 0 ] || choose_wheel "$@"
 if [ -e $config ] && [ "$(ids $config)" != "$(ids "$here/raftkv.toml")" ]; then
     fail "$config belongs to another node or cluster; nothing was changed. To put $node in its place, first run:
   systemctl stop raftkv && mv /etc/raftkv /etc/raftkv.$(ids $config | tail -n 1)"
@@ -40,12 +56,11 @@ fi
 if [ $# = 0 ]; then
     [ -x /opt/raftkv/bin/raftkv ] || fail "/opt/raftkv has no program; give the wheel that \`make dist\` builds"
 elif systemctl is-active --quiet raftkv; then
-    echo "raftkv is running, so its program stays; to install $1, first run: systemctl stop raftkv"
+    echo "raftkv is running, so its program stays; to install $wheel, first run: systemctl stop raftkv"
 else
-    [ -f "$1" ] || fail "$1 does not exist; give the wheel that \`make dist\` builds"
     [ -x /opt/raftkv/bin/pip ] || "${PYTHON:-python3}" -m venv /opt/raftkv ||
         fail "this needs Python 3.10 or newer with venv (Debian: python3-venv); PYTHON chooses another"
-    /opt/raftkv/bin/pip install --quiet --disable-pip-version-check "${1}[jwt,schema]"
+    /opt/raftkv/bin/pip install --quiet --disable-pip-version-check "${wheel}[jwt,schema]"
 fi
 
 /opt/raftkv/bin/raftkv config check "$here/raftkv.toml" >/dev/null ||
