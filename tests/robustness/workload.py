@@ -143,8 +143,9 @@ class Workload:
 
     @contextmanager
     def disk_is_full(self) -> Iterator[None]:
-        """Tell the watchers which revisions the leader may compact at once."""
-        first = self.revision
+        """Tell the watchers which revisions the leader may compact at once. It begins with one of some seconds ago,
+        which a watcher that is behind may still need."""
+        first = min(self.revision, self._watchers.reached) if self._watchers else 0
         try:
             yield
         finally:

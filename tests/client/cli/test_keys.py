@@ -300,9 +300,8 @@ def test_status(run: Run, served: Any) -> None:
 def test_exit_codes_tell_the_outcome(run: Run, served: Any, error: Exception, code: int) -> None:
     """Exit code 4 means retry, 5 means check first. Standard error has the node's message."""
     served.store.error = error
-    with mock.patch(
-        "raftkv_client.connections.attempts._pause", return_value=math.inf
-    ):  # no retry, and no race with a timeout
+    # No retry, and no race with a timeout.
+    with mock.patch("raftkv_client.connections.attempts._pause", return_value=math.inf):
         result = run("put", "a", "1", "--timeout", "60")
     assert (result.returncode, result.stderr.decode()) == (code, f"raftkv: {error}\n")
 
