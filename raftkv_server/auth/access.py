@@ -39,14 +39,23 @@ def subject_of(certificate: Mapping[str, Any] | None) -> str:
     return names[0] if len(names) == 1 else ""
 
 
+def _token_files_of_node() -> list[TokenFile]:
+    """Open the token files of all the node's listeners, also of those that other processes serve."""
+    config = own_config()
+    tables = [each.settings for each in (*config.transports, config.consensus)] if config else []
+    paths = {table.get(key) for table in tables for key in ("token_file", "join_token_file")}
+    return [TokenFile(Path(path), may_be_empty=True, is_required=False) for path in paths if path]
+
+
 class Access:
     """The users and rights of one process. Use it only on the event loop's thread."""
 
     def __init__(self, store: Store, sign_ins: Mapping[str, SignIn] | None = None) -> None:
         """`sign_ins`, by name, default to those of the node's configuration. Raises ConfigError."""
         self._store = store
-        self._sign_ins = SignIns(store, selected_sign_ins() if sign_ins is None else sign_ins)
-        self._files: list[TokenFile] = []
+        sign_ins = selected_sign_ins() if sign_ins is None else sign_ins
+        self._sign_ins = SignIns(store, sign_ins)
+        self._files = _token_files_of_node() if sign_ins else []
         self._users = UserCache(store)
         self._claims: dict[bytes, Claims] = {}
         self._tasks: list[asyncio.Task[None]] = []

@@ -26,8 +26,8 @@ class TokenFile:
     checked: ClassVar[set[Path]] = set()
     """Files that were usable when the transport started. A worker that starts later finds them as they are."""
 
-    def __init__(self, path: Path, *, may_be_empty: bool = False) -> None:
-        """Raises ConfigError if the file is unusable, or has no token and must have one."""
+    def __init__(self, path: Path, *, may_be_empty: bool = False, is_required: bool = True) -> None:
+        """Raises ConfigError if a required file is unusable, or has no token and must have one."""
         self._path = path
         self._read = partial(read_tokens, path, may_be_empty=may_be_empty)
         self._checked_at = monotonic()
@@ -35,7 +35,7 @@ class TokenFile:
         try:
             self._tokens = self._read()
         except ConfigError:
-            if path not in self.checked:
+            if is_required and path not in self.checked:
                 raise
             self._tokens, self._seen = [], None
 

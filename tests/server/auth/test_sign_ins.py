@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftkv_core import ConfigError, InvalidRequest, SignedIn, SignIn, commands
+from raftkv_core.config import Config, Selected
 from raftkv_core.errors import Unavailable
 from raftkv_server.auth import Access, Forbidden, Unauthorized, sign_ins, user_cache
 
@@ -102,6 +103,24 @@ async def test_our_tokens_never_reach_it(teams, tmp_path):
             with pytest.raises(Unauthorized):
                 clients.enter(token, subject)
     assert mine.asked == []
+
+
+async def test_nor_does_a_token_of_another_transports_file(teams, tmp_path, monkeypatch):
+    """That transport runs in other processes. Its missing file does not stop this one."""
+    (tmp_path / "tokens").write_text("managers\n")
+    files = {"token_file": str(tmp_path / "missing"), "join_token_file": str(tmp_path / "tokens")}
+    config = Config(
+        storage=Selected(name="memory"),
+        consensus=Selected(name="solo"),
+        transports=[Selected(name="http", settings=files)],
+    )
+    monkeypatch.setattr("raftkv_server.auth.access.own_config", lambda: config)
+    mine = Table({})
+    async with access_with(teams, mine=mine) as access:
+        for token in (b"managers", b"foreign"):
+            with pytest.raises(Unauthorized):
+                access.door(names=True).enter(token)
+    assert mine.asked == [b"foreign"]
 
 
 async def test_no_sign_in_has_to_parse_megabytes(teams):
