@@ -24,6 +24,7 @@ __all__ = [
     "NamesNews",
     "Outcome",
     "Position",
+    "Quota",
     "Record",
     "Standing",
     "Status",
@@ -101,6 +102,8 @@ class Status(IntEnum):
     """The lease belongs to another user, or has keys that its user may no longer write."""
     RIGHTS_CHANGED = 18
     """The user has lost some of its rights since the command was checked."""
+    QUOTA_EXCEEDED = 19
+    NO_SUCH_QUOTA = 20
 
 
 class Outcome(NamedTuple):
@@ -215,6 +218,18 @@ class Lease(NamedTuple):
     """Time until it ends unless it is kept alive, accurate to about one `tick_ms`; 0: it is ending."""
     keys: list[bytes]
     """The keys that end with it, at most `COMMAND_KEYS_MAX` of them."""
+
+
+class Quota(NamedTuple):
+    """The keys below a prefix, the bytes of those keys and their values, and the limits on both; None: no limit."""
+
+    prefix: bytes
+    keys: int
+    used_bytes: int
+    keys_max: int | None
+    bytes_max: int | None
+    is_counting: bool
+    """The quota is new: its use is too low so far, and it refuses nothing."""
 
 
 class Change(NamedTuple):

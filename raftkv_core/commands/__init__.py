@@ -27,6 +27,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | NAME_ADD_UNTIL | the same, and the date at which the token expires (s) |
 | NAME_REMOVE | name, read rules, write rules, admin, metrics, subject (a flag), a token's id or b"" |
 | NAMES_SEEN | node id, number of a change of users |
+| QUOTA_SET, QUOTA_REMOVE, QUOTA_COUNT | those of `quota_set`, `quota_remove` and `quota_count` |
 | TICK | term, interval (ms) |
 | SEAL | history id |
 | FORMAT_5, FORMAT_6 | none |
@@ -115,6 +116,8 @@ __all__ = [
     "op_range",
     "op_txn",
     "put",
+    "quota_remove",
+    "quota_set",
     "settings",
     "txn",
 ]
@@ -404,6 +407,21 @@ def name_remove(
 def names_seen(node_id: str, number: int) -> bytes:
     """Report that all workers of a member enforce the changes of users up to `number`."""
     return _command(Op.NAMES_SEEN, None, node_id, number)
+
+
+def quota_set(prefixes: Sequence[bytes], keys_max: int | None = None, bytes_max: int | None = None) -> bytes:
+    """Give each prefix a quota with these limits. None keeps a limit as it is, and -1 lifts it."""
+    return _command(Op.QUOTA_SET, None, prefixes, keys_max, bytes_max)
+
+
+def quota_remove(prefixes: Sequence[bytes]) -> bytes:
+    """Remove the quotas of these prefixes. It is refused if none of them has one."""
+    return _command(Op.QUOTA_REMOVE, None, prefixes)
+
+
+def quota_count(prefix: bytes) -> bytes:
+    """Count the next keys of a new quota."""
+    return _command(Op.QUOTA_COUNT, None, prefix)
 
 
 def _dictionary(settings: Mapping[str, int]) -> Any:

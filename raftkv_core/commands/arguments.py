@@ -550,6 +550,15 @@ def _names_seen(node_id: str, number: int) -> None:
     _number("the number of a change of names", number, "bad_index")
 
 
+def _quotas(prefixes: Sequence[bytes], *maxima: int | None) -> None:
+    if type(prefixes) not in _ARRAYS or not 1 <= len(prefixes) <= 8:
+        raise InvalidRequest("1 to 8 quotas are changed at once", code="bad_quota")
+    if not all(type(prefix) is bytes and len(prefix) <= _KEY_BYTES_MAX for prefix in prefixes):
+        raise InvalidRequest(f"the prefix of a quota has at most {_KEY_BYTES_MAX} bytes", code="bad_quota")
+    for most in maxima:
+        _number("the limit of a quota", 0 if most is None else most, "bad_quota", minimum=-1)
+
+
 def _check_digests(node_id: str, index: int, digests: Sequence[int]) -> None:
     _node_id(node_id)
     _number("an index", index, "bad_index")
@@ -604,4 +613,7 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.TXN_STRICT: (3, check_wide),
     Op.RAISE_LIMITS: (1, partial(_number, "a set of sizes", code="malformed", minimum=1, maximum=3)),
     Op.NAME_ADD_UNTIL: (9, check_name_add),
+    Op.QUOTA_SET: (3, _quotas),
+    Op.QUOTA_REMOVE: (1, _quotas),
+    Op.QUOTA_COUNT: (1, lambda prefix: _quotas([prefix])),
 }

@@ -63,6 +63,9 @@ class Op(IntEnum):
     """Lets the store take long keys, large values or both: see `fsm/sizes.py`."""
     FORMAT_6 = 34
     """Only raises the store's format. Later operations are refused until then."""
+    QUOTA_SET = 35
+    QUOTA_REMOVE = 36
+    QUOTA_COUNT = 37
 
 
 WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))

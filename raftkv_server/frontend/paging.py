@@ -16,7 +16,8 @@ from raftkv_core.errors import Compacted
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import DataStore, Range, Record
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
-from raftkv_server.reads.ranges import KeyRange, above_prefix
+from raftkv_server._util.prefixes import above_prefix
+from raftkv_server.reads.ranges import KeyRange
 from raftkv_server.reads.store import QUICK_ROWS
 
 __all__ = [

@@ -1,10 +1,11 @@
 """Helpers for answering requests: ranges of keys, transactions that only read, pacing of large answers, backups."""
 
+from raftkv_server._util.prefixes import above_prefix
 from raftkv_server.fsm.keys.query import only_reads
 from raftkv_server.fsm.parts import first_revision_command
 from raftkv_server.reads.backups import BackupStream, open_backup
 from raftkv_server.reads.pacing import Pacer, build_from, is_small
-from raftkv_server.reads.ranges import KeyRange, above_prefix
+from raftkv_server.reads.ranges import KeyRange
 
 __all__ = [
     "BackupStream",

@@ -7,6 +7,7 @@ Read it in this order:
     storage/                       the write buffer, metadata, reads at any revision, compaction
     keys/                          wide transactions, and the fast paths for puts
     leases, idempotency, users     the data beside the keys
+    quotas                         limits on the keys and bytes below a prefix
     snapshots/                     the whole store as bytes, and new epochs after a restore or a migration
     format_1                       commands of the first release
 

@@ -46,6 +46,8 @@ from raftkv_server.fsm.keys.counters import add_decimal
 from raftkv_server.fsm.keys.puts import apply_put_run, remove_tombstone
 from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps, WideExecutor, holds
 from raftkv_server.fsm.leases import LEASE_RULES_FORM, Leases
+from raftkv_server.fsm.parts import is_claim
+from raftkv_server.fsm.quotas import Quotas
 from raftkv_server.fsm.sizes import LONG_KEYS, check_held, check_taken
 from raftkv_server.fsm.storage.aux_rows import AuxRows
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
@@ -139,6 +141,7 @@ class Applier:
         self.idempotency = IdempotencyTable(buffer, self.state, self._aux)
         self.leases = Leases(buffer, self.state, self._aux)
         self.times = Times(buffer, self.state, self._aux)
+        self.quotas = Quotas(buffer, self._aux)
         self.new_cluster_format = 0
         """If this process saw the cluster begin without data: the newest format that every member has read since.
         Otherwise 0. It is not part of the store."""
@@ -193,6 +196,7 @@ class Applier:
                     self.leases,
                     idempotency,
                     principals,
+                    self.quotas,
                 )
             if (done := len(outcomes)) < len(commands):
                 if self._work >= PAUSE_ROWS:
@@ -246,7 +250,8 @@ class Applier:
             if idempotency is not None:
                 return idempotency
         self._buffer.begin_command()
-        saved = state.copy() if op in _PARTLY_REFUSABLE or idempotency_key is not None else None
+        quotas = self.quotas
+        saved = state.copy() if op in _PARTLY_REFUSABLE or idempotency_key is not None or quotas.prefixes else None
         self._at = at
         self._revision = state.revision + 1
         self._touched_max, self._touched_bytes_max = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
@@ -256,7 +261,9 @@ class Applier:
             if op in _PAUSING_HANDLERS:
                 return self._execute_in_steps(command, data, sequence, form)
             payload = _HANDLERS[op](self, *command[2:])
+            quotas.settle()
         except CommandRefused as refusal:
+            quotas.forget()
             self._buffer.roll_back()
             if saved is not None:
                 state.become(saved)
@@ -267,7 +274,9 @@ class Applier:
         saved = self.state.copy()
         try:
             payload = yield from _PAUSING_HANDLERS[command[0]](self, *command[2:])
+            self.quotas.settle()
         except CommandRefused as refusal:
+            self.quotas.forget()
             yield from self._wide.roll_back()
             self.state.become(saved)
             return Outcome(refusal.status, saved.revision, str(refusal))
@@ -359,6 +368,9 @@ class Applier:
         elif attributes and self.users.number:
             attributes = {name: text for name, text in attributes.items() if name != WRITER}
         self.touch(0 if old is None else len(old))
+        if self.quotas.prefixes:  # a holder writes its claim again, and would lose the lock by a refusal
+            is_held = old is not None and is_claim(key, value, lease)
+            self.quotas.note(key, old, value, is_excused=is_held)
         if old is not None:
             _form, _flags, create, mod, version, old_lease, old_sub = RECORD_HEAD.unpack_from(old)
             row = encode_record(create, revision, version + 1, lease, sub, value, attributes)
@@ -395,6 +407,8 @@ class Applier:
         if lease:
             self.leases.detach(lease, key)
         state.kv_digest = (state.kv_digest - row_hash(key, old)) & DIGEST_MASK
+        if self.quotas.prefixes:
+            self.quotas.note(key, old, None)
         state.keys -= 1
         state.live_bytes -= len(tkey) + len(old)
         buffer.put("kv", tkey, None)
@@ -454,7 +468,7 @@ class Applier:
         operations = then if succeeded else otherwise
         puts = plain_puts(operations)
         tag = self._principal.tag if self._principal else b""
-        if puts is not None and bulk_put(*puts, self._buffer, self.state, self.leases, tag):
+        if puts is not None and bulk_put(*puts, self._buffer, self.state, self.leases, self.quotas, tag):
             self._sub = len(operations)
             return [succeeded, [None] * len(operations)]
         return [succeeded, [_HANDLERS[op](self, *arguments) for op, *arguments in operations]]
@@ -534,6 +548,15 @@ class Applier:
         """A member that cannot follow, because it was added meanwhile, stops here."""
         check_held(sizes, self.held_sizes)
         self.state.sizes |= sizes
+
+    def _set_quotas(self, prefixes: Sequence[bytes], keys_max: int | None, bytes_max: int | None) -> None:
+        self._work += self.quotas.set(prefixes, keys_max, bytes_max)
+
+    def _remove_quotas(self, prefixes: Sequence[bytes]) -> None:
+        self._work += self.quotas.remove(prefixes)
+
+    def _count_quota(self, prefix: bytes) -> None:
+        self._work += self.quotas.count(prefix)
 
     def _note_time(self, after: int, revision: int, time_ms: int) -> None:
         self.times.add(after, revision, time_ms)
@@ -678,6 +701,9 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.FORMAT_6: lambda _applier: None,
     Op.TIME: Applier._note_time,
     Op.RAISE_LIMITS: Applier._raise_limits,
+    Op.QUOTA_SET: Applier._set_quotas,
+    Op.QUOTA_REMOVE: Applier._remove_quotas,
+    Op.QUOTA_COUNT: Applier._count_quota,
 }
 
 _PAUSING_HANDLERS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {

@@ -51,7 +51,7 @@ class IdempotencyTable:
         self._state = state
         self._aux = aux
         self._expiries = Expiries(buffer, "dedupe_expiry")
-        self._sequences: dict[bytes, _LastWrite] = {}
+        self.sequences: dict[bytes, _LastWrite] = {}
         """The last writes, by client id, that `write_sequences` has yet to write."""
         self._keys_of: Counter[bytes] = Counter()
         self._bytes_of: Counter[bytes] = Counter()
@@ -145,19 +145,18 @@ class IdempotencyTable:
 
     def next_put(
         self, data: bytes, revision: int, settings: Mapping[str, int], scope: bytes = b""
-    ) -> tuple[bytes, bytes] | None:
-        """Return key and value if the command is a plain put with a new sequence number, and needs no other handling.
-        The caller must execute it as `revision`, which is remembered."""
+    ) -> tuple[bytes, bytes, bytes, _LastWrite] | None:
+        """Return key, value, client id and last write if the command is a plain put with a new sequence number, and
+        needs no other handling. A caller that executes it as `revision` must add the last two to `sequences`."""
         put = decode_sequenced_put(data)
         if put is None:
             return None
         idempotency_key, key, value = put
         client_id, number = split_sequence_number(scope + idempotency_key)
-        before = self._sequences.get(client_id) or self._previous_write(client_id, settings)
+        before = self.sequences.get(client_id) or self._previous_write(client_id, settings)
         if before is None or number <= before[0]:
             return None
-        self._sequences[client_id] = number, revision, data, before[3]
-        return key, value
+        return key, value, client_id, (number, revision, data, before[3])
 
     def _previous_write(self, client_id: bytes, settings: Mapping[str, int]) -> _LastWrite | None:
         """Return a client's last write, if its row will be kept long enough."""
@@ -169,9 +168,9 @@ class IdempotencyTable:
     def write_sequences(self) -> None:
         """Write the rows for the puts seen by `next_put`. Call this before reading these rows or their counters. They
         are written late because most would be replaced at once."""
-        if not self._sequences:
+        if not self.sequences:
             return
-        sequences, self._sequences = self._sequences, {}
+        sequences, self.sequences = self.sequences, {}
         for client_id, (number, revision, data, expiry) in sequences.items():
             answer = _SEQUENCE_HEAD + number.to_bytes(8, "big") + _pack(revision) + _NIL
             self._put(client_id, _HEAD + _request_hash(data[INNER_OFFSET:]) + expiry + answer)

@@ -1,4 +1,4 @@
-"""Looks into decoded commands before they are proposed, for the node's admission and for write checks."""
+"""Looks into decoded commands, for the node's admission, write checks and quotas."""
 
 from __future__ import annotations
 
@@ -8,11 +8,21 @@ from typing import Any, Final
 from raftkv_core import commands
 from raftkv_core.commands.operations import WIDE, Op, transactions
 
-__all__ = ["DELETES", "PUTS", "first_revision_command", "leaves_nothing", "operations_of"]
+__all__ = [
+    "CLAIM_BYTES_MAX",
+    "DELETES",
+    "PUTS",
+    "first_revision_command",
+    "is_claim",
+    "leaves_nothing",
+    "operations_of",
+]
 
 PUTS: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING, Op.ADD))
 """The operations that set a key. Its name follows; then value and lease, except in ADD."""
 DELETES: Final = frozenset((Op.DELETE, Op.DELETE_RANGE))
+CLAIM_BYTES_MAX: Final = 1024
+"""Size limit for a claim's value, which holds names and addresses."""
 _FLAT: Final = frozenset((Op.TXN, Op.TXN_LEASED))
 
 
@@ -23,6 +33,12 @@ def operations_of(decoded: Sequence[Any]) -> Sequence[Any]:
     if decoded[0] in WIDE:
         return [each for _compares, branches in transactions(*decoded[2:]) for each in branches]
     return ((decoded[0], *decoded[2:]),)
+
+
+def is_claim(key: bytes, value: bytes, lease: int) -> bool:
+    """Return whether a put creates or updates a claim on a lock (`raftkv_server.locks`). Quotas depend on this, so
+    it is part of the format."""
+    return lease > 0 and key.endswith(b"/%x" % lease) and len(value) <= CLAIM_BYTES_MAX
 
 
 def first_revision_command(key: bytes, idempotency_key: bytes) -> bytes:

@@ -167,6 +167,8 @@ class StateMachine(Applier):
 
     @property
     def digest_local(self) -> int:
+        if self.steps is None:
+            self.quotas.write_usage()
         return self._meta().digest_local
 
     @property
@@ -352,6 +354,7 @@ class StateMachine(Applier):
             self._engine_state, _at = self._engine_pending.popleft()
             self._buffer.put("meta", ENGINE_KEY, bytes((FORMAT, 0)) + self._engine_state)
         if crossed and index % DIGEST_EVERY_INDEXES == 0:
+            self.quotas.write_usage()
             meta = self._meta()
             self._digests[index] = (meta.digest, meta.digest_local)
             self.digest_index = index
@@ -383,6 +386,7 @@ class StateMachine(Applier):
         ):
             return None
         self.idempotency.write_sequences()
+        self.quotas.write_usage()
         layer = self._buffer.begin_commit(self.state.copy())
         self._taken = self.applied
         self._commits.append(self._taken)

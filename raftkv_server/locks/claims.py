@@ -19,9 +19,9 @@ from raftkv_core.errors import NotApplied, OutcomeUnknown, Overloaded, RaftkvErr
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Range, Record, Store
 from raftkv_core.values import raise_for_status
+from raftkv_server.fsm.parts import CLAIM_BYTES_MAX
 from raftkv_server.locks.layout import (
     LEASE_DIGITS_MAX,
-    VALUE_BYTES_MAX,
     Claim,
     HolderInfo,
     claim_of,
@@ -218,7 +218,7 @@ class Claims:
         self, prefix: bytes, *, level: Level = "linearizable", min_revision: int | None = None
     ) -> tuple[list[Claim], int]:
         """Read the claims on a name. Callers share reads, so a separate guard checks each caller's right."""
-        bytes_max = CLAIMS_MAX * (len(prefix) + LEASE_DIGITS_MAX + VALUE_BYTES_MAX)
+        bytes_max = CLAIMS_MAX * (len(prefix) + LEASE_DIGITS_MAX + CLAIM_BYTES_MAX)
         found = await self._whole_store.range(
             prefix, end_of(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MAX, bytes_max=bytes_max
         )

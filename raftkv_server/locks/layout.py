@@ -14,6 +14,7 @@ from raftkv_core.commands import Operation, Outcome, decode_record
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.transport import Record
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
+from raftkv_server.fsm.parts import is_claim
 
 __all__ = [
     "Claim",
@@ -31,8 +32,6 @@ __all__ = [
 ]
 
 LEASE_DIGITS_MAX = 16
-VALUE_BYTES_MAX = 1024
-"""Size limit for a claim's value, which holds names and addresses."""
 LISTED_MAX = limits.COMMAND_REPLACED_BYTES_MAX // limits.VALUE_BYTES_MAX - 2
 """Limit on the claims that the write of a claim lists. The store does not refuse that many of up to 1 MiB each."""
 
@@ -117,11 +116,6 @@ def listed_claims(outcome: Outcome) -> list[tuple[bytes, Record]] | None:
     """Return the keys and records from the outcome of `put_and_list`; None if there may be more."""
     _succeeded, (_previous, rows) = outcome.payload
     return [(key, decode_record(row)) for key, row in rows] if len(rows) < LISTED_MAX else None
-
-
-def is_claim(key: bytes, value: bytes, lease: int) -> bool:
-    """Return whether a put creates or updates a claim."""
-    return lease > 0 and key.endswith(b"/%x" % lease) and len(value) <= VALUE_BYTES_MAX
 
 
 def is_bare_claim(key: bytes, value: bytes, lease: int) -> bool:

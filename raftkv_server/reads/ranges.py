@@ -15,7 +15,7 @@ from typing import Final
 
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
 
-__all__ = ["KeyRange", "Ranges", "above_prefix"]
+__all__ = ["KeyRange", "Ranges"]
 
 KeyRange = tuple[bytes, bytes | None]
 """Keys with start <= key < end; an end of None means no upper bound."""
@@ -124,9 +124,3 @@ def _join(low: _Node | None, high: _Node | None) -> _Node | None:
         return low.update()
     high.left = _join(low, high.left)
     return high.update()
-
-
-def above_prefix(prefix: bytes) -> bytes | None:
-    """Return the least byte string above all that begin with `prefix`; None if there is none."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None

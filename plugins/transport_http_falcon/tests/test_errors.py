@@ -63,6 +63,8 @@ REFUSED = {
     Status.NO_SUCH_NAME: 404,
     Status.NOT_GRANTED: 409,
     Status.FORBIDDEN: 403,
+    Status.QUOTA_EXCEEDED: 409,
+    Status.NO_SUCH_QUOTA: 404,
     Status.RIGHTS_CHANGED: 503,
 }
 

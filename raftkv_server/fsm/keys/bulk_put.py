@@ -32,6 +32,7 @@ from raftkv_core.commands.records import (
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
 from raftkv_server.fsm.keys.puts import POINTER_BYTES, remove_tombstone
 from raftkv_server.fsm.leases import Leases
+from raftkv_server.fsm.quotas import Quotas
 from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, WriteBuffer
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
 
@@ -42,10 +43,16 @@ _PLACES: Final = [place.to_bytes(4, "big") for place in range(COMMAND_KEYS_MAX)]
 
 
 def bulk_put(  # noqa: PLR0917 - a single call for many keys
-    keys: Sequence[bytes], values: Sequence[bytes], buffer: WriteBuffer, state: State, leases: Leases, tag: bytes
+    keys: Sequence[bytes],
+    values: Sequence[bytes],
+    buffer: WriteBuffer,
+    state: State,
+    leases: Leases,
+    quotas: Quotas,
+    tag: bytes,
 ) -> bool:
     """Execute the puts of a transaction. The caller advances the revision. Returns False without doing anything if a
-    put may have to be refused. `tag` is that of their principal, or b""."""
+    put may have to be refused, and raises CommandRefused for a quota. `tag` is that of their principal, or b""."""
     count = len(keys)
     if count > COMMAND_KEYS_MAX or len(set(keys)) < count:
         return False
@@ -54,6 +61,10 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     replaced_bytes = sum(map(len, replaced.values()))
     if replaced_bytes > COMMAND_REPLACED_BYTES_MAX:
         return False
+    if quotas.prefixes:
+        for key, old, value in zip(keys, map(replaced.get, tkeys), values, strict=True):
+            quotas.note(key, old, value)
+        quotas.settle()  # now, because the rows below cannot be undone
     layer = buffer.layer_for(tkeys)
     revision, places = state.revision + 1, _PLACES[:count]
     at = CHANGE_KEY.pack(revision, 0)[:-4]

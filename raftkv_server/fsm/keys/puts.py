@@ -1,13 +1,14 @@
 """Applies runs of plain puts. Nearly all commands are plain puts: they set a key and do nothing else.
 
 `apply_put_run` gives exactly the same bytes as calling `Applier.execute` for each command, but skips steps that a
-plain put never needs. Such a command cannot be refused, so no undo information is kept. Every member applies every
-write, so a cluster of three saves the work three times.
+plain put never needs. Only a quota can refuse it, before anything is written, so no undo information is kept. Every
+member applies every write, so a cluster of three saves the work three times.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Final
 
 import xxhash
@@ -27,13 +28,13 @@ from raftkv_core.commands.records import (
     POINTER,
     RECORD_HEAD,
     decode_pointer,
-    table_key,
 )
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET, SEQUENCED_HEAD
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Outcome, Status, new
 from raftkv_server.fsm.idempotency import IdempotencyTable
 from raftkv_server.fsm.leases import Leases
+from raftkv_server.fsm.quotas import Quotas
 from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, WriteBuffer
 from raftkv_server.fsm.storage.compaction import HistoryBound
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
@@ -60,69 +61,84 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     leases: Leases,
     idempotency: IdempotencyTable | None,
     principals: Mapping[bytes, Principal],
+    quotas: Quotas,
 ) -> list[Outcome]:
-    """Execute the encoded commands from position `start` up to the first that is not a plain put. Returns their
-    outcomes. `idempotency` is None if the format has no sequence numbers, and `principals` empty if it has no
-    users."""
-    first = state.revision + 1
-    keys: list[bytes] = []
-    values: list[bytes] = []
-    marks: list[int] = []
-    for place in range(start, len(commands)):
-        data = commands[place]
-        principal = None
-        if data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
-            inner = PRINCIPAL_OFFSET + data[3]
-            principal = principals.get(sender := data[PRINCIPAL_OFFSET:inner])
-            if principal is None and not (state.form >= LABELS_FORMAT and is_label(sender)):
-                break
-            data = data[inner:]
-        if data[:INNER_OFFSET] == SEQUENCED_HEAD and idempotency is not None:
-            put = idempotency.next_put(data, first + len(keys), settings, principal.scope if principal else b"")
-        else:
-            put = decode_put(data)
-        if put is None:
-            break
-        key, value = put
-        keys.append(key)
-        values.append(principal.tag + value if principal else value)
-        marks.append(HAS_ATTRIBUTES if principal else 0)
-    if not keys:
+    """Execute the encoded commands from position `start` up to the first that is not a plain put, or that a quota
+    refuses. Returns their outcomes. `idempotency` is None if the format has no sequence numbers, and `principals`
+    empty if it has no users."""
+    puts = _plain_puts(commands, start, state, settings, idempotency, principals)
+    if (put := next(puts, None)) is None:
         return []
-    _put_keys(keys, values, marks, buffer, state, leases, bound, settings)
+    first = state.revision + 1
+    _put_keys(chain((put,), puts), buffer, state, leases, bound, settings, quotas)
     return [new(Outcome, (_OK, revision, None, False)) for revision in range(first, state.revision + 1)]
 
 
+def _plain_puts(  # noqa: PLR0917 - a single call for a run
+    commands: Sequence[bytes],
+    start: int,
+    state: State,
+    settings: dict[str, int],
+    idempotency: IdempotencyTable | None,
+    principals: Mapping[bytes, Principal],
+) -> Iterator[tuple[bytes, bytes, bytes]]:
+    """Yield key, value and the principal's tag of each put. A put counts as executed once the next is asked for."""
+    for place in range(start, len(commands)):
+        data = commands[place]
+        scope = tag = b""
+        if data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
+            inner = PRINCIPAL_OFFSET + data[3]
+            if (principal := principals.get(sender := data[PRINCIPAL_OFFSET:inner])) is not None:
+                scope, tag = principal.scope, principal.tag
+            elif not (state.form >= LABELS_FORMAT and is_label(sender)):
+                return
+            data = data[inner:]
+        if data[:INNER_OFFSET] == SEQUENCED_HEAD and idempotency is not None:
+            if (sequenced := idempotency.next_put(data, state.revision + 1, settings, scope)) is None:
+                return
+            key, value, client_id, last_write = sequenced
+            yield key, value, tag
+            idempotency.sequences[client_id] = last_write
+        elif (put := decode_put(data)) is None:
+            return
+        else:
+            yield put[0], put[1], tag
+
+
 def _put_keys(  # noqa: PLR0917 - a single call for many keys
-    keys: Sequence[bytes],
-    values: Sequence[bytes],
-    marks: Sequence[int],
+    puts: Iterable[tuple[bytes, bytes, bytes]],
     buffer: WriteBuffer,
     state: State,
     leases: Leases,
     bound: HistoryBound,
     settings: dict[str, int],
+    quotas: Quotas,
 ) -> None:
-    """Put each key in its own revision, and update the compacted revision. `marks` are the records' flags, and
-    `values` all that follows their heads."""
-    layer = buffer.layer_for(map(table_key, keys))
+    """Put each key in its own revision, and update the compacted revision. Stops at a put that a quota refuses."""
+    layer = buffer.layer_for(())
     kv, changes, following = layer.tables["kv"], layer.tables["changes"], layer.tables["next"]
     history_revisions, history_bytes = settings["history_revisions"], settings["history_bytes"]
+    admit = quotas.admit_put if quotas.prefixes else None
+    created = []
     pending_bytes = 0
-    for revision, (key, value, mark) in enumerate(zip(keys, values, marks, strict=True), state.revision + 1):
+    for revision, (key, value, tag) in enumerate(puts, state.revision + 1):
         tkey = KEY_PREFIX + key
         hashed = KEY_LENGTH.pack(len(key)) + key
         old = buffer.get("kv", tkey)
+        if admit is not None and not admit(key, old, len(value)):
+            break
+        mark, tail = (HAS_ATTRIBUTES, tag + value) if tag else (0, value)
         if old is None:
             flags, changed = 0, key
-            row = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0) + value
+            row = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0) + tail
+            created.append(tkey)
             mod, sub = remove_tombstone(buffer, tkey, state.compacted)
             state.keys += 1
             state.live_bytes += len(tkey) + len(row)
         else:
             flags, changed = HAS_PREIMAGE, key + old
             _form, _flags, create, mod, version, lease, sub = RECORD_HEAD.unpack_from(old)
-            row = RECORD_HEAD.pack(FORMAT, mark, create, revision, version + 1, 0, 0) + value
+            row = RECORD_HEAD.pack(FORMAT, mark, create, revision, version + 1, 0, 0) + tail
             state.kv_digest -= _hash(hashed + old)
             state.live_bytes += len(row) - len(old)
             if lease:
@@ -139,7 +155,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
         state.revision = revision
         if revision - history_revisions > state.compacted or state.history_total - bound.floor > history_bytes:
             state.compacted = bound.compacted(state, settings)
-    layer.pending_bytes += pending_bytes
+    buffer.layer_for(created).pending_bytes += pending_bytes
 
 
 def remove_tombstone(buffer: WriteBuffer, tkey: bytes, compacted: int) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""Writes the rows for members' reports, times, idempotency keys and leases, and indexes the latter two by expiry.
+"""Writes the rows for members' reports, times, quotas, idempotency keys and leases; indexes the last two by expiry.
 
 All these rows are counted, and are part of snapshots and of the second digest. Expiry follows the cluster's clock,
 which only `tick` commands advance. Each expiry allows for one extra interval, because that much time may have passed

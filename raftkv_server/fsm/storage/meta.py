@@ -36,7 +36,12 @@ LABEL_KEY: Final = b"backup"
 """Exists only in backups: see `labels`."""
 TIMES_START: Final = b"time"
 TIMES_END: Final = b"timf"
-"""The range of the rows with the times of changes: see `fsm/times.py`. They sort after all others."""
+"""The range of the rows with the times of changes: see `fsm/times.py`. `AuxRows` writes and counts all rows
+from here on."""
+USAGE_KEY: Final = b"usage"
+QUOTAS_START: Final = b"usage/"
+QUOTAS_END: Final = b"usage0"
+"""The rows of quotas: see `fsm/quotas.py`."""
 
 DIGEST_MASK: Final = (1 << 64) - 1
 _SIZES_FORM: Final = format_of(Op.RAISE_LIMITS)
@@ -57,7 +62,7 @@ class State:
     kv_digest: int = 0
     """Sum of the row hashes in `kv`, modulo 2^64."""
     local_digest: int = 0
-    """The same sum over idempotency keys, leases, members and times."""
+    """The same sum over idempotency keys, leases, members, times and quotas."""
     keys: int = 0
     live_bytes: int = 0
     """Table keys and rows of `kv`."""
@@ -66,7 +71,7 @@ class State:
     change kept."""
     aux_rows: int = 0
     aux_bytes: int = 0
-    """Rows of idempotency keys, leases, members and times, as in a snapshot."""
+    """Rows of idempotency keys, leases, members, times and quotas, as in a snapshot."""
     dedupe_keys: int = 0
     dedupe_bytes: int = 0
     """The part of `aux_bytes` that idempotency keys take."""

@@ -32,7 +32,7 @@ class Recount:
         counted = self._counted
         if table == "meta":
             counted.local_digest += sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
-            rows = [(key, row) for key, row in rows if key.startswith(TIMES_START)]
+            rows = [(key, row) for key, row in rows if key >= TIMES_START]
         begin = len(table_key(b"")) if table == "kv" else 0  # the digest covers the clients' keys, without the prefix
         count, size, digest = len(rows), sum(map(len, chain.from_iterable(rows))), rows_hash(rows, begin)
         if table == "kv":

@@ -12,6 +12,7 @@ import xxhash
 from raftkv_core.commands import Outcome, Status
 from raftkv_core.errors import Compacted, InvalidRequest
 from raftkv_core.interfaces.storage import TABLES, ReadTransaction
+from raftkv_server.fsm.quotas import read_quotas
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
@@ -31,6 +32,7 @@ class Pending(ReadTransaction):
 
     def get(self, table: str, key: bytes) -> bytes | None:
         self._machine.idempotency.write_sequences()  # as every reader of these rows and their counters must
+        self._machine.quotas.write_usage()
         if (table, key) == ("meta", STATE_KEY):
             return self._machine.state.encode()
         return self._machine._buffer.get(table, key)
@@ -45,10 +47,12 @@ class Pending(ReadTransaction):
         limit: int | None = None,
     ) -> Iterator[tuple[bytes, bytes]]:
         self._machine.idempotency.write_sequences()
+        self._machine.quotas.write_usage()
         rows = dict(self._machine._buffer.scan(table, start, end))
         assert list(rows) == sorted(rows)
         if table == "meta":
             rows = {key: self.get(table, key) or b"" for key in sorted({*rows, STATE_KEY}) if key >= start}
+            rows = {key: row for key, row in rows.items() if end is None or key < end}
         return iter(sorted(rows.items(), reverse=reverse)[:limit])
 
     def close(self) -> None:
@@ -138,7 +142,8 @@ def check_numbers(txn: ReadTransaction, model: Model) -> None:
     assert [(int.from_bytes(key[:8], "big"), key[8:]) for key, _row in txn.scan("lease_keys")] == sorted(
         (version.lease, key) for key, version in model.live.items() if version.lease
     )
-    assert [int.from_bytes(key[4:], "big") for key, _row in txn.scan("meta", b"time")] == sorted(model.times)
+    assert [int.from_bytes(key[4:], "big") for key, _row in txn.scan("meta", b"time", b"timf")] == sorted(model.times)
+    assert read_quotas(txn) == model.quota_list()
     aux = side_rows(txn)
     assert state.aux_rows == len(aux)
     assert state.aux_bytes == sum(7 + len(key) + len(row) for key, row in aux)

@@ -19,6 +19,7 @@ from raftkv_core.interfaces.storage import Storage
 from raftkv_server.fsm import apply as apply_module
 from raftkv_server.fsm import idempotency as remembered_module
 from raftkv_server.fsm import leases as leases_module
+from raftkv_server.fsm import quotas as quotas_module
 from raftkv_server.fsm import state as state_module
 from raftkv_server.fsm.keys import bulk_put as together_module
 from raftkv_server.fsm.keys import wide as wide_module
@@ -89,6 +90,8 @@ def small_bounds(*, keys: int = 6, size: int = 700, tick_removes: int = 2, trim_
         mock.patch.object(apply_module, "PAUSE_ROWS", 3),
         mock.patch.object(leases_module, "_PAGE_KEYS", 2),
         mock.patch.object(wide_module, "STEP_ROWS", 2),
+        mock.patch.object(quotas_module, "STEP_KEYS", 2),
+        mock.patch.object(quotas_module, "STEP_BYTES", 100),
         mock.patch.object(arguments, "BULK_OPERATIONS_MIN", 1),
         mock.patch.object(remembered_module, "EXPIRED_KEYS_MAX", tick_removes),
         mock.patch.object(state_module, "TRIM_ROWS_MIN", trim_rows),

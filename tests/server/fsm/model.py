@@ -102,6 +102,13 @@ class User(NamedTuple):
         return [self.rights_version, *rules, *flags, self.subject, self.tokens]
 
 
+class Quota(NamedTuple):
+    """A limit of -1 is none. Keys from `uncounted` on do not count yet."""
+
+    limits: tuple[int, int]
+    uncounted: bytes | None
+
+
 def _rights(read: list[str], write: list[str], admin: bool, metrics: bool) -> frozenset[tuple[str, Any]]:
     flags = [("admin", True)] * admin + [("metrics", True)] * metrics
     return frozenset([*(("read", rule) for rule in read), *(("write", rule) for rule in write), *flags])
@@ -125,8 +132,10 @@ class Model:
         bytes_max: int = 16 << 20,
         tick_removes: int = 256,
         wide: tuple[int, int, int] = (100_000, 48 << 20, 400_000),
+        count_step: tuple[int, int] = (2_000, 4 << 20),
     ) -> None:
         self.wide_keys_max, self.wide_bytes_max, self.examined_max = wide
+        self.count_step = count_step
         self.keys_max = keys_max
         self.bytes_max = bytes_max
         self.tick_removes = tick_removes
@@ -153,6 +162,7 @@ class Model:
         """By the last revision that has a time: the revision before the first, and the time."""
         self.users: dict[str, User] = {}
         self.user_changes = 0
+        self.quotas: dict[bytes, Quota] = {}
         self._begin()
 
     # ---------------------------------------------------------------- what a client reads
@@ -188,6 +198,12 @@ class Model:
     def users_row(self) -> bytes | None:
         users = [[name, self.users[name].fields()] for name in sorted(self.users)]
         return b"\x01\x00" + msgpack.packb([self.user_changes, users]) if self.user_changes else None
+
+    def quota_list(self) -> list[tuple[Any, ...]]:
+        return [
+            (prefix, *self._use(prefix, self.live), *(None if most < 0 else most for most in limits), at is not None)
+            for prefix, (limits, at) in sorted(self.quotas.items())
+        ]
 
     def kept_bytes(self) -> int:
         return sum(event.history_bytes() for event in self.after(self.compacted))
@@ -242,6 +258,7 @@ class Model:
         before = dict(self.leases)
         try:
             payload = self._carry_out(op, arguments, term)
+            self._check_quotas()
         except _Refused as refused:
             self.leases = before
             return Outcome(refused.status, self.revision)
@@ -280,6 +297,8 @@ class Model:
             change(arguments[0], _rights(*arguments[1:5]), *arguments[5:])
             self.user_changes += 1
             return self.user_changes
+        if op in (Op.QUOTA_SET, Op.QUOTA_REMOVE, Op.QUOTA_COUNT):
+            return {Op.QUOTA_SET: self._set_quotas, Op.QUOTA_REMOVE: self._unset}.get(op, self._count)(*arguments)
         if op == Op.ADVERTISE:
             return self._advertise(*arguments)
         if op in (Op.PUT_LEASED, Op.ADD):
@@ -571,6 +590,43 @@ class Model:
         self.users[name] = User(self.user_changes + 1, user.rights - rights, "" if subject else user.subject, tokens)
         if not (rights or subject or token_id):
             del self.users[name]
+
+    # ---------------------------------------------------------------- quotas
+
+    def _use(self, prefix: bytes, live: dict[bytes, Version]) -> tuple[int, int]:
+        end = self.quotas[prefix].uncounted
+        counted = [key for key in live if key.startswith(prefix) and (end is None or key < end)]
+        return len(counted), sum(len(key) + len(live[key].value) for key in counted)
+
+    def _check_quotas(self) -> None:
+        """None of the keys in these tests is a claim on a lock."""
+        for prefix, (limits, uncounted) in self.quotas.items():
+            numbers = zip(self._use(prefix, self.live), self._use(prefix, self._live), limits, strict=True)
+            if uncounted is None and any(after > before and after > most >= 0 for before, after, most in numbers):
+                raise _Refused(Status.QUOTA_EXCEEDED)
+
+    def _set_quotas(self, prefixes: list[bytes], *wanted: int | None) -> None:
+        for prefix in set(prefixes):
+            is_new = prefix not in self.quotas
+            old, uncounted = self.quotas.get(prefix, Quota((-1, -1), prefix))
+            keys, size = (kept if given is None else given for kept, given in zip(old, wanted, strict=True))
+            self.quotas[prefix] = Quota((keys, size), uncounted)
+            if is_new:
+                self._count(prefix)
+
+    def _unset(self, prefixes: list[bytes]) -> None:
+        if not any([self.quotas.pop(prefix, None) for prefix in prefixes]):  # noqa: C419 - each must go
+            raise _Refused(Status.NO_SUCH_QUOTA)
+
+    def _count(self, prefix: bytes) -> None:
+        quota = self.quotas.get(prefix)
+        if quota is None or quota.uncounted is None:
+            return
+        left = sorted(key for key in self.live if key.startswith(prefix) and key >= quota.uncounted)
+        sizes: list[int] = []
+        while left and len(sizes) < self.count_step[0] and sum(sizes) < self.count_step[1]:
+            sizes.append(len(left[0]) + len(self.live[left.pop(0)].value))
+        self.quotas[prefix] = quota._replace(uncounted=left[0] if left else None)
 
     # ---------------------------------------------------------------- the store itself
 

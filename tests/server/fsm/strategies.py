@@ -130,6 +130,12 @@ _rights = st.one_of(st.just(([], [], False, False)), st.tuples(_rules, _rules, _
 _subjects = st.sampled_from(["", "", "x", "y"])
 _digests = st.sampled_from([b"", b"s" * 32, b"t" * 32, b"u" * 32])
 _urls = st.sampled_from([[], ["http://a:1"], ["http://a:1", "http://b:2"]])
+_prefixes = st.sampled_from([b"", b"", b"a", b"a", b"a\x00", b"ab", b"b", b"\xff"])
+_quotas = st.tuples(
+    st.lists(_prefixes, min_size=1, max_size=3),
+    st.sampled_from([None, None, -1, 0, 2, 4]),
+    st.sampled_from([None, None, -1, 3, 60, 200, 600]),
+)
 GARBAGE = [
     data if isinstance(data, bytes) else msgpack.packb(data)
     for data in [
@@ -183,6 +189,10 @@ GARBAGE = [
         [26, None, "red", [], [], False, False, "", b"t" * 32, 1, 2],
         [32, None, "red", [], [], False, False, "", b"t" * 32, 1],
         [32, None, "red", [], [], False, False, "", b"t" * 32, 1, -1],
+        [35, None, [], 1, 1],
+        [35, None, [b"a"], -2, None],
+        [36, None, [b"a" * 481]],
+        [37, None, "a"],
         [20, None, [], [[31, [], [], []]], []],
         [19, None, 1, [1, b"s;turn=1", b"a", b"", 0, None, False]],
         [19, [19, [1, b"s;turn=1", b"a", b"", 0, None, False]]],
@@ -201,6 +211,9 @@ actions: st.SearchStrategy[Action] = weighted(
     (2, st.tuples(st.just(Op.NAME_ADD), _names, _rights, _subjects, _digests, st.sampled_from([0, 1, 9, 1 << 62]))),
     (1, st.tuples(st.just(Op.NAME_REMOVE), _names, _rights, _seldom, _digests)),
     (1, st.tuples(st.just(Op.ADVERTISE), st.sampled_from(["n1", "n2"]), st.sampled_from(["x", "etcd"]), _urls)),
+    (2, st.tuples(st.just(Op.QUOTA_SET), _quotas)),
+    (1, st.tuples(st.just(Op.QUOTA_REMOVE), st.lists(_prefixes, min_size=1, max_size=2))),
+    (1, st.tuples(st.just(Op.QUOTA_COUNT), _prefixes)),
     (1, st.tuples(st.just(Op.ADD), _adds, _idempotency)),
     (2, st.tuples(st.just(Op.LEASE_GRANT), _leases, _ttls, _idempotency)),
     (1, st.tuples(st.just(Op.LEASE_KEEPALIVE), st.lists(_leases, min_size=1, max_size=3))),
@@ -267,7 +280,7 @@ def _operand(model: Model, key: bytes, target: Target, given: Any) -> Any:
 
 def small_model() -> Model:
     """The model with the bounds of `small_bounds`."""
-    return Model(keys_max=6, bytes_max=700, tick_removes=2, wide=(8, 1_200, 14))
+    return Model(keys_max=6, bytes_max=700, tick_removes=2, wide=(8, 1_200, 14), count_step=(2, 100))
 
 
 def is_once(data: bytes) -> bool:
@@ -342,6 +355,10 @@ class Sender:
             if op == Op.NAME_REMOVE:
                 return Command(commands.name_remove(name, read, write, **rights, token_id=digest[:4]))
             return Command(commands.name_add(name, read, write, **rights, digest=digest, now_s=5, expires_s=end[0]))
+        if op == Op.QUOTA_SET:
+            return Command(commands.quota_set(*rest[0]))
+        if op in (Op.QUOTA_REMOVE, Op.QUOTA_COUNT):
+            return Command(msgpack.packb([int(op), None, *rest]))
         if op == Op.ADVERTISE:
             return Command(commands.advertise(*rest))
         if op == Op.COMPACT:

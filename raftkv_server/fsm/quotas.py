@@ -1,0 +1,279 @@
+"""Quotas: limits on the keys below a prefix, and on the bytes of those keys and their values.
+
+| key in `meta` | value after format and flags |
+|---|---|
+| `usage/`, the prefix | msgpack [limit on keys, limit on bytes, the first key that is not counted yet or nil] |
+| `usage` | keys and bytes (i64) of each quota, in the order of their prefixes |
+
+A new quota counts its keys in order, a bounded number in each `quota_count` command. Meanwhile it follows the changes
+to the keys that it has counted, and refuses nothing.
+"""
+
+from __future__ import annotations
+
+import sys
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from itertools import compress, count
+from operator import ge
+from typing import Final, NamedTuple
+
+import msgpack
+
+from raftkv_core.commands.records import KEY_LENGTH, KEY_PREFIX, KEYS_END, RECORD_HEAD, check_head, user_key
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_core.limits import FORMAT
+from raftkv_core.values import Quota, Status
+from raftkv_server._util.prefixes import above_prefix
+from raftkv_server.fsm.storage.aux_rows import AuxRows
+from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
+from raftkv_server.fsm.storage.meta import QUOTAS_END, QUOTAS_START, USAGE_KEY
+
+__all__ = ["NO_LIMIT", "WARNING_PERCENT", "Quotas", "describe_prefix", "range_of", "read_quotas", "value_start"]
+
+NO_LIMIT: Final = -1
+QUOTAS_MAX: Final = 10_000
+STEP_KEYS: Final = 2_000
+STEP_BYTES: Final = 4 << 20
+"""A step of a count ends after that many keys or bytes, which takes a few milliseconds."""
+WARNING_PERCENT: Final = 80
+
+_HEAD: Final = bytes((FORMAT, 0))
+_RECORD_HEAD_BYTES: Final = RECORD_HEAD.size
+_ENDLESS: Final = 1 << 63
+_UNITS: Final = ("keys", "bytes")
+
+
+class _Definition(NamedTuple):
+    keys_max: int = NO_LIMIT
+    bytes_max: int = NO_LIMIT
+    uncounted: bytes | None = None
+
+
+class Quotas:
+    """The quotas of one store. Each has two adjacent *places* in the lists of numbers: keys, then bytes."""
+
+    def __init__(self, buffer: WriteBuffer, aux: AuxRows) -> None:
+        self._buffer = buffer
+        self._aux = aux
+        self._definitions, self._used = _read(buffer.txn)
+        self._written = self._used[:]
+        self._changes: dict[int, int] = {}
+        """What the current command adds, by place."""
+        self._excused: dict[int, int] = {}
+        """The part of it that is never refused."""
+        self._index()
+
+    def _index(self) -> None:
+        """Derive the tables that find the quotas of a key in one search, however they nest."""
+        self.prefixes = sorted(self._definitions)
+        self.uncounted: dict[int, bytes] = {}
+        """The first key that each new quota has yet to count, by its first place."""
+        self._most = [_ENDLESS] * len(self._used)
+        self._warning = [*self._most]
+        self._bounds: list[bytes] = []
+        self._places: list[tuple[int, ...]] = [()]
+        """The first places of the quotas between two bounds, outermost first."""
+        ends: list[bytes | None] = []
+        for number, prefix in enumerate((*self.prefixes, None)):
+            while ends and (end := ends[-1]) is not None and (prefix is None or end <= prefix):
+                ends.pop()
+                self._bounds.append(end)
+                self._places.append(self._places[-1][:-1])
+            if prefix is not None:
+                ends.append(above_prefix(prefix))
+                self._bounds.append(prefix)
+                self._places.append((*self._places[-1], 2 * number))
+                self._enforce(2 * number, self._definitions[prefix])
+
+    def _enforce(self, first: int, definition: _Definition) -> None:
+        if definition.uncounted is not None:
+            self.uncounted[first] = definition.uncounted
+            return
+        self.uncounted.pop(first, None)
+        for place, limit in enumerate(definition[:2], first):
+            self._most[place] = most = _ENDLESS if limit == NO_LIMIT else limit
+            self._warning[place] = max(1, -(-most * WARNING_PERCENT // 100))
+
+    # ---------------------------------------------------------------- changes of keys
+
+    def admit_put(self, key: bytes, old: bytes | None, value_bytes: int) -> bool:
+        """Count a put that is a whole command and has no lease. Returns False, and counts nothing, if it must be
+        refused. This runs for each plain put, so it repeats `note` and `settle` without their calls."""
+        if old is None:
+            keys, size = 1, len(key) + value_bytes
+        else:
+            keys, size = 0, value_bytes - len(old) + (value_start(old) if old[1] else _RECORD_HEAD_BYTES)
+            if not size:
+                return True
+        places = self._counting(key) if self.uncounted else self._places[bisect_right(self._bounds, key)]
+        used, most = self._used, self._most
+        for place in places:
+            if (keys and used[place] >= most[place]) or (size > 0 and used[place + 1] + size > most[place + 1]):
+                return False
+        for place in places:
+            used[place] += keys
+            used[place + 1] += size
+        return True
+
+    def note(self, key: bytes, old: bytes | None, value: bytes | None, *, is_excused: bool = False) -> None:
+        """Note that the current command replaces the record `old` by `value`; None stands for a missing key."""
+        keys = (value is not None) - (old is not None)
+        size = keys * len(key) + len(value or b"") - (0 if old is None else len(old) - value_start(old))
+        changes = self._changes
+        for place in self._counting(key) if keys or size else ():
+            changes[place] = changes.get(place, 0) + keys
+            changes[place + 1] = changes.get(place + 1, 0) + size
+            if is_excused and size > 0:
+                self._excused[place + 1] = self._excused.get(place + 1, 0) + size
+
+    def _counting(self, key: bytes) -> Sequence[int]:
+        """Return the first places of the quotas that count the key by now."""
+        places, uncounted = self._places[bisect_right(self._bounds, key)], self.uncounted
+        return (
+            [place for place in places if place not in uncounted or key < uncounted[place]] if uncounted else places
+        )
+
+    def settle(self) -> None:
+        """Count the changes of the current command. Raises CommandRefused if together they grow beyond a limit."""
+        if not self._changes:
+            return
+        for place, added in reversed(self._changes.items()):  # the message names the inner one of nested quotas
+            growth = added - self._excused.get(place, 0)
+            if growth > 0 and self._used[place] + growth > self._most[place]:
+                raise CommandRefused(
+                    Status.QUOTA_EXCEEDED,
+                    f"the quota on {describe_prefix(self.prefixes[place // 2])} is full: {self._used[place]} of "
+                    f"{self._most[place]} {_UNITS[place % 2]} are used, and this write adds {growth}. Delete keys "
+                    "there, or ask an admin to raise it (raftkv quota set)",
+                )
+        for place, added in self._changes.items():
+            self._used[place] += added
+        self.forget()
+
+    def forget(self) -> None:
+        """Drop the changes of the current command."""
+        self._changes.clear()
+        self._excused.clear()
+
+    def write_usage(self) -> None:
+        """Write the row `usage`. Call this between entries, before a commit or a look at the second digest. It is
+        written late because nearly every put would replace it."""
+        if self._used != self._written:
+            self._written = self._used[:]
+            self._aux.put("meta", USAGE_KEY, _HEAD + _big_endian(self._used).tobytes() if self._used else None)
+
+    # ---------------------------------------------------------------- commands
+
+    def set(self, prefixes: Sequence[bytes], keys_max: int | None, bytes_max: int | None) -> int:
+        """Create quotas or change their limits; None keeps a limit. A new one counts its first step at once. Returns
+        the rows handled."""
+        new = sorted({*prefixes} - self._definitions.keys())
+        if len(self._definitions) + len(new) > QUOTAS_MAX:
+            raise CommandRefused(Status.TOO_LARGE, f"a store has at most {QUOTAS_MAX} quotas; remove some")
+        for prefix in reversed(new):
+            first = self._first_place(prefix)
+            self._used[first:first] = array("q", (0, 0))
+        for prefix in prefixes:
+            old = self._definitions.get(prefix) or _Definition(uncounted=prefix)
+            limits = (
+                old.keys_max if keys_max is None else keys_max,
+                old.bytes_max if bytes_max is None else bytes_max,
+            )
+            self._define(prefix, _Definition(*limits, old.uncounted))
+        self._index()
+        return len(self.prefixes) + sum(map(self.count, new))
+
+    def remove(self, prefixes: Sequence[bytes]) -> int:
+        """Remove those of the quotas that exist. Raises CommandRefused if none does. Returns the rows handled."""
+        known = sorted(self._definitions.keys() & prefixes)
+        if not known:
+            raise CommandRefused(
+                Status.NO_SUCH_QUOTA,
+                f"there is no quota on {describe_prefix(prefixes[0])}; `raftkv quota list` shows the quotas",
+            )
+        for prefix in reversed(known):
+            first = self._first_place(prefix)
+            del self._used[first : first + 2], self._definitions[prefix]
+            self._aux.put("meta", QUOTAS_START + prefix, None)
+        self._index()
+        return len(self.prefixes)
+
+    def count(self, prefix: bytes) -> int:
+        """Count the next keys of a new quota; do nothing for any other prefix. Returns the rows handled."""
+        definition = self._definitions.get(prefix)
+        if definition is None or definition.uncounted is None:
+            return 0
+        keys, size, uncounted = 0, 0, None
+        for tkey, row in self._buffer.scan("kv", KEY_PREFIX + definition.uncounted, range_of(prefix)[1]):
+            if keys == STEP_KEYS or size >= STEP_BYTES:
+                uncounted = user_key(tkey)
+                break
+            keys += 1
+            size += len(tkey) - len(KEY_PREFIX) + len(row) - value_start(row)
+        first = self._first_place(prefix)
+        self._used[first] += keys
+        self._used[first + 1] += size
+        self._define(prefix, definition._replace(uncounted=uncounted))
+        self._enforce(first, self._definitions[prefix])
+        return keys + STEP_KEYS * size // STEP_BYTES
+
+    def _first_place(self, prefix: bytes) -> int:
+        return 2 * bisect_left(self.prefixes, prefix)
+
+    def _define(self, prefix: bytes, definition: _Definition) -> None:
+        self._definitions[prefix] = definition
+        self._aux.put("meta", QUOTAS_START + prefix, _HEAD + msgpack.packb(definition))
+
+    # ---------------------------------------------------------------- for the node
+
+    def nearly_full(self) -> Iterator[tuple[bytes, str, int, int]]:
+        """Yield prefix, unit, use and limit for each limit of which `WARNING_PERCENT` or more is used."""
+        for place in compress(count(), map(ge, self._used, self._warning)):
+            yield self.prefixes[place // 2], _UNITS[place % 2], self._used[place], self._most[place]
+
+
+def read_quotas(txn: ReadTransaction) -> list[Quota]:
+    """Return the quotas of a view, in the order of their prefixes."""
+    definitions, used = _read(txn)
+    found = []
+    for (prefix, definition), keys, size in zip(definitions.items(), used[::2], used[1::2], strict=True):
+        keys_max, bytes_max = (None if limit == NO_LIMIT else limit for limit in definition[:2])
+        found.append(Quota(prefix, keys, size, keys_max, bytes_max, definition.uncounted is not None))
+    return found
+
+
+def value_start(record: bytes) -> int:
+    """Return where the value begins in an encoded record. The first 40 bytes are enough."""
+    if not record[1]:
+        return _RECORD_HEAD_BYTES
+    attributes_bytes: int = KEY_LENGTH.unpack_from(record, _RECORD_HEAD_BYTES)[0]
+    return _RECORD_HEAD_BYTES + KEY_LENGTH.size + attributes_bytes
+
+
+def range_of(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return the range of table keys below a prefix."""
+    return KEY_PREFIX + prefix, above_prefix(KEY_PREFIX + prefix) or KEYS_END
+
+
+def describe_prefix(prefix: bytes) -> str:
+    return repr(prefix.decode(errors="backslashreplace")) if prefix else "the whole store"
+
+
+def _read(txn: ReadTransaction) -> tuple[dict[bytes, _Definition], array[int]]:
+    definitions = {}
+    for key, row in txn.scan("meta", QUOTAS_START, QUOTAS_END):
+        check_head("quota", row)
+        definitions[key[len(QUOTAS_START) :]] = _Definition(*msgpack.unpackb(row[2:]))
+    row = txn.get("meta", USAGE_KEY) or _HEAD
+    check_head("use of quotas", row)
+    return definitions, _big_endian(array("q", row[2:]))
+
+
+def _big_endian(numbers: array[int]) -> array[int]:
+    """Return a copy that is converted to the byte order of rows, or back from it."""
+    copy = numbers[:]
+    if sys.byteorder == "little":
+        copy.byteswap()
+    return copy
