@@ -1,8 +1,7 @@
-"""Checks that compare members: quorum, lag, data, releases, and the members in each configuration."""
+"""Checks that compare members: quorum, lag, data, releases, and the addresses in each configuration."""
 
 from __future__ import annotations
 
-import json
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final
@@ -160,24 +159,19 @@ def _releases(survey: Survey) -> Iterator[Finding]:
 
 
 def _configured_members(survey: Survey) -> Iterator[Finding]:
-    """A running cluster takes its members from the log, but addresses from the file; a restore takes both from
-    there."""
+    """A running cluster takes its members from the log, whatever `cluster.members` lists. But an address there
+    overrides the log's, so the files must agree on it."""
     actual = {each["node_id"]: each["address"] for each in survey.members if each["role"] != "learner"}
-    line = ", ".join(f"{json.dumps(node_id)} = {json.dumps(address)}" for node_id, address in sorted(actual.items()))
     for node_id, status in survey.answers.items():
         configured = {each["node_id"]: each["address"] for each in status.get("configured_members", ())}
-        if not configured or node_id not in actual:
-            continue
-        faults = [f"lacks {each}" for each in actual if each not in configured]
-        faults += [f"names {each}, which is no member" for each in configured if each not in actual]
-        faults += [
-            f"has {each} at {address} instead of {actual[each]}"
+        faults = [
+            f"{each} at {address} instead of {actual[each]}"
             for each, address in configured.items()
             if actual.get(each, address) != address
         ]
-        if faults:
-            summary = f"cluster.members of {node_id} {listed(faults)}"
-            remedy = f"A restore would begin with those members. Set `members = {{ {line} }}`, and restart the node"
+        if faults and node_id in actual:
+            summary = f"cluster.members of {node_id} has {listed(faults)}"
+            remedy = "Write the right address into cluster.members of every node that lists it, and restart those"
             yield Finding("configured_members", "warning", node_id, summary, remedy)
 
 

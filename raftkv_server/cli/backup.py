@@ -12,6 +12,7 @@ from typing import Annotated
 
 import typer
 
+from raftkv_client.cli.printing import printable
 from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
@@ -22,7 +23,7 @@ from raftkv_server.node.storage.backup import restore as make_restore
 from raftkv_server.node.storage.revisions import moment
 from raftkv_server.process.signals import exiting_on_sigterm
 
-__all__ = ["MinRevision", "ShortRevisions", "backup", "restore"]
+__all__ = ["MinRevision", "ShortRevisions", "backup", "fewer_members", "restore"]
 
 ConfigPath = Annotated[
     Path, typer.Option("--config", "-c", help="The node's configuration file.", show_default=False)
@@ -147,25 +148,36 @@ def restore(
     if others := [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]:
         how = ", with the same options," if short_revisions or min_revision is not None else ""
         typer.echo(f"Restore the same file on {', '.join(others)} too{how} before you start the nodes.")
-    if advice := _members_advice(resolved, read_members(file)):
-        typer.echo(advice, err=True)
     if not resolved.node.bootstrap:
         unless = " If another member has it, change nothing here." if others else ""
         typer.echo(f"For the first start, one node needs node.bootstrap = true, or BOOTSTRAP=true.{unless}")
+    if advice := _members_advice([resolved.node.id, *others], read_members(file)):
+        typer.echo(f"warning: {advice}", err=True)
 
 
-def _members_advice(config: Config, former: list[str]) -> str:
-    """Say what to check if `cluster.members` lists some of the nodes that the backup's cluster ever had, but not all,
-    as after a member was replaced. The backup does not tell which of them had left."""
-    listed = {config.node.id, *config.cluster.members}
-    unlisted = [node_id for node_id in former if node_id not in listed]
-    if len(listed) == 1 or len(unlisted) in (0, len(former)):
-        return ""
-    return (
-        f"The backup's cluster has also had {', '.join(unlisted)}, which cluster.members does not list. The restored "
-        "cluster begins only when every listed node answers: if one was replaced or removed, correct cluster.members "
-        "in every node's file before you start them. You need not restore again."
+def _members_advice(listed: list[str], members: list[str]) -> str:
+    """Say what to check if the `listed` nodes are not the `members` of the backup's cluster. The files of a cluster
+    do not follow its changes of members."""
+    remedy = (
+        "list the nodes that you restore in cluster.members of each file before you start them; you need not "
+        "restore again. For a cluster from `raftkv init`, use `raftkv init FOLDER --restore` instead"
     )
+    if fewer := fewer_members(len(listed), members):
+        return f"{fewer}. Unless you want that, {remedy}"
+    if 0 < len(former := [node_id for node_id in listed if node_id not in members]) < len(listed):
+        return (
+            f"the restored cluster begins only when {', '.join(former)} answers, which was no member of the backup's "
+            f"cluster. If it is gone, {remedy}"
+        )
+    return ""
+
+
+def fewer_members(count: int, members: list[str]) -> str:
+    """Return a warning if a restored cluster of `count` is smaller than that of its backup; otherwise ""."""
+    if count >= len(members):
+        return ""
+    named = printable(", ".join(members))
+    return f"the backup's cluster had {len(members)} members ({named}), but the restored one will have only {count}"
 
 
 def _print_age(backup: Backup, *, err: bool = False) -> None:

@@ -10,7 +10,7 @@ import asyncio
 import os
 import random
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Set
+from collections.abc import Awaitable, Callable, Coroutine, Sequence, Set
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,6 +29,7 @@ from raftkv_core.interfaces.consensus import (
     Identity,
     Level,
     Member,
+    MemberStatus,
     Network,
     Position,
     Role,
@@ -283,7 +284,7 @@ class Assembly:
             self.proposer.propose,
             node_id=config.node.id,
             members=self._member_ids,
-            away=self._away_ids,
+            statuses=self._member_statuses,
             directories=[data.log] if snapshot_file is None else [data.log, data.streams],
             is_durable=snapshot_file is None,
             low_bytes=config.limits.space_low_bytes,
@@ -707,8 +708,8 @@ class Assembly:
     def _can_raise_format(self) -> bool:
         return can_raise_format(self.machine, self._member_ids, LEASE_RULES_FORM)
 
-    def _away_ids(self) -> list[str]:
-        return [member.node_id for member in self.engine.member_statuses() if member.reachable is False]
+    def _member_statuses(self) -> Sequence[MemberStatus]:
+        return self.engine.member_statuses()
 
     @property
     def is_new(self) -> bool:

@@ -142,6 +142,9 @@ class RestartCheck:
             )
             yield Finding("waiting", "critical", f"it waits for {member} ({self._unreached[member]})", remedy)
         members = set() if self._was_waiting else {member.node_id for member in self._engine.members()}
+        if len(members) > 1 and self._config.node.bootstrap and len(self._config.cluster.members) == 1:
+            summary = "it would begin a second cluster if it lost its data while the other members are away"
+            yield Finding("bootstrap", "note", summary, "Delete `bootstrap` from its file; that needs no restart")
         for member in sorted(members & self._unreached.keys()):
             reason = self._unreached[member]
             remedy = f"Restart no node until this is mended. {_mend_link(reason)}"

@@ -86,7 +86,7 @@ class Operations:
         for _ in range(2):  # the command can be repeated
             replaced = raftkv("members", "replace", "node1", "node4", four.raft, "--url", url)
             assert replaced.returncode == 0, replaced.stderr
-            assert "correct cluster.members" in replaced.stdout
+            assert "cluster.members" not in replaced.stdout
         four.wait_ready()
         assert four.get("key") == b"value"
         assert four.status()["cluster_id"] == cluster_id

@@ -193,13 +193,10 @@ def damaged_data(patient: Patient) -> Deployment:
 
 
 def removed_member(patient: Patient, gone: Deployment) -> None:
-    """It still runs, the others' files still name it, and two members are left."""
+    """It still runs, and two members are left. That the others' files still name it is no finding."""
     leader = patient.cluster.leader()
     assert leader.request("DELETE", f"/v1/members?node_id={gone.node_id}", port=leader.management_port).status == 204
-    found = findings_of(["spare_members", "configured_members", "url"], environ=patient.environ("tokens"))
-    assert f"names {gone.node_id}, which is no member" in found["configured_members"]["summary"]
-    assert gone.raft not in found["configured_members"]["remedy"]
-    assert leader.raft in found["configured_members"]["remedy"]
+    found = findings_of(["spare_members", "url"], environ=patient.environ("tokens"))
     assert found["url"]["summary"].endswith("is not a member")
 
 

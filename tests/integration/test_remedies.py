@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from raftkv_server.node.storage.backup import read_members
 from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
 from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
@@ -144,7 +145,7 @@ def test_files_that_a_restart_would_trip_over(tmp_path: Path, engine: str) -> No
 
 
 def test_members_that_wait_fail_and_differ(tmp_path: Path, engine: str) -> None:
-    """From the first node's start to two replacements."""
+    """From the first node's start to two replacements, which need no change of any file."""
     (tmp_path / "sitecustomize.py").write_text(PLANTED)
     cluster = Cluster(tmp_path, engine=engine, environ={**ENVIRON, "PYTHONPATH": str(tmp_path)})
     first, second, third = cluster.nodes.values()
@@ -162,13 +163,9 @@ def test_members_that_wait_fail_and_differ(tmp_path: Path, engine: str) -> None:
         cluster.each(Deployment.clean_up)
         raise
 
-    def correct_members(remedy: str) -> None:
-        (line,) = re.findall(r"`(members = .*)`", remedy)
-        for node in cluster.nodes.values():
-            if node.node_id in NAMES:  # later nodes list no members
-                edit(node, r"^\[cluster.members\](\n.+ = .+)+|^members = .*", line)
-                restart(cluster, node)
-        doctor(first)
+    def backed_up_members() -> list[str]:
+        assert said_here("backup", tmp_path / "backup", "--force", "--config", first.config).returncode == 0
+        return read_members(tmp_path / "backup")
 
     with cluster.started(), losing_no_write(cluster):
         doctor(first)
@@ -184,15 +181,17 @@ def test_members_that_wait_fail_and_differ(tmp_path: Path, engine: str) -> None:
         new = cluster.renew("node2")
         new.start(wait=False)
         follow(f"{command} {new.raft}", first, NEW_ID=new.node_id)
-        correct_members(doctor(first, "configured_members")["configured_members"]["remedy"])
+        doctor(first)
 
         third.kill_all()
         follow("raftkv members remove node3", first)
-        command = doctor(first, "spare_members", "configured_members")["spare_members"]["command"]
+        command = doctor(first, "spare_members")["spare_members"]["command"]
         new = cluster.renew("node3")
         new.start(wait=False)
         follow(command, first, NEW_ID=new.node_id, HOST_PORT=new.raft)
-        correct_members(doctor(first, "configured_members")["configured_members"]["remedy"])
+        doctor(first)
+        members = sorted(node.node_id for node in cluster.nodes.values())
+        wait_for(lambda: backed_up_members() == members, "a backup that names no former member")
 
 
 @pytest.mark.needs("root", "namespaces", "packet_filters")
@@ -327,12 +326,6 @@ def test_a_majority_that_never_returns(tmp_path: Path, engine: str) -> None:
         )
         survivor.stop()
         assert said_here("recover", "--config", survivor.config, "--force-new-cluster", "--yes").returncode == 0
-        survivor.start()
-        (line,) = re.findall(
-            r"`(members = .*)`", doctor(survivor, "configured_members")["configured_members"]["remedy"]
-        )
-        edit(survivor, r"^\[cluster.members\](\n.+ = .+)+", line)
-        survivor.stop()
         survivor.start()
         doctor(survivor)
         assert survivor.served("GET", "/v1/kv/key").body == b"kept"

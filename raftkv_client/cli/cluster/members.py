@@ -24,10 +24,6 @@ Members = list[dict[str, Any]]
 ADD_S: Final = 600.0
 """How long a new member may make no progress, by default; also the timeout of each request to add it."""
 CHANGE_S: Final = 30.0
-_CORRECT_FILES: Final = (
-    "Now correct cluster.members in every node's file: a restore needs it. `raftkv doctor` prints the line, and "
-    "warns until that node's next restart."
-)
 _RETRY_INTERVAL_S: Final = 2.0
 _GRACE_S: Final = 5.0
 """How much longer than the node itself the command waits for a change."""
@@ -160,7 +156,7 @@ def replace_member(
     connect = _example(connect, f"replace {old} {new} {address}".strip())
     _check_newcomer(old, new, address, _read_members(connect))
     _admit(connect, timeout, node_id=new, replaces=old, **({"address": address} if address else {}))
-    text = f"{new} has replaced {old}; never start a node on the data directory of {old} again\n{_CORRECT_FILES}"
+    text = f"{new} has replaced {old}; never start a node on the data directory of {old} again"
     print_result({"added": new, "removed": old}, text, as_json=as_json)
 
 
@@ -219,7 +215,7 @@ def remove(
     with progress(f"removing {node_id}"):
         _change(connect, "DELETE", "/v1/members", timeout, node_id=node_id, **({"force": "true"} if force else {}))
     text = f"{node_id} is no longer a member; stop it, and never start a node on its data directory again"
-    print_result({"removed": node_id}, f"{text}\n{_CORRECT_FILES}", as_json=as_json)
+    print_result({"removed": node_id}, text, as_json=as_json)
 
 
 @app.command()

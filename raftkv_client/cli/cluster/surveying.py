@@ -146,7 +146,7 @@ def _why_not_ready(connect: Connect, url: str, error: ClientError) -> str:
 def _failed(url: str, error: ClientError, reason: str = "") -> Finding:
     remedy = (
         "Wait if that node is starting; otherwise start it, or repair its listener. If it is no member any more, "
-        "take its URL out of RAFTKV_URL"
+        "take its URL out of RAFTKV_URL; `raftkv init FOLDER --remove HOST` does that in admin.env"
     )
     if _has_no_leader(error):
         summary = f"the node at {url} has no contact with a leader, so it refuses tokens{reason and f' ({reason})'}"

@@ -7,20 +7,22 @@ the last seconds, because deleted records are kept as history, and free their sp
 
 A member that is away cannot withdraw its report of low space, so the leader does that after a while. The same report
 lists the formats that a member reads and the sizes that it holds; the leader leaves those unchanged. A member that
-returns reports its current state.
+returns reports its current state. The leader deletes the reports of former members, so a backup tells who its
+cluster's members were.
 """
 
 from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from raftkv_core import commands
 from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.config import LimitSettings
+from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.limits import COMMAND_BYTES_MAX, FORMATS_REPORTED
 from raftkv_core.values import Finding
@@ -140,7 +142,7 @@ class SpaceMonitor:
         *,
         node_id: str,
         members: Callable[[], Iterable[str]],
-        away: Callable[[], Iterable[str]],
+        statuses: Callable[[], Sequence[MemberStatus]],
         directories: Sequence[Path],
         is_durable: bool,
         low_bytes: int,
@@ -149,10 +151,10 @@ class SpaceMonitor:
         free: Callable[[Path], int],
         committer: Committer,
     ) -> None:
-        """`members` returns the current members; the store also has the last reports of former ones. `away` returns
-        the members that this node cannot reach. `directories` are the other places it writes to, such as its log.
-        Unless storage `is_durable`, they hold its snapshot file too. `low_bytes` is the threshold there, and
-        `store_low_bytes` that of storage. `committer` knows how much has been logged."""
+        """`members` returns the current members; `statuses` also the nodes that are being added, and whether this
+        node reaches them. `directories` are the other places it writes to, such as its log. Unless storage
+        `is_durable`, they hold its snapshot file too. `low_bytes` is the threshold there, and `store_low_bytes` that
+        of storage. `committer` knows how much has been logged."""
         self._machine = machine
         self._storage = storage
         self._reports = OwnCommands(propose)
@@ -160,7 +162,7 @@ class SpaceMonitor:
         self._compactions = OwnCommands(propose)
         self._node_id = node_id
         self._members = members
-        self._away = away
+        self._statuses = statuses
         self._directories = directories
         self._is_durable = is_durable
         self._low_bytes = low_bytes
@@ -300,7 +302,10 @@ class SpaceMonitor:
     def poll(self) -> None:
         """Measure free space, and report changes through the log."""
         self.measure()
-        self._report_away()
+        if self._leads and self._machine.accepts_commands:
+            statuses = self._statuses()
+            self._report_away([each.node_id for each in statuses if each.reachable is False])
+            self._report_gone({each.node_id for each in statuses})
         self._polled.append(self._machine.revision)
         self._sizes_before = None
         self.check()
@@ -316,19 +321,23 @@ class SpaceMonitor:
             return
         self._reports.send(commands.report(self._node_id, formats, low_space=self.low))
 
-    def _report_away(self) -> None:
+    def _report_away(self, away: Sequence[str]) -> None:
         """As the leader, withdraw the reports of members that went away while low on space. Otherwise they would
         block growth until they return or are removed."""
-        if not self._leads or not self._machine.accepts_commands:
-            return
-        low = self._low_members()
-        away = [node_id for node_id in self._away() if node_id in low] if low else []
-        self._missed = {node_id: self._missed.get(node_id, 0) + 1 for node_id in away}
+        self._missed = {
+            node_id: self._missed.get(node_id, 0) + 1 for node_id in self._low_members() if node_id in away
+        }
         for node_id, polls in self._missed.items():
             if polls % AWAY_POLLS == 0:  # repeated in case it fails
                 self._logger.warning("a member that was low on space is away: growth goes on", member=node_id)
                 command = commands.report(node_id, self._machine.members[node_id].formats, low_space=False)
                 self._withdrawals.send(command)
+
+    def _report_gone(self, present: Collection[str]) -> None:
+        """As the leader, delete the reports of former members. A node that is deleted wrongly reports again."""
+        if self._node_id in present and not self._withdrawals.in_flight:
+            for node_id in [each for each in self._machine.members if each not in present]:
+                self._withdrawals.send(commands.report(node_id, FORMATS_REPORTED, low_space=False, gone=True))
 
     def compact(self) -> None:
         """As the leader, compact history while growth is refused, because deletes free space only then."""

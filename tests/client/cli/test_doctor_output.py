@@ -121,13 +121,13 @@ def test_without_any_status_the_error_of_a_node_that_answers_comes_first(served:
 
 
 def test_a_member_at_another_address(served: Any) -> None:
-    """The finding names each difference."""
+    """That is a finding. A list that lacks a member, or names a former one, is none."""
     cluster = Cluster(served)
-    members = [{"node_id": "node1", "address": "node1:1"}, {"node_id": "node2", "address": "old:1"}]
+    members = [{"node_id": "node1", "address": "node1:1"}, {"node_id": "former", "address": "node3:1"}]
     cluster.statuses["node1"]["configured_members"] = members
-    assert (
-        "cluster.members of node1 lacks node3 and has node2 at old:1 instead of node2:1" in cluster.run("doctor")[1]
-    )
+    assert cluster.run("doctor")[:2] == (0, "checked 3 of 3 members: nothing needs action\n")
+    members.append({"node_id": "node2", "address": "old:1"})
+    assert "cluster.members of node1 has node2 at old:1 instead of node2:1" in cluster.run("doctor")[1]
 
 
 @pytest.mark.parametrize("command", ["doctor", "status"])

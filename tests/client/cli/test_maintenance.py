@@ -83,14 +83,14 @@ def test_a_node_without_a_majority_gives_a_backup_only_on_request(
 
 
 @pytest.mark.pysyncobj
-def test_a_restore_says_that_the_list_of_members_may_be_outdated(cluster: Cluster, tmp_path: Path) -> None:
-    """Here node4 has replaced node3, whose report stays. A list of all, and a new cluster, get no advice."""
-    reports = [commands.report(f"node{number}", [1], low_space=False) for number in (1, 2, 3, 4)]
+def test_a_restore_says_if_its_members_are_not_the_backups(cluster: Cluster, tmp_path: Path) -> None:
+    """Here node4 has replaced node3, and lists no members. The right list, and a new cluster, get no warning."""
+    reports = [commands.report(f"node{number}", [1], low_space=False) for number in (1, 2, 4)]
     cluster.served.call(lambda: [cluster.served.store.apply(report) for report in reports])
     assert cluster.run("backup", str(tmp_path / "backup"))[0] == 0
     said = {}
-    for numbers in ("123", "1234", "567"):
-        members = ", ".join(f'node{each} = "127.0.0.1:700{each}"' for each in numbers)
+    for numbers in ("123", "4", "56", "124", "567"):
+        members = ", ".join(f'node{each} = "127.0.0.1:700{each}"' for each in numbers if numbers != "4")
         (config := tmp_path / f"{numbers}.toml").write_text(
             f'cluster.members = {{ {members} }}\nstorage.use = "memory"\nconsensus.use = "pysyncobj"\n'
             f'[node]\nid = "node{numbers[0]}"\nraft_bind = "127.0.0.1:700{numbers[0]}"\n'
@@ -99,8 +99,10 @@ def test_a_restore_says_that_the_list_of_members_may_be_outdated(cluster: Cluste
         restored = said_here("restore", tmp_path / "backup", "--config", config)
         assert restored.returncode == 0, restored.stderr
         said[numbers] = restored.stderr
-    assert "has also had node4, which cluster.members does not list" in said["123"]
-    assert said["1234"] == said["567"] == ""
+    assert "begins only when node3 answers" in said["123"]
+    assert "had 3 members (node1, node2, node4), but the restored one will have only 1" in said["4"]
+    assert "will have only 2" in said["56"]
+    assert said["124"] == said["567"] == ""
 
 
 def test_compact_drops_the_history_after_a_confirmation(cluster: Cluster) -> None:

@@ -18,6 +18,7 @@ from raftkv_core._util.files import free_bytes
 from raftkv_core.commands import Op, Outcome
 from raftkv_core.config import LimitSettings
 from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.interfaces.storage import Space
 from raftkv_core.limits import COMMAND_BYTES_MAX
 from raftkv_server.fsm.state import StateMachine
@@ -58,6 +59,7 @@ class Bench:
         self.disk_free = 1 << 30
         self.committer = SimpleNamespace(logged_bytes=0, check_at_bytes=0)
         self.members = ["node1", "node2"]
+        self.learners: list[str] = []
         self.away: list[str] = []
         self.space = SpaceMonitor(
             self.machine,
@@ -65,7 +67,9 @@ class Bench:
             self.propose,
             node_id="node1",
             members=lambda: self.members,
-            away=lambda: self.away,
+            statuses=lambda: [
+                MemberStatus(each, "", "follower", each not in self.away) for each in (*self.members, *self.learners)
+            ],
             directories=[Path("log")],
             is_durable=is_durable,
             low_bytes=low_bytes,
@@ -286,6 +290,26 @@ def test_a_low_member_that_stays_away_holds_up_growth_no_more(virtual: Virtual, 
     virtual(work())
 
 
+def test_the_leader_deletes_the_reports_of_former_members(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """So a backup names the members of its moment. A node that is being added keeps its report."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        for node_id in ("node2", "node3", "node4"):
+            bench.machine.apply(tape.index, [tape.entry(commands.report(node_id, [1], low_space=False))])
+        bench.learners = ["node4"]
+        bench.space.poll()
+        await bench.apply()
+        assert "node3" in bench.machine.members, "this node does not lead"
+        bench.space.on_leadership(True)
+        bench.space.poll()
+        bench.space.poll()
+        assert len(await bench.apply()) == 1
+        assert sorted(bench.machine.members) == ["node1", "node2", "node4"]
+
+    virtual(work())
+
+
 def test_a_low_member_that_returns_says_so_again(virtual: Virtual, tape: Any, logger: Any) -> None:
     """The leader's report for it during its absence is out of date."""
 
@@ -426,7 +450,7 @@ def test_nothing_is_reported_before_genesis(virtual: Virtual, storage: MemorySto
             lambda *_: 1 / 0,
             node_id="n",
             members=lambda: ["n"],
-            away=lambda: [],
+            statuses=list,
             directories=[],
             is_durable=True,
             low_bytes=0,
