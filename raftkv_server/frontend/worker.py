@@ -285,6 +285,7 @@ class SharedStore(ReadingStore, WorkerStore):
                 self._client.seen.index,
                 floor=self._client.seen.floor,
                 ask_floor=partial(self.raise_floor, 0),
+                is_unchanged=self._client.seen.is_unchanged,
             ),
             self._client.feed,
             timeout_s=config.limits.request_timeout_s,

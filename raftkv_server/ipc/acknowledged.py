@@ -14,6 +14,9 @@ the index: the connection ends before another node can start with the same data.
 The read floor is the revision that stale reads must see (`Store.raise_floor`). It still holds after the node has
 ended, because clients may know of that revision, but not for long after the next one has started: without a quorum or
 with a full disk, that one cannot apply the revision again, and then stale reads are all that it can offer.
+
+A read of one key need not wait for the floor if the key has not changed. So while keys are watched, the node marks
+each change in a hash table of revisions. Keys that share a slot only make each other wait.
 """
 
 from __future__ import annotations
@@ -23,16 +26,19 @@ import mmap
 import os
 import select
 import time
+from collections.abc import Sequence
 from typing import Final
+from zlib import crc32
 
 __all__ = ["IndexPublisher", "IndexReader"]
 
 TOKEN_BYTES: Final = 16
 EARLIER_FLOOR_S: Final = 10.0
 """How long a restarted node has to reach the floor of the process before it."""
-_WORDS_BYTES: Final = 16
-_INDEX: Final = 0
-_FLOOR: Final = 1
+SLOTS: Final = 4_096
+_INDEX, _FLOOR, _MARKED_AFTER, _MARKED_UNTIL = range(SLOTS, SLOTS + 4)
+"""The words behind the slots. Every change between the last two is marked."""
+_WORDS_BYTES: Final = 8 * (SLOTS + 4)
 _NOTHING: Final = memoryview(bytes(_WORDS_BYTES)).cast("Q")
 _MFD_CLOEXEC: Final = 1
 
@@ -70,6 +76,15 @@ class IndexPublisher:
 
     def publish_floor(self, revision: int) -> None:
         self._words[_FLOOR] = revision
+
+    def mark(self, after: int, changes: Sequence[tuple[int, bytes]]) -> None:
+        """Publish all changes above the revision `after`, as revision and key in order."""
+        words = self._words
+        if after != words[_MARKED_UNTIL]:
+            words[_MARKED_AFTER] = after
+        for revision, key in changes:
+            words[crc32(key) % SLOTS] = revision
+        words[_MARKED_UNTIL] = changes[-1][0]
 
     def close(self) -> None:
         """Publish 0 for workers that still read the memory, and release it."""
@@ -119,6 +134,11 @@ class IndexReader:
         if self._earlier_floor and time.monotonic() > self._earlier_until:
             self._earlier_floor = 0
         return None if self._floor is _NOTHING else max(self._earlier_floor, self._floor[_FLOOR])
+
+    def is_unchanged(self, key: bytes, after: int, until: int) -> bool:
+        """Return whether the key is known to have no change above the revision `after`, up to `until`."""
+        words = self._floor  # read in the opposite order of `mark`
+        return until <= words[_MARKED_UNTIL] and words[crc32(key) % SLOTS] <= after >= words[_MARKED_AFTER]
 
     def end(self) -> None:
         if self._index is not _NOTHING:

@@ -136,6 +136,7 @@ class NodeServer:
         self._acknowledged = IndexPublisher()
         self._publish_floor(self._services.watched.floor)
         self._services.watched.on_floor = self._publish_floor
+        self._services.watched.on_changes = self._mark
         await self._listen(path)
         if prepare is not None:
             self._watching = asyncio.get_running_loop().create_task(self._keep_reachable(path, prepare))
@@ -196,6 +197,10 @@ class NodeServer:
     def _publish_floor(self, revision: int) -> None:
         if self._acknowledged is not None:
             self._acknowledged.publish_floor(revision)
+
+    def _mark(self, after: int, changes: Sequence[tuple[int, bytes]]) -> None:
+        if self._acknowledged is not None:
+            self._acknowledged.mark(after, changes)
 
     def show(self, index: int, term: int, generation: int) -> bool:
         """Publish what storage shows now. Returns whether it is another store; then all workers are notified at once,

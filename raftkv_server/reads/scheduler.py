@@ -4,7 +4,8 @@ A read that must be fresh waits for a barrier, and one read transaction then ser
 barrier. The transaction must have reached the barrier's index. If it has not, because a snapshot was installed and
 this process still has the old store open, the store is reopened once.
 
-A stale read must reach the node's read floor (`Store.raise_floor`), and waits for a storage commit if it does not.
+A stale read must reach the node's read floor (`Store.raise_floor`), and waits for a storage commit if it does not,
+unless it reads one key that has not changed since.
 Storage that has never held the cluster's data answers none: "no such key" would not be old, but wrong.
 
 A stale read with a staleness limit is served at once if the newest barrier of this process is recent enough.
@@ -68,14 +69,17 @@ class ReadScheduler:
         *,
         floor: Callable[[], int | None] = lambda: 0,
         ask_floor: Callable[[], Awaitable[int]] | None = None,
+        is_unchanged: Callable[[bytes, int, int], bool] = lambda _key, _after, _until: False,
     ) -> None:
         """`acknowledged()` returns the index that a linearizable read must see, if that is known without a barrier;
-        otherwise 0. `floor()` returns the revision that a stale read must see, or None if only `ask_floor` can."""
+        otherwise 0. `floor()` returns the revision that a stale read must see, or None if only `ask_floor` can.
+        `is_unchanged` is that of `IndexReader`."""
         self.epoch: Callable[[], bytes] = bytes
         """Returns the id of the history that the node applies; b"" until it has one. Set by the store."""
         self._has_data = False
         self._floor = floor
         self._ask_floor = ask_floor
+        self._is_unchanged = is_unchanged
         self._acknowledged = acknowledged
         self._loop = asyncio.get_running_loop()
         self._views = views
@@ -99,9 +103,14 @@ class ReadScheduler:
         with self._views.read() as txn:
             return function(txn), read_state(txn)
 
-    def meets_floor(self, state: State) -> bool:
-        """Return whether a view is known to be new enough for a stale read."""
-        return (floor := self._floor()) is not None and state.revision >= (floor or 1)
+    def stale_revision(self, key: bytes, state: State) -> int:
+        """Return the revision that a stale read of `key` in a view stands for, which is at least the read floor; 0 if
+        the view may be too old."""
+        if (floor := self._floor()) is None or not state.revision:
+            return 0
+        if state.revision >= floor:
+            return state.revision
+        return floor if self._is_unchanged(key, state.revision, floor) else 0
 
     async def reach_floor(self, after: int, timeout_s: float) -> None:
         """Wait until storage shows the read floor, if that is above the revision `after`."""

@@ -59,15 +59,16 @@ class ReadingStore:
         timeout_s: float | None = None,
     ) -> tuple[Record | None, ReadInfo]:
         check_key(key)
-        if revision is None and min_revision is None and max_lag_s is None:
+        if revision is None and max_lag_s is None:
             newest = partial(reads.get, key=key)
             if level == "stale":
                 record, state = self._reading.now(newest)
-            else:
+                if (seen := self._reading.stale_revision(key, state)) >= (min_revision or 1):
+                    return record, ReadInfo(level, seen, state.index)
+            elif min_revision is None:
                 record, state = self._reading.at_once(newest, level) or await self._reading.after_barrier(
                     newest, level, self._resolve_timeout(timeout_s)
                 )
-            if level != "stale" or self._reading.meets_floor(state):
                 return record, ReadInfo(level, state.revision, state.index)
         return await self._reading.run(
             lambda txn: reads.get(txn, key, revision),

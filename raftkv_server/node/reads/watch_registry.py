@@ -91,6 +91,8 @@ class WatchRegistry:
         """Stale reads must see this revision, because clients may know of it."""
         self.on_floor: Callable[[int], None] = lambda _floor: None
         """Called with each new `floor`, before any client can learn of it."""
+        self.on_changes: Callable[[int, Sequence[tuple[int, bytes]]], None] = lambda _after, _changes: None
+        """Called with the changes above a revision, before `floor` covers them. Some calls are left out."""
 
     def raise_floor(self, revision: int) -> int:
         """Implement `Store.raise_floor`."""
@@ -159,7 +161,9 @@ class WatchRegistry:
             places = self._find_places(changes)
             if places is None:
                 self._note(self._search(changes), {})
-            elif places:
+                return
+            self.on_changes(after, changes)
+            if places:
                 spans = {
                     wanted: spans_of(wanted, [changes[place][0] for place in some]) for wanted, some in places.items()
                 }

@@ -71,6 +71,24 @@ def test_the_floor_outlives_its_node_for_a_while(
         seen.end()
 
 
+def test_a_key_is_unchanged_only_where_all_changes_are_marked(acknowledged: IndexPublisher) -> None:
+    """Nothing is known of revisions before the marks, after them, or in a gap between them."""
+    node, worker = socket.socketpair()
+    with node, worker:
+        seen = IndexReader()
+        assert not seen.is_unchanged(b"quiet", 3, 4)
+        seen.begin(acknowledged.place, acknowledged.token, worker.fileno())
+        acknowledged.mark(3, [(4, b"once"), (5, b"busy")])
+        acknowledged.mark(5, [(6, b"busy")])
+        assert [seen.is_unchanged(key, 3, 6) for key in (b"quiet", b"once", b"busy")] == [True, False, False]
+        assert seen.is_unchanged(b"once", 4, 6)
+        assert not seen.is_unchanged(b"quiet", 2, 6)
+        assert not seen.is_unchanged(b"quiet", 3, 7)
+        acknowledged.mark(7, [(8, b"busy")])
+        assert [seen.is_unchanged(b"quiet", after, 8) for after in (6, 7)] == [False, True]
+        seen.end()
+
+
 def test_a_python_without_memfd_create_shares_the_index(monkeypatch: pytest.MonkeyPatch) -> None:
     """conda-forge's builds lack `os.memfd_create`."""
     monkeypatch.delattr(os, "memfd_create", raising=False)

@@ -172,6 +172,28 @@ def test_an_event_costs_only_its_put(run: Any, bench: Any) -> None:
     run(work())
 
 
+def test_a_stale_get_of_an_unchanged_key_needs_no_commit(run: Any, bench: Any) -> None:
+    """It names the event's revision. A key that changed before the event waits, although nobody watches it."""
+
+    async def work() -> None:
+        async with bench() as at:
+            store = await at.worker()
+            await subscribe(store, b"a", b"b")
+            await store.propose(commands.put(b"unwatched", b"1"))
+            revision = (await store.propose(commands.put(b"a", b"1"))).revision
+            at.count_messages()
+            for min_revision in (None, revision):
+                record, info = await store.get(b"first", level="stale", min_revision=min_revision)
+                assert (record.value, info.revision) == (b"", revision)
+            assert at.cost() == {}
+            assert (await store.get(b"unwatched", level="stale"))[0].value == b"1"
+            await store.propose(commands.put(b"a", b"2"))
+            later = (await store.propose(commands.put(b"unwatched", b"2"))).revision
+            assert (await store.get(b"first", level="stale", min_revision=later))[1].revision == later
+
+    run(work())
+
+
 def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any) -> None:
     """They share the page of one storage commit."""
 
