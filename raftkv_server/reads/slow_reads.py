@@ -8,7 +8,7 @@ While that thread is busy, such a read first runs as a page, and joins the queue
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, suppress
 from functools import partial
@@ -156,6 +156,10 @@ class _CancellableTransaction(ReadTransaction):
     def get(self, table: str, key: bytes) -> bytes | None:
         self._work.check(1)
         return self._txn.get(table, key)
+
+    def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        self._work.check(len(keys))
+        return self._txn.get_many(table, keys)
 
     def scan(self, *table_and_range: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
         self._work.check(1)

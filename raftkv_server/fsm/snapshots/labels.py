@@ -22,7 +22,7 @@ from raftkv_core.limits import FORMAT
 from raftkv_server.fsm.snapshots.snapshot import END, HEAD, ROW, read_header
 from raftkv_server.fsm.storage.meta import LABEL_KEY
 
-__all__ = ["LABEL_BYTES_MAX", "Label", "LabelWriter", "read_label"]
+__all__ = ["LABEL_BYTES_MAX", "Label", "LabelWriter", "encode_label", "read_label"]
 
 LABEL_BYTES_MAX: Final = 256
 """Header and label end before this offset."""
@@ -81,13 +81,16 @@ class LabelWriter:
 
     def _begin(self, data: bytes) -> bytes:
         """Insert the label after the header, replacing one that the store was restored with."""
-        header = read_header(data)
-        row = bytes((FORMAT, 0)) + msgspec.msgpack.encode((header.history_id, *self._label))
+        row = encode_label(read_header(data).history_id, self._label)
         label = ROW.pack(_META, len(LABEL_KEY), len(row)) + LABEL_KEY + row
         old = _label_row(data)
         old_bytes = 0 if old is None else ROW_OVERHEAD + len(LABEL_KEY) + len(old)
         *fields, length_bytes = HEAD.unpack_from(data)
         return HEAD.pack(*fields, length_bytes + len(label) - old_bytes) + label + data[HEAD.size + old_bytes :]
+
+
+def encode_label(history_id: bytes, label: Label) -> bytes:
+    return bytes((FORMAT, 0)) + msgspec.msgpack.encode((history_id, *label))
 
 
 def read_label(data: bytes) -> Label | None:

@@ -47,7 +47,17 @@ from raftkv_server.fsm.storage.meta import TIMES_START, Meta, read_meta
 from raftkv_server.fsm.storage.recount import Recount
 from raftkv_server.fsm.users import SCOPE_BYTES_MAX
 
-__all__ = ["SnapshotHeader", "SnapshotInstaller", "SnapshotSource", "install", "keys_of_table", "read_header"]
+__all__ = [
+    "SnapshotHeader",
+    "SnapshotInstaller",
+    "SnapshotReader",
+    "SnapshotSource",
+    "encode_header",
+    "install",
+    "keys_of_table",
+    "read_header",
+    "read_rows",
+]
 
 SNAPSHOT_FORMAT: Final = 1
 CHUNK_BYTES: Final = 256 << 10
@@ -60,7 +70,7 @@ ROW: Final = Struct(">BHI")
 END: Final = Struct(">BQ")
 END_MARK: Final = 255
 
-_TABLES: Final = ("meta", "members", "dedupe", "kv", "changes", "lease", "lease_keys")
+TABLES: Final = ("meta", "members", "dedupe", "kv", "changes", "lease", "lease_keys")
 """In snapshot order. The number of a table is its position here."""
 
 _NO_ID: Final = bytes(16)
@@ -95,10 +105,10 @@ class SnapshotSource:
     def chunks(self) -> Iterator[bytes]:
         """Yield the snapshot in chunks of about 256 KiB. A row is never split."""
         checksum = xxhash.xxh3_64()
-        piece = [self._header()]
+        piece = [encode_header(self._meta, self.length_bytes)]
         size = HEAD.size
         pack = ROW.pack
-        for number, table in enumerate(_TABLES):
+        for number, table in enumerate(TABLES):
             start = change_key(self._meta.state.compacted + 1, 0) if table == "changes" else b""
             for key, row in self._txn.scan(table, start):
                 key_length, row_length = len(key), len(row)
@@ -113,19 +123,19 @@ class SnapshotSource:
         checksum.update(chunk)
         yield chunk + END.pack(END_MARK, checksum.intdigest())
 
-    def _header(self) -> bytes:
-        meta = self._meta
-        return HEAD.pack(
-            _MAGIC,
-            SNAPSHOT_FORMAT,
-            0,
-            meta.identity.cluster_id or _NO_ID,
-            meta.identity.history_id or _NO_ID,
-            *meta.state.position,
-            meta.state.revision,
-            meta.state.compacted,
-            self.length_bytes,
-        )
+
+def encode_header(meta: Meta, length_bytes: int) -> bytes:
+    return HEAD.pack(
+        _MAGIC,
+        SNAPSHOT_FORMAT,
+        0,
+        meta.identity.cluster_id or _NO_ID,
+        meta.identity.history_id or _NO_ID,
+        *meta.state.position,
+        meta.state.revision,
+        meta.state.compacted,
+        length_bytes,
+    )
 
 
 def read_header(data: bytes) -> SnapshotHeader:
@@ -147,15 +157,21 @@ def read_header(data: bytes) -> SnapshotHeader:
     )
 
 
+def read_rows(chunks: Iterable[bytes]) -> Iterator[tuple[str, _Rows]]:
+    """Yield the rows of a snapshot in batches, each with its table. Raises StreamInvalid."""
+    reader = SnapshotReader()
+    for chunk in chunks:
+        yield from reader.rows(chunk)
+    reader.finish()
+
+
 def keys_of_table(chunks: Iterable[bytes], wanted: str) -> Iterator[bytes]:
     """Yield the keys of one table of a snapshot, and read no further. Raises StreamInvalid."""
-    reader = _Reader()
-    for chunk in chunks:
-        for table, rows in reader.rows(chunk):
-            if _TABLES.index(table) > _TABLES.index(wanted):
-                return
-            if table == wanted:
-                yield from (key for key, _row in rows)
+    for table, rows in read_rows(chunks):
+        if TABLES.index(table) > TABLES.index(wanted):
+            return
+        if table == wanted:
+            yield from (key for key, _row in rows)
 
 
 def install(
@@ -197,7 +213,7 @@ class SnapshotInstaller:
         with_changes: bool = True,
         held_sizes: int = ALL_SIZES,
     ) -> None:
-        self._reader = _Reader()
+        self._reader = SnapshotReader()
         self._writer = _RowWriter(restore, with_changes=with_changes, held_sizes=held_sizes)
         self._progress = progress
 
@@ -233,7 +249,7 @@ class SnapshotInstaller:
         self._writer.close()
 
 
-class _Reader:
+class SnapshotReader:
     """Decodes a snapshot, and checks its lengths and its checksum. An incomplete row waits for the next chunk."""
 
     def __init__(self) -> None:
@@ -261,7 +277,7 @@ class _Reader:
         while size - at >= ROW.size and data[at] != END_MARK:
             number, key_length, row_length = ROW.unpack_from(data, at)
             if (
-                number >= len(_TABLES)
+                number >= len(TABLES)
                 or not 1 <= key_length <= LONG_TABLE_KEY_BYTES_MAX
                 or row_length > LARGE_ROW_BYTES_MAX
             ):
@@ -271,9 +287,9 @@ class _Reader:
             table, last_key = self._last
             rows, end = _split_rows(data, at, last_key if number == table else b"")
             if number < table or not rows:
-                raise self._damaged(at, f"rows of {_TABLES[number]} are out of order")
+                raise self._damaged(at, f"rows of {TABLES[number]} are out of order")
             self._last, at = (number, rows[-1][0]), end
-            yield _TABLES[number], rows
+            yield TABLES[number], rows
         self._checksum.update(memoryview(data)[:at])
         if size - at >= END.size and data[at] == END_MARK:
             self._end(*END.unpack_from(data, at))

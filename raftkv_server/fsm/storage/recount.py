@@ -25,11 +25,12 @@ class Recount:
     """Counts and hashes rows, table by table."""
 
     def __init__(self) -> None:
-        self._counted = State()
+        self.counted = State()
+        """The numbers so far. Its digests are not yet taken modulo 2^64."""
 
     def add(self, table: str, rows: Sequence[tuple[bytes, bytes]]) -> None:
         """Add rows of `kv`, of `meta`, or of the tables for members, idempotency keys and leases."""
-        counted = self._counted
+        counted = self.counted
         if table == "meta":
             counted.local_digest += sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
             rows = [(key, row) for key, row in rows if key >= TIMES_START]
@@ -63,7 +64,7 @@ class Recount:
             "dedupe_bytes",
             "leases",
         ):
-            stated, found = getattr(state, name), getattr(self._counted, name) & DIGEST_MASK
+            stated, found = getattr(state, name), getattr(self.counted, name) & DIGEST_MASK
             if stated != found:
                 yield f"the state says {name} is {stated}, the rows say {found}"
 

@@ -17,7 +17,7 @@ from raftkv_storage_memory.memory_storage import MemoryStorage
 
 from raftkv_core.errors import ConfigError, StorageError
 from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
-from raftkv_server.fsm.snapshots.snapshot import _TABLES, END, END_MARK, HEAD, ROW, install
+from raftkv_server.fsm.snapshots.snapshot import END, END_MARK, HEAD, ROW, TABLES, install
 from raftkv_server.fsm.storage.meta import _ROWS, DIGEST_MASK, STATE_KEY
 from raftkv_server.fsm.storage.recount import Recount
 from raftkv_server.node.storage.backup import check_backup, read_backup, read_members
@@ -56,10 +56,10 @@ def run(data: bytes) -> str:
 def _repair(data: bytes) -> bytes:
     content, recount, state_at = bytearray(data[: -END.size].ljust(HEAD.size, b"\0")), Recount(), 0
     at = HEAD.size
-    while at + ROW.size <= len(content) and content[at] < len(_TABLES):
+    while at + ROW.size <= len(content) and content[at] < len(TABLES):
         number, key_bytes, row_bytes = ROW.unpack_from(content, at)
         key_at, row_at = at + ROW.size, at + ROW.size + key_bytes
-        table, key, row = _TABLES[number], data[key_at:row_at], data[row_at : row_at + row_bytes]
+        table, key, row = TABLES[number], data[key_at:row_at], data[row_at : row_at + row_bytes]
         if key and table != "changes":
             recount.add(table, [(key, row)])
         at = row_at + row_bytes
@@ -68,7 +68,7 @@ def _repair(data: bytes) -> bytes:
     if state_at:
         names = _ROWS[content[state_at]][1]
         for name in _COUNTED.split():
-            value = getattr(recount._counted, name) & DIGEST_MASK
+            value = getattr(recount.counted, name) & DIGEST_MASK
             struct.pack_into(">Q", content, state_at + 2 + 8 * names.index(name), value)
     struct.pack_into(">Q", content, HEAD.size - 8, len(content) + END.size)
     return bytes(content) + END.pack(END_MARK, xxhash.xxh3_64_intdigest(content))
