@@ -38,7 +38,7 @@ _UNITS_S: Final = {
 }
 _SPAN: Final = r"([0-9]+(?:\.[0-9]+)?) ?([a-z]+) ?"
 _DATE: Final = (
-    r"(?P<date>[0-9]{4}-[0-9]{2}-[0-9]{2})?[t ]?"
+    r"(?P<date>[0-9]{4}-[0-9]{2}-[0-9]{2}|yesterday|today)?[t ]?"
     r"(?:(?P<clock>[0-9]{1,2}:[0-9]{2})(?P<second>:[0-9]{2}(?:\.[0-9]+)?)? ?(?P<zone>z|utc|[+-][0-9]{2}:?[0-9]{2})?)?"
 )
 
@@ -87,8 +87,8 @@ def parse_time(text: str, now: datetime) -> datetime:
         time = time.astimezone()
     except (KeyError, ValueError, OverflowError):
         raise InvalidRequest(
-            f'{text!r} is not a time; write it like "10 min ago", "14:05", "2030-01-31 14:05:30" or '
-            '"2030-01-31T13:05:30Z"'
+            f'{text!r} is not a time; write it like "10 min ago", "14:05", "yesterday 18:00", '
+            '"2030-01-31 14:05:30" or "2030-01-31T13:05:30Z"'
         ) from None
     if time.replace(microsecond=0) > now + timedelta(minutes=1):  # the node's clock may be a little ahead
         raise InvalidRequest(f"{format_time(time)} is in the future; give an earlier time, with its date")
@@ -108,4 +108,5 @@ def _parse_date(words: str, now: datetime) -> datetime:
     if zone is None:
         zone = f"{found['zone'][:3]}:{found['zone'][-2:]}"
     today = now.astimezone(datetime.fromisoformat(f"2000-01-01T00:00{zone}").tzinfo).date()
-    return datetime.fromisoformat(f"{found['date'] or today}T{clock}{zone}")
+    date = {None: today, "today": today, "yesterday": today - timedelta(days=1)}.get(found["date"], found["date"])
+    return datetime.fromisoformat(f"{date}T{clock}{zone}")

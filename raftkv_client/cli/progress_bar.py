@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from raftkv_client.cli.printing import printable
 from raftkv_client.health import size
 
-__all__ = ["ShowProgress", "copy_text", "progress_bar"]
+__all__ = ["ShowProgress", "copy_text", "duration", "progress_bar"]
 
 
 class ShowProgress(Protocol):
@@ -46,7 +46,7 @@ def progress_bar(title: str, *, unit: str = "bytes", is_shown: bool = True) -> I
         bar.update(task.id, completed=done, total=total or None, description=printable(title))
         figures = f"{amount(done)} of {amount(total)}" if total else ""
         if total and (rate := task.speed):
-            figures += f", {amount(rate)}/s, {_duration(max(0, total - done) / rate)} left"
+            figures += f", {amount(rate)}/s, {duration(max(0, total - done) / rate)} left"
         bar.update(task.id, figures=figures)
 
     texts = [TextColumn(text, markup=False) for text in ("{task.description}", "{task.fields[figures]}")]
@@ -63,10 +63,10 @@ def copy_text(copy: Mapping[str, Any]) -> str:
     text = f"copying the store: {size(copy['done_bytes'])} of {size(copy['total_bytes'])}"
     if copy["left_s"] is None:
         return text
-    return f"{text}, {size(copy['rate_bytes'])}/s, {_duration(copy['left_s'])} left"
+    return f"{text}, {size(copy['rate_bytes'])}/s, {duration(copy['left_s'])} left"
 
 
-def _duration(seconds: float) -> str:
+def duration(seconds: float) -> str:
     if seconds < 120:
         return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 7_200 else f"{seconds / 3_600:.1f} h"

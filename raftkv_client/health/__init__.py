@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from raftkv_client.health import cluster_checks, node_checks, reported
+from raftkv_client.health import backups, cluster_checks, node_checks, reported
 from raftkv_client.health.copies import copy_to
 from raftkv_client.health.survey import SEVERITIES, Finding, Member, Survey, figure, log_syncs, size
 
@@ -24,7 +24,8 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
     check that could not be made is a warning."""
     findings = [*more]
     if survey.statuses:
-        findings[:0] = [each for part in (cluster_checks, node_checks, reported) for each in part.findings(survey)]
+        parts = (cluster_checks, node_checks, backups, reported)
+        findings[:0] = [each for part in parts for each in part.findings(survey)]
     if needs_all:
         findings = [each._replace(severity="warning") if each.check == "not_checked" else each for each in findings]
     checks = list(dict.fromkeys(finding.check for finding in findings))
@@ -38,6 +39,7 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
         "term": own.get("term"),
         "revision": newest.get("revision"),
         "keys": figure(newest, "state", "keys"),
+        "backups": backups.summary(survey),
         "state": next((finding.severity for finding in findings if finding.severity != "note"), "ok"),
         "members": [_member(member, survey) for member in survey.members],
         "findings": [finding._asdict() for finding in findings],

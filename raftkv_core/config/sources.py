@@ -55,11 +55,11 @@ INTERNAL_VARIABLES: Final = frozenset(
         "RAFTKV_KEY",
         "RAFTKV_KEY_BASE64",
         "RAFTKV_REVISION",
+        *(f"RAFTKV_BACKUP_{name}" for name in ("TARGET", "KEY_FILE", "CREDENTIALS_FILE")),
     }
 )
 """Variables that are not node settings. raftkv's processes, commands and clients read them, or set them for the
-programs that they run.
-"""
+programs that they run."""
 
 SHORT_VARIABLES: Final[Mapping[str, str]] = {
     "NODE_ID": "node.id",

@@ -78,6 +78,7 @@ def test_a_nodes_finding_and_a_copy_are_shown(tab: Tab, store: Store) -> None:
     cluster = store.ask("GET", "/v1/cluster?statuses=true").json()
     status = cluster["statuses"]["node1"]
     status["findings"] = [Finding("crashes", "warning", "a <worker> crashed", "Read its log", "journalctl")._asdict()]
+    status["figures"]["services"] = {"backup": {"unsaved_s": 420.5, "full_age_s": 900}}
     copy = {"done_bytes": 300 << 20, "total_bytes": 1 << 30, "rate_bytes": 5 << 20, "left_s": 145, "lacking_bytes": 0}
     cluster = report(Survey("node1", {"node1": status}, store.ask("GET", "/v1/members").json()["members"]))
     for name, changed in (("node2", {}), ("node3", {"lacking_bytes": 200 << 20})):
@@ -85,7 +86,7 @@ def test_a_nodes_finding_and_a_copy_are_shown(tab: Tab, store: Store) -> None:
             cluster["members"][0] | {"node_id": name, "role": "learner", "copy": copy | changed}
         )
     tab.page.route("**/v1/cluster", lambda route: route.fulfill(json=cluster))
-    tab.shows("node1: a <worker> crashed", "Read its log.", "journalctl")
+    tab.shows("node1: a <worker> crashed", "Read its log.", "journalctl", "7 min behind")
     expect(tab.row("node2")).to_contain_text("300 MiB of 1 GiB, 5 MiB/s, 2 min left")
     expect(tab.row("node3")).to_contain_text("no room for a copy: 200 MiB missing")
     tab.inspect("copy")

@@ -11,7 +11,7 @@ import typer
 from raftkv_client.cli.asking import Config, Connect, client_command
 from raftkv_client.cli.cluster.surveying import ask_locally, ask_node, suggesting_config
 from raftkv_client.cli.printing import print_table, printable
-from raftkv_client.cli.progress_bar import copy_text
+from raftkv_client.cli.progress_bar import copy_text, duration
 from raftkv_client.health import report, size
 
 __all__ = ["status"]
@@ -37,7 +37,7 @@ def status(
     if as_json:
         typer.echo(json.dumps({**survey.own, "cluster": found}, indent=2))
         return
-    print_table(_facts(survey.own))
+    print_table([*_facts(survey.own), *_backups(found["backups"])])
     if found["members"]:
         typer.echo()
         rows = [_row(member, member["node_id"] in survey.away) for member in found["members"]]
@@ -73,6 +73,15 @@ def _facts(own: Mapping[str, Any]) -> list[tuple[str, str]]:
     if python := own.get("python"):  # missing from nodes of the first release
         facts.append(("python", f"{python['version']}, {'' if python['optimised'] else 'un'}optimised build"))
     return facts
+
+
+def _backups(backups: Mapping[str, Any] | None) -> list[tuple[str, str]]:
+    if backups is None:
+        return []
+    unsaved_s, full_age_s = backups["unsaved_s"], backups["full_age_s"]
+    changes = f"changes of the last {duration(max(1, unsaved_s))} are not uploaded" if unsaved_s else "up to date"
+    full = "no full backup yet" if full_age_s is None else f"the last full backup is {duration(full_age_s)} old"
+    return [("backups", f"{changes}; {full}")]
 
 
 def _row(member: Mapping[str, Any], is_away: bool) -> list[str]:

@@ -143,3 +143,21 @@ def test_a_url_that_is_no_listener_for_clients(served: Any) -> None:
     cluster = Cluster(served)
     cluster.url = f"http://127.0.0.1:{served.management.port},{cluster.url}"
     assert cluster.findings() == [("url", "warning", None)]
+
+
+def test_backups_are_shown_and_must_run_on_every_member(served: Any) -> None:
+    """`status` has the leader's figures. A member that has only just started may not have told its own yet."""
+    cluster = Cluster(served)
+    assert "backups" not in cluster.run("status")[1]
+    for figures, line in (
+        ({"unsaved_s": 0.2}, "changes of the last 1 s are not uploaded; no full backup yet"),
+        ({"unsaved_s": 0, "full_age_s": 900}, "up to date; the last full backup is 15 min old"),
+    ):
+        cluster.statuses["node1"]["figures"] = {"services": {"backup": figures}}
+        assert line in cluster.run("status")[1]
+    cluster.statuses["node2"].update(uptime_s=60, figures={"services": {"backup": {}}})
+    cluster.statuses["node3"]["uptime_s"] = 1
+    assert cluster.findings() == []
+    cluster.statuses["node3"]["uptime_s"] = 60
+    assert cluster.findings() == [("backup_members", "warning", None)]
+    assert "does not run on node3" in cluster.run("doctor")[1]

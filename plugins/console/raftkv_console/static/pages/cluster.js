@@ -85,6 +85,11 @@ function isAway(member) {
   return member.reachable === false && !member.answered;
 }
 
+function backupState({ unsaved_s, full_age_s }) {
+  if (full_age_s === null) return "none yet";
+  return unsaved_s ? `${span(Math.max(1, unsaved_s))} behind` : "up to date";
+}
+
 function verdict(cluster) {
   const present = cluster.members.filter((member) => !isAway(member)).length;
   const leader = cluster.leader ? `${cluster.leader} leads` : "no member leads";
@@ -102,6 +107,7 @@ function verdict(cluster) {
       ["Keys", Number.isFinite(cluster.keys) && number(cluster.keys)],
       ["Revision", String(cluster.revision)],
       ["Term", String(cluster.term)],
+      ["Backups", cluster.backups && backupState(cluster.backups)],
     ]),
   );
 }

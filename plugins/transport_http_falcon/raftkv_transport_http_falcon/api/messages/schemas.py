@@ -331,6 +331,13 @@ class Finding(Struct, kw_only=True):
     command: str
 
 
+class Backups(Struct, kw_only=True):
+    """The leader's backups: the age of the oldest change that is not uploaded, or 0, and of the last full backup."""
+
+    unsaved_s: float
+    full_age_s: float | None
+
+
 class Cluster(Struct, kw_only=True):
     """The cluster's health, as the node `asked` sees it. The worst findings come first. Admins also get that
     node's `management_url`, as it is bound, if it has one."""
@@ -342,6 +349,7 @@ class Cluster(Struct, kw_only=True):
     term: Number
     revision: Number
     keys: Number | None
+    backups: Backups | None
     state: Literal["ok", "warning", "critical"]
     members: list[MemberHealth]
     findings: list[Finding]
