@@ -104,6 +104,7 @@ class Status(IntEnum):
     """The user has lost some of its rights since the command was checked."""
     QUOTA_EXCEEDED = 19
     NO_SUCH_QUOTA = 20
+    TOO_MANY_LEASES = 21
 
 
 class Outcome(NamedTuple):
@@ -133,7 +134,7 @@ def raise_for_status(outcome: Outcome) -> Outcome:
     code = Status(outcome.status).name.lower() if is_known else Refused.code
     if outcome.status == Status.TURN_PASSED:  # it may be a late copy of an applied write
         raise OutcomeUnknown(str(outcome.payload), code=code, retryable=False)
-    passes = outcome.status in (Status.DEDUPE_FULL, Status.NO_GENESIS, Status.RIGHTS_CHANGED)
+    passes = outcome.status in (Status.DEDUPE_FULL, Status.NO_GENESIS, Status.RIGHTS_CHANGED, Status.TOO_MANY_LEASES)
     raise Refused(str(outcome.payload), code=code, retryable=passes)
 
 

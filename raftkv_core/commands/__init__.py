@@ -26,6 +26,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | NAME_ADD | name, read rules, write rules, admin, metrics, subject, a token's SHA-256 or b"", its date (s) |
 | NAME_ADD_UNTIL | the same, and the date at which the token expires (s) |
 | NAME_REMOVE | name, read rules, write rules, admin, metrics, subject (a flag), a token's id or b"" |
+| NAME_LIMIT | name, map of a kind of limit to its number or nil |
 | NAMES_SEEN | node id, number of a change of users |
 | QUOTA_SET, QUOTA_REMOVE, QUOTA_COUNT | those of `quota_set`, `quota_remove` and `quota_count` |
 | TICK | term, interval (ms) |
@@ -105,6 +106,7 @@ __all__ = [
     "lease_keepalive",
     "lease_revoke",
     "name_add",
+    "name_limit",
     "name_remove",
     "op_add",
     "op_delete",
@@ -402,6 +404,11 @@ def name_remove(
 ) -> bytes:
     """Take rules, rights or credentials from a user; without any, remove the user."""
     return _command(Op.NAME_REMOVE, None, name, read, write, admin, metrics, subject, token_id)
+
+
+def name_limit(name: str, limits: Mapping[str, int | None]) -> bytes:
+    """Change some limits of a user, by their kinds in `rules.LIMITS`. None lifts one."""
+    return _command(Op.NAME_LIMIT, None, name, dict(limits))
 
 
 def names_seen(node_id: str, number: int) -> bytes:

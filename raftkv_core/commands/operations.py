@@ -66,6 +66,7 @@ class Op(IntEnum):
     QUOTA_SET = 35
     QUOTA_REMOVE = 36
     QUOTA_COUNT = 37
+    NAME_LIMIT = 38
 
 
 WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))

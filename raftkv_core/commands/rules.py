@@ -16,11 +16,13 @@ from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
 
-__all__ = ["Rules", "check_name_add", "check_name_remove", "check_rules", "rule_for"]
+__all__ = ["LIMITS", "Rules", "check_name_add", "check_name_limit", "check_name_remove", "check_rules", "rule_for"]
 
 DIGEST_BYTES: Final = 32
 TOKEN_ID_BYTES: Final = 4
 """A token's id is the start of its SHA-256."""
+LIMITS: Final = {"writes": 1, "write_bytes": 1, "reads": 1, "watches": 0, "leases": 0}
+"""The kinds of a user's limits, with the lowest number of each. The first three are per second."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 _LETTER: Final = r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff*]"
@@ -139,3 +141,13 @@ def check_name_remove(  # noqa: PLR0917 - in the order of the encoding
     _check_rights(name, read, write, admin, metrics, subject)
     if type(token_id) is not bytes or len(token_id) not in (0, TOKEN_ID_BYTES):
         raise InvalidRequest(f"a token's id has {TOKEN_ID_BYTES} bytes, not {safe_repr(token_id)}", code="bad_token")
+
+
+def check_name_limit(name: str, limits: dict[str, int | None]) -> None:
+    _check_rights(name, (), ())
+    if type(limits) is not dict or not limits or not limits.keys() <= LIMITS.keys():
+        raise InvalidRequest(f"give one or more of the limits {', '.join(LIMITS)}", code="bad_limit")
+    for kind, most in limits.items():
+        if most is not None and not (type(most) is int and LIMITS[kind] <= most <= 1 << 40):
+            wanted = f"a whole number from {LIMITS[kind]} to 2**40, or none"
+            raise InvalidRequest(f"the limit on {kind} is {wanted}, not {safe_repr(most)}", code="bad_limit")

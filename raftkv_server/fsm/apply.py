@@ -226,7 +226,8 @@ class Applier:
         ) // ROW_BYTES
         if not self.history_id and op != Op.GENESIS:
             return Outcome(Status.NO_GENESIS, state.revision, "the store has no history yet")
-        self._principal = self.leases.principal = principal = self.users.principals.get(principal_id)
+        self._principal = principal = self.users.principals.get(principal_id)
+        self.leases.begin(principal)
         if principal_id and principal is None:
             return Outcome(
                 Status.RIGHTS_CHANGED, state.revision, f"the rights of {user_of(principal_id)} have changed"
@@ -261,8 +262,10 @@ class Applier:
             if op in _PAUSING_HANDLERS:
                 return self._execute_in_steps(command, data, sequence, form)
             payload = _HANDLERS[op](self, *command[2:])
+            self.leases.check_limit()
             quotas.settle()
         except CommandRefused as refusal:
+            self.leases.forget()
             quotas.forget()
             self._buffer.roll_back()
             if saved is not None:
@@ -274,8 +277,10 @@ class Applier:
         saved = self.state.copy()
         try:
             payload = yield from _PAUSING_HANDLERS[command[0]](self, *command[2:])
+            self.leases.check_limit()
             self.quotas.settle()
         except CommandRefused as refusal:
+            self.leases.forget()
             self.quotas.forget()
             yield from self._wide.roll_back()
             self.state.become(saved)
@@ -689,6 +694,7 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.NAME_ADD: lambda applier, *arguments: applier.users.add(*arguments),
     Op.NAME_ADD_UNTIL: lambda applier, *arguments: applier.users.add(*arguments),
     Op.NAME_REMOVE: lambda applier, *arguments: applier.users.remove(*arguments),
+    Op.NAME_LIMIT: lambda applier, *arguments: applier.users.limit(*arguments),
     Op.NAMES_SEEN: Applier._note_users_seen,
     Op.LEASE_GRANT: Applier._grant,
     Op.LEASE_KEEPALIVE: Applier._keep_alive,
@@ -712,12 +718,12 @@ _PAUSING_HANDLERS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {
     Op.LEASE_REVOKE: Applier._revoke,
     Op.EXPIRE: Applier._expire,
 }
-_USER_OPERATIONS: Final = frozenset((Op.NAME_ADD, Op.NAME_ADD_UNTIL, Op.NAME_REMOVE))
+_USER_OPERATIONS: Final = frozenset((Op.NAME_ADD, Op.NAME_ADD_UNTIL, Op.NAME_REMOVE, Op.NAME_LIMIT))
 """Operations that encode all users again."""
 
 _SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)
 _USERS_FORMAT: Final = format_of(Op.BY)
-_PARTLY_REFUSABLE: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.PUT_LEASED, Op.ADD))
+_PARTLY_REFUSABLE: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.PUT_LEASED, Op.ADD, Op.LEASE_GRANT))
 """Operations that may be refused after they have changed something."""
 
 

@@ -17,6 +17,7 @@ right. A revoke always does from format 5 on, because an admin may have attached
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from struct import Struct
@@ -25,12 +26,12 @@ from typing import Final, NamedTuple
 from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
 from raftkv_core.commands.operations import Op, format_of
 from raftkv_core.commands.principal import user_of
-from raftkv_core.commands.records import check_head, table_key
+from raftkv_core.commands.records import RECORD_HEAD, check_head, table_key
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
 from raftkv_core.values import Status
 from raftkv_server.fsm.storage.aux_rows import AuxRows, Expiries, expiry_ms
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
-from raftkv_server.fsm.storage.meta import State
+from raftkv_server.fsm.storage.meta import USERS_KEY, State
 from raftkv_server.fsm.users import Principal
 
 __all__ = ["LEASE_RULES_FORM", "LeaseRow", "Leases", "decode_lease", "lease_key"]
@@ -83,13 +84,54 @@ class Leases:
         self._expiries = Expiries(buffer, "lease_expiry")
         self.principal: Principal | None = None
         """The user that sent the current command."""
+        self.counts: Counter[str] = Counter()
+        """The number of leases of each user that has some."""
+        self._added: dict[str, int] = {}
+        """How far the current command has changed those numbers."""
+        rows = buffer.txn.scan("lease", b"", None) if buffer.get("meta", USERS_KEY) else ()
+        for principal_id, count in Counter(row[_ROW.size :] for _key, row in rows).items():
+            self._count(principal_id, count)
+
+    def begin(self, principal: Principal | None) -> None:
+        """Call this before each command, and afterwards `check_limit` or `forget`."""
+        self.principal = principal
+        self._added.clear()
+
+    def check_limit(self) -> None:
+        """Raise Refusal if the command has left its user with more leases than before, and more than its limit. So a
+        key with a time to live can always be put again."""
+        user = self.principal
+        if user is None or user.leases_max is None:
+            return
+        if self._added.get(user.name, 0) > 0 and self.counts[user.name] > user.leases_max:
+            raise CommandRefused(
+                Status.TOO_MANY_LEASES,
+                f"{user.name} may have {user.leases_max} leases, including claims and keys with a time to live; end "
+                "some, or ask an admin to raise the limit",
+            )
+
+    def forget(self) -> None:
+        """Take back the counts of a refused command."""
+        if self._added:
+            self.counts.subtract(self._added)
+            self.counts = +self.counts
+
+    def _count(self, principal_id: bytes, change: int) -> None:
+        if principal_id:
+            name = user_of(principal_id)
+            self._added[name] = self._added.get(name, 0) + change
+            self.counts[name] += change
+            if not self.counts[name]:
+                del self.counts[name]
 
     def grant(self, lease: int, ttl_ms: int, tick_ms: int, *, own: bool = False) -> None:
         """Create a lease. Raises Refusal if the id is taken."""
         if self._row(lease) is not None:
             raise CommandRefused(Status.LEASE_EXISTS, f"there is a lease {lease} already; draw another id")
         expiry = expiry_ms(self._state, given_ms(ttl_ms), tick_ms)
-        self._set(lease, LeaseRow(ttl_ms, expiry, own, self.principal.encoded if self.principal else b""))
+        principal_id = self.principal.encoded if self.principal else b""
+        self._set(lease, LeaseRow(ttl_ms, expiry, own, principal_id))
+        self._count(principal_id, 1)
         self._state.leases += 1
 
     def keep_alive(self, leases: Sequence[int], tick_ms: int) -> list[int]:
@@ -236,6 +278,7 @@ class Leases:
         if row is not None:
             self._expiries.remove(row.expiry_ms, lease_key(lease))
             self._aux.put("lease", lease_key(lease), None)
+            self._count(row.principal_id, -1)
             self._state.leases -= 1
 
     def end(self, lease: int) -> None:
@@ -260,6 +303,16 @@ class Leases:
     def exists(self, lease: int) -> bool:
         row = self._row(lease)
         return row is not None and row.expiry_ms > 0
+
+    def ttl_ms_of(self, lease: int, name: str) -> int:
+        """Return the time to live of one of a user's leases; 0 if the user has no such lease."""
+        row = self._row(lease)
+        return row.ttl_ms if row is not None and row.expiry_ms and user_of(row.principal_id) == name else 0
+
+    def of_key(self, key: bytes) -> int:
+        """Return the lease of a key; 0 if it has none, or does not exist."""
+        record = self._buffer.get("kv", table_key(key))
+        return 0 if record is None else int(RECORD_HEAD.unpack_from(record)[5])
 
     def due(self, limit: int) -> list[tuple[int, int]]:
         """Return id and expiry of expired leases, oldest first."""

@@ -55,6 +55,11 @@ class Times:
             self._aux.put("meta", _key(revision), _ROW.pack(FORMAT, 0, after, time_ms))
             self.revision = revision
 
+    def oldest_ms(self) -> int | None:
+        """Return the earliest time at which the keys can still be read; None if no kept revision has a time."""
+        rows = self._buffer.scan("meta", _key(self._state.compacted), TIMES_END)
+        return next((_decode(row)[1] for _key_of_row, row in rows), None)
+
     def trim(self, base_revision: int) -> None:
         """Remove rows below the compacted revision. Those from a backup stay until the new epoch, which began at
         `base_revision`, compacts its own history, so that restored keys keep their times for as long."""

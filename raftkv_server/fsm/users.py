@@ -1,4 +1,4 @@
-"""The users, with their rights and the SHA-256 of their tokens.
+"""The users, with their rights, their limits and the SHA-256 of their tokens.
 
 All users are one row of `meta`, which the node also sends to its workers. Ordinary keys would let clients of older
 members write them, and a new table would break released storage engines. The row is part of the second digest.
@@ -6,14 +6,14 @@ members write them, and a new table would break released storage engines. The ro
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from raftkv_core.commands.principal import encode_principal
 from raftkv_core.commands.records import check_head, encode_attributes, row_hash
-from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules
+from raftkv_core.commands.rules import LIMITS, TOKEN_ID_BYTES, Rules
 from raftkv_core.limits import FORMAT, VALUE_BYTES_MAX
 from raftkv_core.values import WRITER, Status
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
@@ -27,6 +27,8 @@ RULES_MAX: Final = 256
 """Limit on the rules of a user, which apply may have to compare with the keys of a lease."""
 SCOPE_BYTES_MAX: Final = 66
 """Length of the longest `Principal.scope`."""
+_RELEASED_FIELDS: Final = 7
+"""The fields of a `User` that format 5 has."""
 
 
 class Token(NamedTuple):
@@ -50,6 +52,13 @@ class User(NamedTuple):
     subject: str = ""
     token_rows: tuple[tuple[Any, ...], ...] = ()
     """The fields of each token, oldest first. One that never expires has only two, which older releases read."""
+    limit_rows: tuple[tuple[str, int], ...] = ()
+    """The kind and number of each limit, in the order of `LIMITS`."""
+
+    @property
+    def limits(self) -> dict[str, int]:
+        """The limits that are enforced: an admin has none."""
+        return {} if self.admin else dict(self.limit_rows)
 
     @property
     def tokens(self) -> list[Token]:
@@ -59,12 +68,13 @@ class User(NamedTuple):
 class Principal:
     """The details that apply needs about the user that sent a command."""
 
-    __slots__ = ("encoded", "is_admin", "name", "scope", "tag", "writable")
+    __slots__ = ("encoded", "is_admin", "leases_max", "name", "scope", "tag", "writable")
 
     def __init__(self, name: str, known: User) -> None:
         self.name = name
         self.encoded = encode_principal(name, known.rights_version)
         self.is_admin = known.admin
+        self.leases_max = known.limits.get("leases")
         self.writable = Rules(known.write)
         self.scope = b"\x00%s\x00" % name.encode()
         """Precedes its idempotency keys."""
@@ -79,6 +89,14 @@ def decode_users(row: bytes) -> tuple[int, dict[str, User]]:
     check_head("list of names", row)
     number, users = msgpack.unpackb(row[2:], use_list=False)
     return number, {name: User(*fields) for name, fields in users}
+
+
+def _fields_of(user: User) -> tuple[Any, ...]:
+    """Leave out later fields that are not set, so that the row stays that of format 5."""
+    count = len(user)
+    while count > _RELEASED_FIELDS and not user[count - 1]:
+        count -= 1
+    return user[:count]
 
 
 def _first_expiries(users: dict[str, User]) -> dict[str, Token]:
@@ -99,6 +117,8 @@ class Users:
         self.principals = {principal_id.encoded: principal_id for principal_id in principals}
         """The current principals, by their encoded form."""
         self._expiring = _first_expiries(self._users)
+        self.limits = {name: limits for name, known in self._users.items() if (limits := known.limits)}
+        """The limits of each user that has some."""
 
     def first_to_expire(self) -> tuple[str, Token] | None:
         """Return the token with the earliest end, and its user; None if no token has an end."""
@@ -140,6 +160,7 @@ class Users:
             old.metrics or metrics,
             subject or old.subject,
             (*old.token_rows, (digest, *dates_s)) if is_new_token else old.token_rows,
+            old.limit_rows,
         )
         if len(new.read) + len(new.write) > RULES_MAX:
             raise CommandRefused(
@@ -162,9 +183,7 @@ class Users:
         Removing something that the user does not have is refused, so that a typing error cannot pass for a withdrawn
         right.
         """
-        old = self._users.get(name)
-        if old is None:
-            raise CommandRefused(Status.NO_SUCH_NAME, f"there is no name {name}; `raftkv token list` shows the names")
+        old = self._existing(name)
         if not (read or write or admin or metrics or subject or token_id):
             return self._set(name, None)
         tokens = tuple(token for token in old.token_rows if token[0][:TOKEN_ID_BYTES] != token_id)
@@ -185,12 +204,26 @@ class Users:
             old.metrics and not metrics,
             "" if subject else old.subject,
             tokens,
+            old.limit_rows,
         )
         return self._set(name, new)
 
+    def limit(self, name: str, changes: Mapping[str, int | None]) -> int:
+        """Set or lift some limits of a user. Returns the number of the change."""
+        old = self._existing(name)
+        limits = {**dict(old.limit_rows), **changes}
+        rows = tuple((kind, most) for kind in LIMITS if (most := limits.get(kind)) is not None)
+        return self._set(name, old._replace(limit_rows=rows), grows=len(rows) > len(old.limit_rows))
+
+    def _existing(self, name: str) -> User:
+        if name not in self._users:
+            raise CommandRefused(Status.NO_SUCH_NAME, f"there is no name {name}; `raftkv token list` shows the names")
+        return self._users[name]
+
     def _set(self, name: str, new: User | None, *, grows: bool = False) -> int:
         users = {other: known for other, known in {**self._users, name: new}.items() if known is not None}
-        row: bytes = bytes((FORMAT, 0)) + msgpack.packb([self.number + 1, sorted(users.items())])
+        rows = [(other, _fields_of(users[other])) for other in sorted(users)]
+        row: bytes = bytes((FORMAT, 0)) + msgpack.packb([self.number + 1, rows])
         if grows and len(row) > USERS_BYTES_MAX:
             raise CommandRefused(
                 Status.TOO_LARGE, f"names, rules and tokens would take over {USERS_BYTES_MAX} bytes; remove some"
@@ -201,8 +234,11 @@ class Users:
         if name in self._users:
             del self.principals[encode_principal(name, self._users[name].rights_version)]
         self._expiring.pop(name, None)
+        self.limits.pop(name, None)
         if new is not None:
             self.principals[encode_principal(name, new.rights_version)] = Principal(name, new)
             self._expiring.update(_first_expiries({name: new}))
+            if new.limits:
+                self.limits[name] = new.limits
         self.row, self.number, self._users = row, self.number + 1, users
         return self.number

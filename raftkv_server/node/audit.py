@@ -46,6 +46,7 @@ _FIELDS: Final[dict[int, tuple[str, ...]]] = {
     Op.NAME_ADD: _RIGHTS,
     Op.NAME_ADD_UNTIL: (*_RIGHTS, "created", "expires"),
     Op.NAME_REMOVE: _RIGHTS,
+    Op.NAME_LIMIT: ("target", "limits"),
     Op.SETTINGS: ("settings",),
     Op.COMPACT: ("up_to",),
     Op.SEAL: (),

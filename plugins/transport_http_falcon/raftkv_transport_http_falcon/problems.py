@@ -98,6 +98,7 @@ _STATUS_OF_CODE: Final = {
     "future_revision": 400,
     "idempotency_mismatch": 422,
     "dedupe_full": 429,
+    "too_many_leases": 429,
     "no_genesis": 503,
     "unauthorized": 401,
     "forbidden": 403,

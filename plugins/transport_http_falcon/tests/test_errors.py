@@ -65,6 +65,7 @@ REFUSED = {
     Status.FORBIDDEN: 403,
     Status.QUOTA_EXCEEDED: 409,
     Status.NO_SUCH_QUOTA: 404,
+    Status.TOO_MANY_LEASES: 429,
     Status.RIGHTS_CHANGED: 503,
 }
 

@@ -95,11 +95,12 @@ class User(NamedTuple):
     rights: frozenset[tuple[str, Any]] = frozenset()
     subject: str = ""
     tokens: tuple[tuple[Any, ...], ...] = ()
+    limits: tuple[tuple[str, int], ...] = ()
 
     def fields(self) -> list[Any]:
         rules = [sorted(rule for right, rule in self.rights if right == kind) for kind in ("read", "write")]
         flags = [(flag, True) in self.rights for flag in ("admin", "metrics")]
-        return [self.rights_version, *rules, *flags, self.subject, self.tokens]
+        return [self.rights_version, *rules, *flags, self.subject, self.tokens, *filter(None, [self.limits])]
 
 
 class Quota(NamedTuple):
@@ -297,6 +298,8 @@ class Model:
             change(arguments[0], _rights(*arguments[1:5]), *arguments[5:])
             self.user_changes += 1
             return self.user_changes
+        if op == Op.NAME_LIMIT:
+            return self._limit_user(*arguments)
         if op in (Op.QUOTA_SET, Op.QUOTA_REMOVE, Op.QUOTA_COUNT):
             return {Op.QUOTA_SET: self._set_quotas, Op.QUOTA_REMOVE: self._unset}.get(op, self._count)(*arguments)
         if op == Op.ADVERTISE:
@@ -580,6 +583,17 @@ class Model:
             user = user._replace(tokens=(*user.tokens, (digest, *dates)))
         self.users[name] = user._replace(rights=user.rights | rights, subject=subject or user.subject)
 
+    def _limit_user(self, name: str, changes: dict[str, int | None]) -> int:
+        if name not in self.users:
+            raise _Refused(Status.NO_SUCH_NAME)
+        limits = dict.fromkeys(("writes", "write_bytes", "reads", "watches", "leases"))
+        limits |= dict(self.users[name].limits) | changes
+        self.users[name] = self.users[name]._replace(
+            limits=tuple(row for row in limits.items() if row[1] is not None)
+        )
+        self.user_changes += 1
+        return self.user_changes
+
     def _remove_from_user(self, name: str, rights: frozenset[Any], subject: bool, token_id: bytes) -> None:
         if name not in self.users:
             raise _Refused(Status.NO_SUCH_NAME)
@@ -587,7 +601,8 @@ class Model:
         tokens = tuple(token for token in user.tokens if token[0][:4] != token_id)
         if rights - user.rights or (subject and not user.subject) or (token_id and tokens == user.tokens):
             raise _Refused(Status.NOT_GRANTED)
-        self.users[name] = User(self.user_changes + 1, user.rights - rights, "" if subject else user.subject, tokens)
+        left = user.rights - rights, "" if subject else user.subject, tokens
+        self.users[name] = User(self.user_changes + 1, *left, user.limits)
         if not (rights or subject or token_id):
             del self.users[name]
 

@@ -127,6 +127,7 @@ _names = st.sampled_from(["red", "red", "blue"])
 _rules = st.sampled_from([[], [], [], ["a*"], ["b", "a*"]])
 _seldom = st.sampled_from([False, False, False, True])
 _rights = st.one_of(st.just(([], [], False, False)), st.tuples(_rules, _rules, _seldom, _seldom))
+_limits = st.sampled_from([{"leases": 0, "writes": 5}, {"leases": None}, {"writes": None, "reads": 1}])
 _subjects = st.sampled_from(["", "", "x", "y"])
 _digests = st.sampled_from([b"", b"s" * 32, b"t" * 32, b"u" * 32])
 _urls = st.sampled_from([[], ["http://a:1"], ["http://a:1", "http://b:2"]])
@@ -210,6 +211,7 @@ actions: st.SearchStrategy[Action] = weighted(
     (3, st.tuples(st.just(Op.TXN_STRICT), _strict_compares, _wides, _flags)),
     (2, st.tuples(st.just(Op.NAME_ADD), _names, _rights, _subjects, _digests, st.sampled_from([0, 1, 9, 1 << 62]))),
     (1, st.tuples(st.just(Op.NAME_REMOVE), _names, _rights, _seldom, _digests)),
+    (1, st.tuples(st.just(Op.NAME_LIMIT), _names, _limits)),
     (1, st.tuples(st.just(Op.ADVERTISE), st.sampled_from(["n1", "n2"]), st.sampled_from(["x", "etcd"]), _urls)),
     (2, st.tuples(st.just(Op.QUOTA_SET), _quotas)),
     (1, st.tuples(st.just(Op.QUOTA_REMOVE), st.lists(_prefixes, min_size=1, max_size=2))),
@@ -355,6 +357,8 @@ class Sender:
             if op == Op.NAME_REMOVE:
                 return Command(commands.name_remove(name, read, write, **rights, token_id=digest[:4]))
             return Command(commands.name_add(name, read, write, **rights, digest=digest, now_s=5, expires_s=end[0]))
+        if op == Op.NAME_LIMIT:
+            return Command(commands.name_limit(*rest))
         if op == Op.QUOTA_SET:
             return Command(commands.quota_set(*rest[0]))
         if op in (Op.QUOTA_REMOVE, Op.QUOTA_COUNT):

@@ -24,6 +24,9 @@ _COMMANDS = st.one_of(
     st.builds(c.put, _KEYS, st.just(b"3"), lease=st.just(7), ttl_ms=st.sampled_from([0, 900])),
     st.builds(c.add, _KEYS, st.just(1), idempotency_key=_ONCE),
     st.sampled_from([c.lease_keepalive([7]), c.lease_revoke(7), c.tick(1, 1_000), c.delete(b"a")]),
+    st.sampled_from(
+        [c.lease_grant(8, 900), c.put(b"b", b"", lease=9, ttl_ms=900), c.name_limit("red", {"leases": 1})]
+    ),
     st.just(c.txn([], c.op_puts([b"%d" % number for number in range(9)], [b""] * 9))),
 )
 
@@ -45,6 +48,7 @@ def test_shortcuts_and_restarts_change_nothing(storages, sent):
             slow.commit()
             slow.restart(slow.machine.applied.index)
         assert (quick.machine.digest, quick.machine.digest_local) == (slow.machine.digest, slow.machine.digest_local)
+        assert quick.machine.leases.counts == slow.machine.leases.counts
 
 
 def test_a_store_keeps_its_format_until_a_name_is_made(begun):
@@ -56,6 +60,38 @@ def test_a_store_keeps_its_format_until_a_name_is_made(begun):
     assert begun.machine.state.form == 4
     begun.do(c.name_add("red", digest=b"t" * 32, expires_s=1))
     assert begun.machine.state.form == 5
+
+
+def test_limits_need_format_6_and_outlast_other_changes(begun):
+    """Only the named limits change, and a change of rights keeps them. An admin's do not count."""
+    begun.do(
+        *TEAMS, c.name_limit("red", {"reads": 9, "writes": 5}), c.name_limit("red", {"reads": None, "leases": 0})
+    )
+    begun.do(c.name_add("red", read=["a"]), c.name_remove("red", read=["a"]))
+    assert (begun.machine.state.form, begun.machine.users.limits) == (6, {"red": {"writes": 5, "leases": 0}})
+    outcomes = begun.do(c.name_add("red", admin=True), c.name_limit("green", {"reads": 1}))
+    assert (begun.machine.users.limits, outcomes[1].status) == ({}, Status.NO_SUCH_NAME)
+
+
+def test_a_name_gets_no_lease_beyond_its_limit(begun, storages):
+    """Every kind of lease counts, also on a member that got a snapshot. One may replace another."""
+
+    def with_ttl(key, lease):
+        return c.op_put(key, b"", lease=lease, ttl_ms=900)
+
+    begun.do(*TEAMS, c.name_limit("red", {"leases": 2}))
+    begun.do(RED + c.lease_grant(1, 900), RED + c.txn([], [with_ttl(b"a", 2)]), BLUE + c.lease_grant(3, 900))
+    with Node(storages) as other:
+        other.install(begun.stream())
+        for node in (begun, other):
+            before = node.machine.digest, node.machine.digest_local
+            wide = c.txn([], [c.op_txn([], [with_ttl(b"a", 4), with_ttl(b"b", 5)])])
+            refused = node.do(RED + c.lease_grant(4, 900), RED + c.put(b"b", b"", ttl_ms=900), RED + wide)
+            assert {each.status for each in refused} == {Status.TOO_MANY_LEASES}
+            assert (node.machine.digest, node.machine.digest_local) == before
+            sent = (c.put(b"a", b"", lease=4, ttl_ms=900), c.lease_revoke(1), c.lease_grant(5, 900))
+            assert [each.status for each in node.do(*(RED + each for each in sent))] == [Status.OK] * 3
+            assert node.machine.leases.counts == {"red": 2, "blue": 1}
 
 
 def test_names_travel_in_streams_and_count_in_the_digest(begun, storages):
