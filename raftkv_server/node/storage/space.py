@@ -305,7 +305,7 @@ class SpaceMonitor:
         if self._leads and self._machine.accepts_commands:
             statuses = self._statuses()
             self._report_away([each.node_id for each in statuses if each.reachable is False])
-            self._report_gone({each.node_id for each in statuses})
+            self._report_gone({*self._members(), *(each.node_id for each in statuses)})
         self._polled.append(self._machine.revision)
         self._sizes_before = None
         self.check()
@@ -324,9 +324,7 @@ class SpaceMonitor:
     def _report_away(self, away: Sequence[str]) -> None:
         """As the leader, withdraw the reports of members that went away while low on space. Otherwise they would
         block growth until they return or are removed."""
-        self._missed = {
-            node_id: self._missed.get(node_id, 0) + 1 for node_id in self._low_members() if node_id in away
-        }
+        self._missed = {each: self._missed.get(each, 0) + 1 for each in self._low_members() if each in away}
         for node_id, polls in self._missed.items():
             if polls % AWAY_POLLS == 0:  # repeated in case it fails
                 self._logger.warning("a member that was low on space is away: growth goes on", member=node_id)

@@ -68,7 +68,8 @@ class Bench:
             node_id="node1",
             members=lambda: self.members,
             statuses=lambda: [
-                MemberStatus(each, "", "follower", each not in self.away) for each in (*self.members, *self.learners)
+                MemberStatus(each, "", "follower", each not in self.away, None, None)
+                for each in (*self.members, *self.learners)
             ],
             directories=[Path("log")],
             is_durable=is_durable,
