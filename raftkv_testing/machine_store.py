@@ -30,16 +30,28 @@ from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.commands.principal import split_principal
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Level, Member, MemberStatus, Snapshot
-from raftkv_core.interfaces.transport import Change, ChangesPage, History, Lease, Range, ReadInfo, Record, Standing
-from raftkv_core.values import Finding, LeaderState
+from raftkv_core.interfaces.transport import (
+    Change,
+    ChangesPage,
+    History,
+    Lease,
+    Range,
+    ReadInfo,
+    Record,
+    Standing,
+    Usage,
+)
+from raftkv_core.values import Finding, LeaderState, Quota
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.fsm.keys.query import Query
+from raftkv_server.fsm.quotas import read_quotas
 from raftkv_server.fsm.sizes import largest, needed_by
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.history import history_room, read_history, revision_at
 from raftkv_server.fsm.storage.meta import read_state
+from raftkv_server.fsm.storage.usage import read_usage
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.recall import recall
 from raftkv_server.reads.leader import Monitor
@@ -379,6 +391,16 @@ class MachineStore:
         await self._enter("history_room", revision=revision, timeout_s=timeout_s)
         with self._storage.read() as txn:
             return history_room(txn, revision)
+
+    async def quotas(self, *, level: Level = "linearizable", timeout_s: float | None = None) -> list[Quota]:
+        await self._enter("quotas", level=level, timeout_s=timeout_s)
+        with self._storage.read() as txn:
+            return read_quotas(txn)
+
+    async def usage(self, prefix: bytes, *, after: bytes | None = None, timeout_s: float | None = None) -> Usage:
+        await self._enter("usage", prefix=prefix, after=after, timeout_s=timeout_s)
+        with self._storage.read() as txn:
+            return read_usage(txn, prefix, after)
 
     async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
         await self._enter("revision_at", time_ms=time_ms, timeout_s=timeout_s)

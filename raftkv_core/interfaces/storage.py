@@ -128,6 +128,10 @@ class ReadTransaction(ABC):
         override it if the engine can leave the rest unread."""
         return self.scan(table, start, end, reverse=reverse)
 
+    def scan_sizes(self, table: str, start: bytes, end: bytes, _head: int, /) -> Iterator[tuple[bytes, bytes, int]]:
+        """Like an ascending `scan_heads`, but add the whole length of each value. `raftkv du` calls this."""
+        return ((key, row, len(row)) for key, row in self.scan(table, start, end))
+
     def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
         """Return the rows that exist, by key. Override this if the engine has a faster way."""
         rows = ((key, self.get(table, key)) for key in keys)

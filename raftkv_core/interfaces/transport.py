@@ -34,6 +34,7 @@ from raftkv_core.values import (
     Lease,
     NamesNews,
     Outcome,
+    Quota,
     Record,
     Standing,
 )
@@ -57,6 +58,10 @@ __all__ = [
     "Standing",
     "Store",
 ]
+
+
+Usage = tuple[list[tuple[bytes, int, int]], bytes | None]
+"""Folders with their keys and bytes; then the key after which the next page begins, or None."""
 
 
 class ReadInfo(NamedTuple):
@@ -223,6 +228,12 @@ class DataStore(Protocol):
     ) -> tuple[list[Lease], ReadInfo]:
         """Return leases in order of their ids, starting at `first`, without their keys. With `owner`, return
         only those that this user made."""
+
+    async def quotas(self, *, level: Level = "linearizable", timeout_s: float | None = None) -> list[Quota]:
+        """Return the quotas, in the order of their prefixes."""
+
+    async def usage(self, prefix: bytes, *, after: bytes | None = None, timeout_s: float | None = None) -> Usage:
+        """Add up a page of the keys below `prefix` by their next `/`; those without one count under `prefix`."""
 
 
 class ClusterStore(Protocol):

@@ -24,10 +24,12 @@ from raftkv_core.interfaces.transport import (
     Record,
     Standing,
     Store,
+    Usage,
 )
-from raftkv_core.values import Finding, Outcome, Status
+from raftkv_core.values import Finding, Outcome, Quota, Status
 from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
+from raftkv_server._util.prefixes import above_prefix
 from raftkv_server._util.renamed import renamed_arguments
 from raftkv_server.auth.callers import Caller, Forbidden, Right
 from raftkv_server.auth.required_rights import check_command, key_of_put
@@ -185,6 +187,19 @@ class LimitedStore:
     async def history(self, key: bytes, **options: Any) -> History:
         with self._guard("read", key, key + b"\x00"):
             return await self._store.history(key, **options)
+
+    async def quotas(self, **options: Any) -> list[Quota]:
+        """Without the right `metrics`, return only the quotas of which the caller may read every key."""
+        self._current()
+        found = await self._store.quotas(**options)
+        caller = self._current()
+        if caller.is_admin or caller.sees_metrics:
+            return found
+        return [each for each in found if caller.readable.cover(each.prefix, above_prefix(each.prefix))]
+
+    async def usage(self, prefix: bytes, **options: Any) -> Usage:
+        with self._guard("read", prefix, above_prefix(prefix)):
+            return await self._store.usage(prefix, **options)
 
     async def revision_at(self, time_ms: int, **options: Any) -> int:
         """Needs no right, like the revision in the status."""

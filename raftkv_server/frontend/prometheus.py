@@ -8,9 +8,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Final
 
-__all__ = ["encode_metrics", "node_metrics"]
+from raftkv_core.errors import RequestError
+from raftkv_core.interfaces.transport import DataStore
+
+__all__ = ["encode_metrics", "node_metrics", "quota_metrics"]
+
+QUOTAS_TIMEOUT_S: Final = 2.0
 
 
 def encode_metrics(families: Iterable[Any], accept: str = "") -> tuple[str, bytes]:
@@ -55,6 +60,25 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
             CounterMetricFamily if path.endswith("_total") else GaugeMetricFamily
         )  # Prometheus expects this suffix on counters
         yield kind(f"raftkv_node_{path}", f"{path} of /v1/status", number)
+
+
+async def quota_metrics(store: DataStore) -> list[Any]:
+    """Return the use and the limits of the quotas, as far as this node knows them; nothing if it cannot read."""
+    from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415
+
+    try:
+        quotas = await store.quotas(level="stale", timeout_s=QUOTAS_TIMEOUT_S)
+    except RequestError:  # the other metrics say why
+        return []
+    used = GaugeMetricFamily("raftkv_quota_used", "Keys or bytes below a quota's prefix", labels=["prefix", "unit"])
+    limits = GaugeMetricFamily("raftkv_quota_limit", "How many of them it allows", labels=["prefix", "unit"])
+    for each in quotas:
+        prefix = each.prefix.replace(b"\\", b"\\\\").decode(errors="backslashreplace")  # no two labels may be equal
+        for unit, number, most in (("keys", each.keys, each.keys_max), ("bytes", each.used_bytes, each.bytes_max)):
+            used.add_metric([prefix, unit], number)
+            if most is not None:
+                limits.add_metric([prefix, unit], most)
+    return [family for family in (used, limits) if family.samples]
 
 
 def _members(members: Sequence[Mapping[str, Any]]) -> Iterator[Any]:

@@ -25,9 +25,19 @@ from raftkv_core.config import Config
 from raftkv_core.errors import Overloaded, StorageError, Unavailable, node_stopping
 from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
-from raftkv_core.interfaces.transport import ChangesPage, Lease, NamesNews, Range, ReadInfo, Record, Standing, Store
+from raftkv_core.interfaces.transport import (
+    ChangesPage,
+    Lease,
+    NamesNews,
+    Range,
+    ReadInfo,
+    Record,
+    Standing,
+    Store,
+    Usage,
+)
 from raftkv_core.registry import Registry
-from raftkv_core.values import Finding, History, Outcome
+from raftkv_core.values import Finding, History, Outcome, Quota
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server._util.resolved import resolved_config
 from raftkv_server.auth import Administration
@@ -363,6 +373,12 @@ class SocketStore(WorkerStore):
         self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
     ) -> History:
         return await self._call(calls.HistoryCall(key, before, limit), timeout_s)
+
+    async def quotas(self, *, level: Level = "linearizable", timeout_s: float | None = None) -> list[Quota]:
+        return await self._call(calls.QuotasCall(level), timeout_s)
+
+    async def usage(self, prefix: bytes, *, after: bytes | None = None, timeout_s: float | None = None) -> Usage:
+        return await self._call(calls.UsageCall(prefix, after), timeout_s)
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         return await self._call(calls.QueryCall(command), timeout_s)

@@ -17,8 +17,8 @@ import msgspec
 
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Level, Member, MemberStatus
-from raftkv_core.interfaces.transport import Range, ReadInfo, Store
-from raftkv_core.values import ChangesPage, Finding, History, Lease, NamesNews, Outcome, Record
+from raftkv_core.interfaces.transport import Range, ReadInfo, Store, Usage
+from raftkv_core.values import ChangesPage, Finding, History, Lease, NamesNews, Outcome, Quota, Record
 from raftkv_server.ipc.frames import UNDECODABLE
 
 ResultT = TypeVar("ResultT")
@@ -116,6 +116,17 @@ class HistoryCall(MethodCall[History]):
 class HistoryRoomCall(MethodCall[tuple[int, int]]):
     method = "history_room"
     revision: int
+
+
+class QuotasCall(MethodCall[list[Quota]]):
+    method = "quotas"
+    level: Level
+
+
+class UsageCall(MethodCall[Usage]):
+    method = "usage"
+    prefix: bytes
+    after: bytes | None
 
 
 class RevisionAtCall(MethodCall[int]):

@@ -169,7 +169,11 @@ class _CancellableTransaction(ReadTransaction):
         self._work.check(1)
         return chain.from_iterable(self._batches(self._txn.scan_heads(*table_and_range, **options)))
 
-    def _batches(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[Iterable[tuple[bytes, bytes]]]:
+    def scan_sizes(self, *table_and_range: Any) -> Iterator[tuple[bytes, bytes, int]]:
+        self._work.check(1)
+        return chain.from_iterable(self._batches(self._txn.scan_sizes(*table_and_range)))
+
+    def _batches(self, rows: Iterator[ResultT]) -> Iterator[Iterable[ResultT]]:
         """Split a scan, and check between the parts. No Python code runs for the rows within one."""
         yield islice(rows, CHECK_EVERY_ROWS)
         for first in rows:

@@ -15,12 +15,14 @@ from raftkv_core.commands.arguments import check_bound, check_key
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record
-from raftkv_core.values import History, Outcome, Standing
+from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record, Usage
+from raftkv_core.values import History, Outcome, Quota, Standing
 from raftkv_server.fsm.keys.query import Query
+from raftkv_server.fsm.quotas import read_quotas
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.counts import RangeCounter
 from raftkv_server.fsm.storage.history import read_history
+from raftkv_server.fsm.storage.usage import read_usage
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.scheduler import ReadScheduler
 
@@ -194,6 +196,24 @@ class ReadingStore:
     ) -> History:
         check_key(key)
         return await self._read_slowly(lambda txn: read_history(txn, key, before, limit), timeout_s)
+
+    async def quotas(self, *, level: Level = "linearizable", timeout_s: float | None = None) -> list[Quota]:
+        found, _info = await self._reading.run(
+            read_quotas, level=level, min_revision=None, timeout_s=self._resolve_timeout(timeout_s), slow=True
+        )
+        return found
+
+    async def usage(self, prefix: bytes, *, after: bytes | None = None, timeout_s: float | None = None) -> Usage:
+        _check_bounds(prefix, after)
+        found, _info = await self._reading.run(
+            lambda txn: read_usage(txn, prefix, after),
+            level="linearizable",
+            min_revision=None,
+            timeout_s=self._resolve_timeout(timeout_s),
+            slow=True,
+            whole_range=True,
+        )
+        return found
 
     async def _read_slowly(self, function: Callable[[ReadTransaction], ResultT], timeout_s: float | None) -> ResultT:
         result, _info = await self._reading.run(

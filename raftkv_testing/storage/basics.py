@@ -182,6 +182,17 @@ class BasicsContract(StorageKit):
                     "scan_heads may cut a value only after head_bytes"
                 )
 
+    def test_scan_sizes_gives_the_whole_lengths(self, storage: Storage) -> None:
+        """`scan_sizes` returns every row of any range, with the beginning of its value and its whole length."""
+        rows = {key: (b"%03d" % number) * (4_000 if number % 2 else number) for number, key in enumerate(KEYS)}
+        fill(storage, {"kv": rows})
+        with storage.read() as txn:
+            for start, end in itertools.product(BOUNDS, BOUNDS):
+                found = [(key, head[:40], size) for key, head, size in txn.scan_sizes("kv", start, end, 40)]
+                assert found == [
+                    (key, row[:40], len(row)) for key, row in sorted(rows.items()) if start <= key < end
+                ], "scan_sizes must give each row's key, the beginning of its value, and the value's whole length"
+
     def test_long_reads_miss_no_row(self, storage: Storage) -> None:
         """Engines read in batches, and may lose or repeat a row between two. Scans and `get_many` of more rows than
         any usual batch return each once."""

@@ -15,7 +15,7 @@ from typing import Final
 
 from raftkv_core.errors import StorageDamaged
 
-__all__ = ["IS_SUPPORTED", "Heads"]
+__all__ = ["IS_SUPPORTED", "Head", "Heads"]
 
 IS_SUPPORTED: Final = sys.maxsize > 1 << 32
 
@@ -29,6 +29,12 @@ _PAGE_NUMBER: Final = struct.Struct("=Q")
 _IN_OWN_PAGES: Final = 1
 
 _Rows = Iterator[tuple[bytes, bytes]]
+
+
+class Head(bytes):
+    """The beginning of a value."""
+
+    whole_bytes: int
 
 
 class Heads:
@@ -52,7 +58,9 @@ class Heads:
                     if flags & _IN_OWN_PAGES:
                         (number,) = _PAGE_NUMBER.unpack_from(page, at)
                         first = self._page(number, _PAGE.size + min(size, self._head_bytes))
-                        yield page[key_at:at], first[_PAGE.size :]
+                        head = Head(first[_PAGE.size :])
+                        head.whole_bytes = size
+                        yield page[key_at:at], head
                     else:
                         yield page[key_at:at], page[at : at + size]
         except struct.error as error:

@@ -20,7 +20,7 @@ from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.storage import ReadTransaction, WriteTransaction
 from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_storage_lmdb.environment import to_storage_error
-from raftkv_storage_lmdb.heads import Heads
+from raftkv_storage_lmdb.heads import Head, Heads
 from raftkv_storage_lmdb.long_keys import BRANCH_BYTES, has_long_keys, prune, split, walk
 from raftkv_storage_lmdb.pieces import NOTE_BYTES, cut, has_pieces, is_note, pieces, whole
 from raftkv_storage_lmdb.read_ahead import LARGE_VALUE_BYTES, LONG_SCAN_ROWS, ReadAhead
@@ -148,6 +148,10 @@ class LmdbRead(_Scanned):
                 heads = self._owner.heads(self, table, max(head_bytes, NOTE_BYTES + 1))  # so that none is a note
                 yield from self._scan(db, start, end, reverse, heads)
                 return
+
+    def scan_sizes(self, table: str, start: bytes, end: bytes, head: int, /) -> Iterator[tuple[bytes, bytes, int]]:
+        rows = self.scan_heads(table, start, end, head)
+        return ((key, row, row.whole_bytes if type(row) is Head else len(row)) for key, row in rows)
 
     def _scan(
         self, db: _Database, start: bytes, end: bytes | None, reverse: bool, heads: Heads | None = None

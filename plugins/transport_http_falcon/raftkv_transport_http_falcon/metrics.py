@@ -124,7 +124,9 @@ def _cumulative(counts: Sequence[int]) -> list[tuple[str, float]]:
     return result
 
 
-def exposition(counters: Counters, status: Mapping[str, Any] | None, accept: str) -> tuple[str, bytes]:
+def exposition(
+    counters: Counters, status: Mapping[str, Any] | None, accept: str, further: Sequence[Any] = ()
+) -> tuple[str, bytes]:
     """Return the content type and the body, in the format that `accept` prefers. `status`: None if the node is
-    down."""
-    return encode_metrics([*_requests(counters), *node_metrics(status)], accept)
+    down. `further`: more families of metrics."""
+    return encode_metrics([*_requests(counters), *node_metrics(status), *further], accept)

@@ -9,7 +9,7 @@ from urllib.parse import parse_qs
 
 from raftkv_core.errors import RequestError
 from raftkv_server.auth import Authenticator
-from raftkv_server.frontend.prometheus import encode_metrics, node_metrics
+from raftkv_server.frontend.prometheus import encode_metrics, node_metrics, quota_metrics
 from raftkv_transport_etcd.calls.gateway import Gateway, answer_document
 from raftkv_transport_etcd.calls.routes import BaseRoute
 from raftkv_transport_etcd.connections.exchange import Exchange, Route
@@ -83,6 +83,7 @@ class _Metrics(BaseRoute):
             except RequestError:  # `raftkv_node_up` says so
                 status = None
             families = [*node_metrics(status), *(_etcd_metrics(status) if status else ())]
+            families += await quota_metrics(store) if status else []
             _answer(exchange, 200, *encode_metrics(families))
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
             self.refuse(exchange, error)

@@ -12,6 +12,7 @@ from falcon.asgi import Response
 import raftkv_core
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import Store
+from raftkv_server.frontend.prometheus import quota_metrics
 from raftkv_transport_http_falcon.api.description import Answer, Operation, document, reports, text
 from raftkv_transport_http_falcon.api.messages import schemas
 from raftkv_transport_http_falcon.api.messages.answers import TEXT, respond
@@ -138,5 +139,6 @@ class MetricsResource(Resource):
             status = await req.store.status()
         except RequestError:
             status = None
-        content_type, resp.data = exposition(self._service.counters, status, req.text_field(b"accept"))
+        quotas = await quota_metrics(req.store) if status else []
+        content_type, resp.data = exposition(self._service.counters, status, req.text_field(b"accept"), quotas)
         resp.content_type = content_type
