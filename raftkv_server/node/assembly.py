@@ -367,7 +367,12 @@ class Assembly:
         self._lease_reads = "lease_reads" in offered
         has_read_index = {"replicated", "linearizable_reads"} <= offered
         self.lag_monitor = LagMonitor(machine, self.engine, self.env.clock, alone=not has_read_index)
-        self.catch_up = CatchUpMonitor(self.engine, self.env.clock, lambda: self.committer.logged_bytes)
+        self.catch_up = CatchUpMonitor(
+            self.engine,
+            self.env.clock,
+            logged_bytes=lambda: self.committer.logged_bytes,
+            store_format=lambda: machine.state.form,
+        )
         self.users = UserPublisher(
             machine,
             self.proposer.propose,

@@ -1,7 +1,7 @@
 """Follows, on the leader, the members that are behind: how far their copies are, and whether they gain on the writes.
 
 Only a member knows how much of a copy it has, and a new one is in nobody's survey yet. So the leader asks for the
-status of each member whose log stands still, and shows those figures in its own.
+status of each member whose log stands still, and shows those figures in its own, and why a new member's copies fail.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftkv_core.errors import Unavailable
-from raftkv_core.interfaces.consensus import Clock, Consensus, MemberStatus
+from raftkv_core.errors import Refused, Unavailable
+from raftkv_core.interfaces.consensus import Clock, Consensus, Member
 from raftkv_core.values import Finding
 from raftkv_server.node.storage.incoming_copy import CopyStatus
 
@@ -27,10 +27,17 @@ TREND_S: Final = 15.0
 GAP_S: Final = 45.0
 """After this long without progress a member is stuck or away, not slow. One message may take most of it."""
 STEPS_MAX: Final = 30
+UNSTATED_FORMAT: Final = 5
+"""No release whose status lacks `format_max` reads a newer format."""
 
 
 class _Described(msgspec.Struct):
+    """Part of another node's status; empty if it gave none."""
+
+    version: str = ""
+    format_max: int = UNSTATED_FORMAT
     copies: list[CopyStatus] = []
+    findings: list[dict[str, str]] = []
 
 
 class _Step(NamedTuple):
@@ -71,10 +78,15 @@ class _Trend:
 class CatchUpMonitor:
     """Watches the other members for as long as `run` is running."""
 
-    def __init__(self, engine: Consensus, clock: Clock, logged_bytes: Callable[[], int]) -> None:
+    def __init__(
+        self, engine: Consensus, clock: Clock, *, logged_bytes: Callable[[], int], store_format: Callable[[], int]
+    ) -> None:
         self._engine = engine
         self._clock = clock
         self._logged_bytes = logged_bytes
+        self._store_format = store_format
+        self._failures: list[Finding] = []
+        """Why the members that are being added get no copy."""
         self._matches: dict[str, int | None] = {}
         self._trends: dict[tuple[str, str], _Trend] = {}
         """By node id, and "log" or "copy"."""
@@ -96,24 +108,63 @@ class CatchUpMonitor:
         for each in members:
             if each.match_index and each.lag is not None:
                 self._note(each.node_id, "log", each.match_index, each.match_index + each.lag)
-        self.copies = [copy for found in await asyncio.gather(*map(self._ask, stuck)) for copy in found]
+        stuck = [each for each in stuck if each.reachable is not False]
+        answers = [*zip(stuck, await asyncio.gather(*(self._ask(each.node_id) for each in stuck)), strict=True)]
+        self.copies = [copy for each, said in answers for copy in said.copies if copy["node_id"] == each.node_id]
+        self._failures = [
+            finding
+            for each, said in answers
+            if each.role == "learner"
+            for finding in self._find_failures(each.node_id, said)
+        ]
         for copy in self.copies:
             self._note(copy["node_id"], "copy", copy["done_bytes"], self._logged_bytes())
 
     def _note(self, node_id: str, way: str, taken: int, written: int) -> None:
         self._trends.setdefault((node_id, way), _Trend()).note(_Step(self._clock.monotonic(), taken, written))
 
-    async def _ask(self, member: MemberStatus) -> list[CopyStatus]:
-        if member.reachable is False:
-            return []
+    async def _ask(self, node_id: str) -> _Described:
         try:
-            described = await self._engine.ask_description(member.node_id, ASK_TIMEOUT_S)
-            copies = msgspec.json.decode(described or b"{}", type=_Described).copies
+            described = await self._engine.ask_description(node_id, ASK_TIMEOUT_S)
+            return msgspec.json.decode(described or b"{}", type=_Described)
         except (Unavailable, msgspec.MsgspecError):  # it is not essential, and the next poll asks again
-            return []
-        return [copy for copy in copies if copy["node_id"] == member.node_id]
+            return _Described()
+
+    def _find_failures(self, node_id: str, said: _Described) -> Iterator[Finding]:
+        if too_old := self._explain_too_old(node_id, said):
+            yield Finding("copy_failed", "warning", too_old, "Upgrade it, and add it again")
+        for each in said.findings:
+            if each["check"] == "copy_failed":
+                yield Finding("copy_failed", "warning", f"{node_id}: {each['summary']}", each["remedy"])
+
+    def _explain_too_old(self, node_id: str, said: _Described) -> str:
+        if not said.version or said.format_max >= (form := self._store_format()):
+            return ""
+        return f"{node_id} runs release {said.version}, which cannot read this store's format {form}"
+
+    async def add_member(self, member: Member, timeout_s: float) -> None:
+        """Add a member through the engine, but raise Refused as soon as it turns out too old for the store: it would
+        be sent copies until the timeout, and reject each."""
+        adding = asyncio.ensure_future(self._engine.add_member(member, timeout_s))
+        too_old = asyncio.ensure_future(self._wait_until_too_old(member.node_id))
+        try:
+            done, _pending = await asyncio.wait((adding, too_old), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            adding.cancel()
+            too_old.cancel()
+            await asyncio.gather(adding, too_old, return_exceptions=True)
+        if adding not in done:
+            raise Refused(f"{too_old.result()}, so it was not added: upgrade it first", code="upgrade_first")
+        adding.result()
+
+    async def _wait_until_too_old(self, node_id: str) -> str:
+        while True:
+            await self._clock.sleep(POLL_INTERVAL_S)
+            if too_old := self._explain_too_old(node_id, await self._ask(node_id)):
+                return too_old
 
     def findings(self) -> Iterator[Finding]:
+        yield from self._failures
         now = self._clock.monotonic()
         shares = {node_id: share for (node_id, _), trend in self._trends.items() if (share := trend.share(now))}
         for node_id, share in shares.items():

@@ -256,9 +256,12 @@ class NodeMachine:
         """
         async with self._restoring:
             try:
-                return await self._restore(self._incoming.follow(chunks))
-            finally:
-                self._incoming.end()
+                position = await self._restore(self._incoming.follow(chunks))
+            except BaseException as error:
+                self._incoming.end(error)
+                raise
+            self._incoming.end()
+            return position
 
     async def restored(self) -> None:
         """Wait until no snapshot is being installed and no entry is in the backlog. After a cancelled `restore`,

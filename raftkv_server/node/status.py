@@ -20,6 +20,7 @@ from raftkv_core.config import Config, read_tokens
 from raftkv_core.config.checks import capabilities, insecure_listeners, listeners
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import Consensus
+from raftkv_core.limits import FORMATS_REPORTED
 from raftkv_core.registry import Registry
 from raftkv_core.registry.loading import CORE
 from raftkv_core.values import Finding
@@ -234,6 +235,7 @@ class NodeStatus:
             "revision": machine.revision,
             "compacted_revision": machine.compacted,
             "format": machine.state.form,
+            "format_max": max(FORMATS_REPORTED),
             "sizes": {**largest(machine.state.sizes), "held": self._held_sizes()},
             "digest": f"{machine.digest:016x}",
             "storage": config.storage.name,

@@ -169,7 +169,7 @@ class LocalStore(ReadingStore):
 
     async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
         self._admission.refuse_if_sealed()  # the members must not change between the seal and the migration
-        await self._engine.add_member(member, self._resolve_timeout(timeout_s))
+        await self._status.catch_up.add_member(member, self._resolve_timeout(timeout_s))
 
     async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
         self._admission.refuse_if_sealed()

@@ -38,6 +38,8 @@ class Newcomer:
         self._printed = ("", "", 0.0)
         """The step, text and time of the last line."""
         self._copy: Mapping[str, Any] | None = None
+        self._failure = ""
+        """Why its copies fail, as the leader says."""
         self._surveyed_at = -math.inf
         self._done_bytes, self._lag = 0, math.inf
         self.advanced_at = time.monotonic()
@@ -83,8 +85,13 @@ class Newcomer:
         if member["match_index"] and member["lag"] is not None:
             self._note(self._done_bytes, member["lag"])
             self.say("log", f"{node_id}: {member['lag']:,} entries behind")
-        elif (copy := self._read_copy()) is not None:
+            return
+        self._survey()
+        if (copy := self._copy) is not None:
             self._note(copy["done_bytes"], self._lag)
+        if self._failure:
+            self.say("failure", self._failure + (f"; now {copy_text(copy)}" if copy else ""))
+        elif copy is not None:
             if sys.stderr.isatty() and not copy["lacking_bytes"]:
                 self._draw(copy["done_bytes"], copy["total_bytes"], f"copying to {node_id}")
             else:
@@ -94,13 +101,15 @@ class Newcomer:
         elif not self._done_bytes:
             self.say("copy", f"{node_id}: copying the store")
 
-    def _read_copy(self) -> Mapping[str, Any] | None:
+    def _survey(self) -> None:
         """Ask all members, but no more often than the leader learns something new."""
         if time.monotonic() >= self._surveyed_at + _SURVEY_INTERVAL_S:
             self._surveyed_at, self._copy = time.monotonic(), None
             with suppress(ClientError), self._connect() as db:  # a token that only lets nodes join may not ask
-                self._copy = copy_to(ask_node(db), self._node_id)
-        return self._copy
+                survey = ask_node(db)
+                self._copy = copy_to(survey, self._node_id)
+                findings = survey.statuses.get(survey.leader or "", {}).get("findings", ())
+                self._failure = "; ".join(each["summary"] for each in findings if each["check"] == "copy_failed")
 
     def _note(self, done_bytes: int, lag: float) -> None:
         if done_bytes > self._done_bytes or lag < self._lag:

@@ -21,7 +21,9 @@ STORED_FACTOR: Final = 1.125
 RATE_SAMPLES: Final = 10
 """The rate is that of about so many seconds."""
 REFUSAL_S: Final = 60.0
-"""How long a refusal is shown. Leaders try again sooner, as long as the member needs a copy."""
+"""How long a refusal or a failure is shown. Leaders try again sooner, as long as the member needs a copy."""
+FAILURES_MIN: Final = 2
+"""Failures in a row that are a finding. A single one is usual when the leader changes."""
 _MIB: Final = 1 << 20
 
 
@@ -65,9 +67,15 @@ class IncomingCopy:
         """How much more than usual a refused copy had taken on the way. The next one will too."""
         self._lacking_bytes = 0
         self._refused_at = 0.0
+        self._failures = 0
+        """Copies in a row that have failed, other than for room."""
+        self._failure = ""
+        self._failed_at = 0.0
 
     async def follow(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         """Yield the chunks. Raises StorageFull in place of one that would not fit. Call `end` afterwards."""
+        if not self._is_failing:
+            self._failures = 0
         head = b""
         async for chunk in chunks:
             if len(head := head + chunk) >= HEAD.size:
@@ -91,9 +99,20 @@ class IncomingCopy:
             yield chunk
         self._extra_bytes = 0
 
-    def end(self) -> None:
-        """Note that the copy was installed, or has failed."""
+    def end(self, error: BaseException | None = None) -> None:
+        """Note that the copy was installed, or why it has failed."""
         self._samples.clear()
+        if error is None or self._is_refusing:
+            self._failures = 0
+        else:
+            self._failures += 1
+            reason = "" if isinstance(error, (EOFError, ConnectionError)) else str(error)
+            self._failure, self._failed_at = reason or "the stream broke off", self._now()
+
+    @property
+    def _is_failing(self) -> bool:
+        """Whether the last failure still counts: it does for as long as the next copy takes."""
+        return bool(self._samples) or self._now() < self._failed_at + REFUSAL_S
 
     def _floor_bytes(self) -> int:
         """Return the space that a copy must leave. A member that is low already may take one that fits well: the
@@ -150,7 +169,15 @@ class IncomingCopy:
         return f"{text}, {copy['rate_bytes'] / _MIB:,.1f} MiB/s, {copy['left_s']:,} s left"
 
     def findings(self, store_bytes: int) -> Iterator[Finding]:
-        """Report a refused copy, or that one would be refused. `store_bytes` is 0 without other members."""
+        """Report copies that fail or are refused, or that one would be refused. `store_bytes` is 0 without other
+        members."""
+        if self._failures >= FAILURES_MIN and self._is_failing:
+            yield Finding(
+                "copy_failed",
+                "warning",
+                f"{self._failures} copies of the store to it have failed in a row; the last: {self._failure}",
+                "Each begins anew. If they break off, the leader's log says why: check its free space, and the link",
+            )
         remedy = "A member keeps its old store until a copy is complete. Give it more space; no restart is needed"
         if self._is_refusing:
             yield Finding("copy_room", "critical", self._refusal(), remedy)

@@ -15,6 +15,7 @@ import pytest
 
 from raftkv_client.cli.cluster import members as members_module
 from raftkv_client.cli.cluster import newcomer
+from raftkv_client.health.survey import Survey
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus
 from raftkv_server.cli import main
@@ -125,7 +126,7 @@ def test_a_long_copy_is_waited_for_and_shown_in_few_lines(
     cluster.append(MemberStatus("node4", "d:8088", "learner", reachable=True, match_index=0, lag=1_234))
     failures, clock = [Unavailable("node4 did not catch up in time")], SimpleNamespace(now=0.0)
 
-    def copy_to(_survey: None, node_id: str) -> dict[str, Any]:
+    def copy_to(_survey: Survey, node_id: str) -> dict[str, Any]:
         copy["done_bytes"] = served.looks << 20
         return {**copy, "node_id": node_id, "lacking_bytes": 0}
 
@@ -145,7 +146,7 @@ def test_a_long_copy_is_waited_for_and_shown_in_few_lines(
     for module in (members_module, newcomer):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=lambda _seconds: None))
     monkeypatch.setattr(newcomer, "_POLL_INTERVAL_S", 0.001)
-    monkeypatch.setattr(newcomer, "ask_node", lambda _db: None)
+    monkeypatch.setattr(newcomer, "ask_node", lambda _db: Survey("node1", {}, []))
     monkeypatch.setattr(newcomer, "copy_to", copy_to)
     served.store.add_member = add
     result = run("add", "node4", "d:8088")

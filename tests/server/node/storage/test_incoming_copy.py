@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftkv_core.errors import StorageFull
+from raftkv_core.errors import StorageFull, StreamInvalid
 from raftkv_server.fsm.snapshots.snapshot import HEAD
 from raftkv_server.node.storage.incoming_copy import REFUSAL_S, IncomingCopy
 
@@ -25,6 +25,7 @@ class Member:
         self.used = self.most_used = 0
         self.now, self.logger = 0.0, Mock()
         self.reasons: list[str] = []
+        self.meanwhile: list[tuple[str, str]] = []
         self.incoming = IncomingCopy(
             "node3",
             low_bytes=LOW,
@@ -34,7 +35,7 @@ class Member:
             logger=self.logger,
         )
 
-    async def receive(self) -> None:
+    async def receive(self, *, breaks: bool = False) -> None:
         async def chunks() -> AsyncIterator[bytes]:
             head = HEAD.pack(b"RAFTKVST", 1, 0, bytes(16), bytes(16), 1, 1, 1, 0, 800 * MIB)
             yield head[:10]
@@ -43,15 +44,22 @@ class Member:
             for _ in range(100):
                 self.now += 1
                 yield chunk
+            if breaks:
+                raise StreamInvalid("the stream broke off")
 
         self.most_used = 0
         try:
             async for chunk in self.incoming.follow(chunks()):
                 self.most_used = self.used = self.used + int(self.factor * len(chunk))
                 self.reasons.append(self.incoming.reason())
+                self.meanwhile = self.findings()
+        except Exception as error:
+            self.incoming.end(error)
+            raise
+        else:
+            self.incoming.end()
         finally:
             self.used = 0
-            self.incoming.end()
 
     def findings(self, store_bytes: int = 0) -> list[tuple[str, str]]:
         return [(each.severity, each.summary) for each in self.incoming.findings(store_bytes)]
@@ -91,6 +99,24 @@ def test_a_copy_that_takes_more_than_usual_never_makes_space_low(run: Run) -> No
     assert member.most_used == 0
     member.now += REFUSAL_S
     assert member.findings() == []
+
+
+def test_copies_that_fail_in_a_row_are_a_finding(run: Run) -> None:
+    """It lasts through the next copy, however long that takes, and ends when one succeeds or none follows."""
+    member = Member(2_000 * MIB)
+    twice = [("warning", "2 copies of the store to it have failed in a row; the last: the stream broke off")]
+
+    def fail() -> list[tuple[str, str]]:
+        with pytest.raises(StreamInvalid):
+            run(member.receive(breaks=True))
+        return member.findings()
+
+    assert [fail(), fail()] == [[], twice]
+    run(member.receive())
+    assert (member.meanwhile, member.findings()) == (twice, [])
+    assert [fail(), fail()] == [[], twice]
+    member.now += REFUSAL_S
+    assert member.findings() == fail() == []
 
 
 def test_the_doctor_warns_before_a_copy_is_needed() -> None:
