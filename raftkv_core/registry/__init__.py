@@ -74,7 +74,7 @@ class Registry:
     """Plugins by kind and name. Create one per process and pass it on."""
 
     def __init__(self, entry_points: Iterable[PluginEntryPoint], disabled: Collection[str] = ()) -> None:
-        self._entry_points = list(entry_points)
+        self.entry_points = list(entry_points)
         self._disabled = list(disabled)
         self._rows: list[PluginRow] | None = None
 
@@ -92,8 +92,8 @@ class Registry:
     def add_files(self, paths: Collection[str]) -> None:
         """Add plugins that are one file each (`[plugins] files`), by absolute path."""
         for path in paths:
-            if all(entry.distribution != path for entry in self._entry_points):
-                self._entry_points.append(file_entry_point(path))
+            if all(entry.distribution != path for entry in self.entry_points):
+                self.entry_points.append(file_entry_point(path))
                 self._rows = None
 
     @property
@@ -179,7 +179,7 @@ class Registry:
 
     def _make_rows(self) -> list[PluginRow]:
         rows = []
-        for entry in self._entry_points:
+        for entry in self.entry_points:
             base = PluginRow(
                 *("plugin", entry.name, entry.distribution, entry.version),
                 entry_point=entry.name,
@@ -218,7 +218,7 @@ class Registry:
         """Return whether the distribution also has this entry point for the current API version."""
         return any(
             (other.name, other.distribution, other.api_version) == (entry.name, entry.distribution, str(API_VERSION))
-            for other in self._entry_points
+            for other in self.entry_points
         )
 
 

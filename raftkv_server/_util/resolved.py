@@ -1,8 +1,9 @@
-"""The node's resolved configuration, as the processes that its supervisor starts find it."""
+"""The node's resolved configuration and its plugins, as the processes that its supervisor starts find them."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -10,11 +11,16 @@ import msgspec
 
 from raftkv_core.config import Config
 from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_core.registry.files import files_in_environment
 
-__all__ = ["RESOLVED", "own_config", "resolved_config"]
+__all__ = ["RESOLVED", "keep_registry", "node_registry", "own_config", "resolved_config"]
 
 RESOLVED: Final = "RAFTKV_RESOLVED"
 """Environment variable of a node's processes: the path of the resolved configuration."""
+
+_kept: Final[dict[tuple[frozenset[str], frozenset[str]], Registry]] = {}
+"""By disabled names and plugin files, as the nodes of `raftkv up` may differ."""
 
 
 def resolved_config(path: Path | str | None = None) -> Config:
@@ -36,3 +42,17 @@ def resolved_config(path: Path | str | None = None) -> Config:
 def own_config() -> Config | None:
     """Like `resolved_config`, but None in a process that belongs to no node, such as a test's."""
     return resolved_config() if os.environ.get(RESOLVED) else None
+
+
+def keep_registry(config: Config) -> Registry:
+    """Find a node's plugins once, for `node_registry` in all forks of this process. Each would spend 3 MiB on it."""
+    key = frozenset(config.disabled), frozenset(config.plugin_files)
+    if key not in _kept:
+        _kept[key] = Registry.discover(config.disabled)
+        _kept[key].add_files(config.plugin_files)
+    return _kept[key]
+
+
+def node_registry(disabled: Collection[str]) -> Registry:
+    """Return the plugins of this process's node."""
+    return _kept.get((frozenset(disabled), frozenset(files_in_environment()))) or Registry.discover(disabled)

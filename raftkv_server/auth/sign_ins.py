@@ -12,9 +12,8 @@ from typing import Any, Final
 from raftkv_core.errors import InvalidRequest, RaftkvError, RequestError, Unavailable
 from raftkv_core.interfaces.extensions import SignedIn, SignIn
 from raftkv_core.interfaces.transport import Finding, Store
-from raftkv_core.registry import Registry
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server._util.resolved import own_config
+from raftkv_server._util.resolved import node_registry, own_config
 from raftkv_server.auth.callers import Unauthorized
 from raftkv_server.auth.tokens import UNKNOWN_TOKEN
 
@@ -39,7 +38,7 @@ def selected_sign_ins() -> dict[str, SignIn]:
     config = own_config()
     if config is None or "sign_in" not in config.extensions:
         return {}
-    registry = Registry.discover(config.disabled)
+    registry = node_registry(config.disabled)
     selected = config.extensions_of("sign_in", registry)
     return {plugin.name: registry.load(plugin)(settings) for plugin, settings in selected}
 

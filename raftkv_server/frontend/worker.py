@@ -39,7 +39,7 @@ from raftkv_core.interfaces.transport import (
 from raftkv_core.registry import Registry
 from raftkv_core.values import Finding, History, Outcome, Quota
 from raftkv_server._util.gc_tuning import tune_gc
-from raftkv_server._util.resolved import resolved_config
+from raftkv_server._util.resolved import node_registry, resolved_config
 from raftkv_server.auth import Administration
 from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_server.ipc import calls
@@ -61,6 +61,7 @@ __all__ = [
     "follow_supervisor",
     "keep_logging",
     "local_store",
+    "node_registry",
     "notify_ready",
     "resolved_config",
     "temporary_places",
@@ -86,7 +87,7 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     if os.environ.get(PARENT_PID) == str(os.getppid()):
         follow_supervisor()
     config = resolved_config(resolved_path)
-    registry = Registry.discover(config.disabled)
+    registry = node_registry(config.disabled)
     store = _open(config, registry)
     _add_checks(store, config, registry)
     await store.start()

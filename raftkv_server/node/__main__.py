@@ -19,8 +19,8 @@ import uvloop
 from raftkv_core.config import Config
 from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import ConfigError, RaftkvError, debugging
-from raftkv_core.registry import Registry
 from raftkv_server._util.gc_tuning import tune_gc
+from raftkv_server._util.resolved import node_registry
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.children import follow_supervisor, notify_ready
 from raftkv_server.process.datadir import DataDirectory
@@ -38,7 +38,7 @@ def main(resolved: Path) -> int:
     configure_logging(config.logging, node=config.node.id)
     logger = get_logger("raftkv.node")
     try:
-        registry = Registry.discover(config.disabled)
+        registry = node_registry(config.disabled)
         load_selected(config, registry)  # a plugin that fails to load must not be recorded in the directory
         with DataDirectory.open(config) as data:
             uvloop.run(_serve(NodeRuntime(config, registry, data)))

@@ -50,8 +50,7 @@ def install(monkeypatch: pytest.MonkeyPatch, served: Any) -> Callable[..., None]
     """Start the served store with these plugins."""
 
     def installed(*entries: PluginEntryPoint, disabled: tuple[str, ...] = ()) -> None:
-        monkeypatch.setattr(plugin_routes, "installed_entry_points", lambda: entries)
-        monkeypatch.setattr(plugin_routes.Registry, "discover", lambda _disabled: Registry(entries, disabled))
+        monkeypatch.setattr(plugin_routes, "node_registry", lambda _disabled: Registry(entries, disabled))
         served.call(lambda: plugin_routes.add_routes(served.site.data.router, served.site.service))
 
     return installed

@@ -11,7 +11,8 @@ from typing import Any
 import pluggy
 from falcon.routing import map_http_methods
 
-from raftkv_core.registry import PluginEntryPoint, Registry, installed_entry_points, reason_of
+from raftkv_core.registry import PluginEntryPoint, reason_of
+from raftkv_server.frontend.worker import node_registry
 from raftkv_transport_http_falcon import hookspecs
 from raftkv_transport_http_falcon.api.description import Answer, Operation
 from raftkv_transport_http_falcon.api.service import Service
@@ -26,9 +27,9 @@ _logger = logging.getLogger("raftkv.http")
 
 def find_routes(disabled: Collection[str]) -> Iterator[tuple[PluginEntryPoint, HttpRoute | HttpFiles]]:
     """Yield the routes of all usable plugins."""
-    rows = Registry.discover(disabled).rows
-    usable = {(row.distribution, row.entry_point) for row in rows if row.status == "ok"}
-    for entry in installed_entry_points():
+    registry = node_registry(disabled)
+    usable = {(row.distribution, row.entry_point) for row in registry.rows if row.status == "ok"}
+    for entry in registry.entry_points:
         if (entry.distribution, entry.name) not in usable:
             continue
         found: list[HttpRoute | HttpFiles] = []
