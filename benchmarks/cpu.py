@@ -10,6 +10,7 @@ by a quarter from one second to the next. Their rates are therefore lower than t
 
 With `--turns`, one cluster gets plain puts, and the other gets the Python client's, which can be repeated safely.
 With `--schemas`, one cluster has a hundred schemas, none of which concerns the puts.
+With `--quotas`, one cluster has a thousand quotas, and each put changes the use of one.
 """
 
 from __future__ import annotations
@@ -99,6 +100,7 @@ def main() -> None:
     other.add_argument(
         "--schemas", action="store_true", help="compare a cluster that checks schemas with one that does not"
     )
+    other.add_argument("--quotas", action="store_true", help="compare a cluster with quotas and one without")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0, help="duration of each measurement")
     parser.add_argument("--connections", type=int, default=64)
@@ -108,6 +110,8 @@ def main() -> None:
     need("wrk")
     operations = {"before": "put"} if arguments.before or arguments.schemas else {}
     operations |= {"plain": "plain", "in turn": "turn"} if arguments.turns else {"now": "put"}
+    if arguments.quotas:
+        operations = {"before": "vary", "now": "vary"}
     threads = arguments.connections if arguments.turns else 1  # each is a client with its own series of puts
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
         clusters: dict[str, Cluster] = {}
@@ -125,6 +129,10 @@ def main() -> None:
             if is_checked:
                 with Client(urls[0]) as db:
                     db.put_many({f"raftkv/schemas/team{number}/": "{}" for number in range(100)})
+            if when == "now" and arguments.quotas:
+                with Client(urls[0]) as db:
+                    for number in range(1_000):
+                        db.set_quota(f"bench/0{number:03}", keys_max=1_000, bytes_max=1 << 30)
             clusters[when] = Cluster(urls, process.pid)
             clusters[when].measure(WARM_UP_S, arguments.connections)
         results: dict[str, list[dict[str, float]]] = {when: [] for when in clusters}

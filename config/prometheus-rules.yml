@@ -72,9 +72,15 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} sees members whose data differs"}
 
+      - alert: RaftkvQuotaFills
+        expr: max by (job, prefix, unit) (raftkv_quota_used / raftkv_quota_limit) >= 0.8
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "The quota on '{{ $labels.prefix }}' has used 80 % of its {{ $labels.unit }}, or more"}
+
       # The alert gets the finding's severity as its label.
       - alert: RaftkvFinding
-        expr: raftkv_node_findings{severity!="note"} > 0
+        expr: raftkv_node_findings{severity!="note", check!="quota"} > 0
         for: 2m
         annotations: {summary: "{{ $labels.instance }}: the check {{ $labels.check }} fails; run `raftkv doctor`"}
 

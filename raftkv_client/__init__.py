@@ -28,11 +28,13 @@ from raftkv_client.errors import (
     OutcomeUnknown,
     Overloaded,
     PreconditionFailed,
+    QuotaExceeded,
     RequestError,
     Unauthorized,
     Unavailable,
 )
 from raftkv_client.steps.history import KeyRevert, RevertPlan, Version
+from raftkv_client.steps.quotas import Quota, Usage
 from raftkv_client.values import Change, Entry, Line, Transacted
 
 if TYPE_CHECKING:
@@ -56,11 +58,14 @@ __all__ = [
     "OutcomeUnknown",
     "Overloaded",
     "PreconditionFailed",
+    "Quota",
+    "QuotaExceeded",
     "RequestError",
     "RevertPlan",
     "Transacted",
     "Unauthorized",
     "Unavailable",
+    "Usage",
     "Version",
 ]
 

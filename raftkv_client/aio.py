@@ -11,12 +11,13 @@ from raftkv_client.async_handles import AsyncFlag, AsyncLease, AsyncLock, AsyncS
 from raftkv_client.async_view import AsyncView
 from raftkv_client.connections.async_pool import AsyncPool
 from raftkv_client.connections.nodes import Nodes
-from raftkv_client.steps import batches, bulk, history
+from raftkv_client.steps import batches, bulk, history, quotas
 from raftkv_client.steps.history import RevertPlan, Time, Version
 from raftkv_client.steps.keepalive import Renewer, Renewers
 from raftkv_client.steps.leases import Claim, Hold
 from raftkv_client.steps.mirror import Follower
 from raftkv_client.steps.operations import Level, Operations
+from raftkv_client.steps.quotas import Limit, Quota, Usage
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Transacted
 
@@ -269,6 +270,25 @@ class AsyncClient:
     async def revert(self, plan: RevertPlan, *, in_parts: bool = False, timeout: float | None = None) -> int:
         """Write the old state of a plan as a new change. Returns the revision. See `Client.revert`."""
         return await self._pool.run(history.revert(self._operations, plan, in_parts=in_parts, timeout=timeout))
+
+    async def usage(self, prefix: Data = "", *, timeout: float | None = None) -> list[Usage]:
+        """Return the keys and bytes of each folder below a prefix. See `Client.usage`."""
+        return await self._pool.run(quotas.usage(self._operations, prefix, timeout=timeout))
+
+    async def quotas(self, *, timeout: float | None = None) -> list[Quota]:
+        """Return the quotas with their use. See `Client.quotas`."""
+        return await self._pool.run(quotas.quotas(self._operations, timeout=timeout))
+
+    async def set_quota(
+        self, prefix: Data, *, keys_max: Limit = ..., bytes_max: Limit = ..., timeout: float | None = None
+    ) -> None:
+        """Create a quota or change its limits, as an admin. See `Client.set_quota`."""
+        steps = quotas.set_quota(self._operations, prefix, keys_max=keys_max, bytes_max=bytes_max, timeout=timeout)
+        await self._pool.run(steps)
+
+    async def remove_quota(self, prefix: Data, *, timeout: float | None = None) -> bool:
+        """Remove a quota, as an admin. Returns whether it existed. See `Client.remove_quota`."""
+        return await self._pool.run(quotas.remove_quota(self._operations, prefix, timeout=timeout))
 
     @overload
     def view(self, prefix: Data = "", *, interval: Seconds = 2.0) -> AsyncView[str]: ...

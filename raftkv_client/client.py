@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.sockets import BlockingPool
 from raftkv_client.handles import Flag, Lease, Lock, Stream, Watch
-from raftkv_client.steps import batches, bulk, history
+from raftkv_client.steps import batches, bulk, history, quotas
 from raftkv_client.steps.history import RevertPlan, Time, Version
 from raftkv_client.steps.keepalive import Renewer, Renewers
 from raftkv_client.steps.leases import Claim, Hold
 from raftkv_client.steps.operations import Level, Operations
+from raftkv_client.steps.quotas import Limit, Quota, Usage
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Transacted
 
@@ -329,6 +330,31 @@ class Client:
             plan has the rest. `timeout` is for each.
         """
         return self._pool.run(history.revert(self._operations, plan, in_parts=in_parts, timeout=timeout))
+
+    def usage(self, prefix: Data = "", *, timeout: float | None = None) -> list[Usage]:
+        """Return the keys and bytes of each folder below a prefix.
+
+        Keys in no folder count under `prefix` itself. The sums are not of one revision. `timeout` is for each page.
+        """
+        return self._pool.run(quotas.usage(self._operations, prefix, timeout=timeout))
+
+    def quotas(self, *, timeout: float | None = None) -> list[Quota]:
+        """Return the quotas with their use. A name that is no admin gets those of its own keys."""
+        return self._pool.run(quotas.quotas(self._operations, timeout=timeout))
+
+    def set_quota(
+        self, prefix: Data, *, keys_max: Limit = ..., bytes_max: Limit = ..., timeout: float | None = None
+    ) -> None:
+        """Create a quota or change its limits, as an admin.
+
+        A limit that is left out stays, and None lifts it. Writes beyond a limit raise QuotaExceeded.
+        """
+        steps = quotas.set_quota(self._operations, prefix, keys_max=keys_max, bytes_max=bytes_max, timeout=timeout)
+        self._pool.run(steps)
+
+    def remove_quota(self, prefix: Data, *, timeout: float | None = None) -> bool:
+        """Remove a quota, as an admin. Returns whether it existed."""
+        return self._pool.run(quotas.remove_quota(self._operations, prefix, timeout=timeout))
 
     @overload
     def view(self, prefix: Data = "", *, interval: Seconds = 2.0) -> View[str]: ...

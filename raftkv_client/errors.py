@@ -10,6 +10,7 @@ The tree:
     │   ├── PreconditionFailed  the key is not at the expected revision
     │   ├── Held                the lock did not become free within the time to wait
     │   ├── Conflict            the stored data does not allow it: not a number, no such lease, a sealed store, …
+    │   ├── QuotaExceeded       the write would take a prefix beyond its quota
     │   ├── Compacted           that revision is no longer kept
     │   ├── Unavailable         no node answered, or none can serve the request now
     │   │   ├── Overloaded      too many requests at once
@@ -37,6 +38,7 @@ __all__ = [
     "OutcomeUnknown",
     "Overloaded",
     "PreconditionFailed",
+    "QuotaExceeded",
     "RequestError",
     "Unauthorized",
     "Unavailable",
@@ -112,6 +114,10 @@ class Conflict(RequestError):
     """The stored data does not allow the request, for example adding to a value that is not a number."""
 
 
+class QuotaExceeded(RequestError):
+    """The write would take a prefix beyond its quota. Deletes, and writes that do not grow, still work."""
+
+
 class Compacted(RequestError):
     """The revision is no longer kept."""
 
@@ -137,6 +143,8 @@ _BY_CODE: Final[Mapping[str, type[RequestError]]] = {
     "forbidden": Forbidden,
     "precondition_failed": PreconditionFailed,
     "held": Held,
+    "quota_exceeded": QuotaExceeded,
+    "no_such_quota": Conflict,
     "compacted": Compacted,
     "no_space": NoSpace,
     "lease_not_found": Conflict,

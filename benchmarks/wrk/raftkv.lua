@@ -3,16 +3,20 @@
 -- `add` adds to one counter. `turn` sends puts that can be repeated safely, as the Python client does; each thread is one
 -- client, so it has one connection. `plain` sends plain puts, but with as much work in wrk as `turn`: that work takes
 -- caches and time away from the nodes, so both must have it.
+-- `vary` sends puts whose values differ in length, so that nearly each changes the use of a quota.
 -- A fifth argument is a token, which plain puts and gets then carry.
 local value = string.rep("v", 256)
-local add, put, plain, turn, suffix, last, puts
+local values = {}
+for length = 241, 272 do values[#values + 1] = string.rep("v", length) end
+local add, put, vary, plain, turn, suffix, last, puts
 local name, made, first = nil, 0, nil
 function init(args)
   local place = tostring({}):match("0x(%x+)") -- unique to this thread
   math.randomseed(os.time() + tonumber(place:sub(-8, -3), 16))
   plain = args[1] == "plain"
   turn = args[1] == "turn" or plain
-  add, put = args[1] == "add", args[1] == "put" or turn
+  vary = args[1] == "vary"
+  add, put = args[1] == "add", args[1] == "put" or turn or vary
   name = string.format("%s%d;turn=", place, os.time())
   last = tonumber(args[3] or 10000) - 1
   if args[5] then wrk.headers["Authorization"] = "Bearer " .. args[5] end
@@ -48,6 +52,6 @@ function request()
     if made == 1 then first = request end
     return request
   end
-  if put then return wrk.format("PUT", path, nil, value) end
+  if put then return wrk.format("PUT", path, nil, vary and values[math.random(#values)] or value) end
   return wrk.format("GET", path)
 end

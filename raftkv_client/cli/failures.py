@@ -18,6 +18,7 @@ from raftkv_client.errors import (
     Held,
     InvalidRequest,
     OutcomeUnknown,
+    QuotaExceeded,
     RequestError,
     Unavailable,
 )
@@ -26,7 +27,7 @@ __all__ = ["HELD", "exit_code_of", "report", "reported"]
 
 HELD: Final = 7
 """The exit code if another client holds the lock."""
-_EXIT_CODES: Final = ((InvalidRequest, 2), (Unavailable, 4), (OutcomeUnknown, 5), (Held, HELD))
+_EXIT_CODES: Final = ((InvalidRequest, 2), (Unavailable, 4), (OutcomeUnknown, 5), (Held, HELD), (QuotaExceeded, 8))
 """Other errors end with 1. The server's commands use the same codes."""
 
 

@@ -416,14 +416,14 @@ def names_seen(node_id: str, number: int) -> bytes:
     return _command(Op.NAMES_SEEN, None, node_id, number)
 
 
-def quota_set(prefixes: Sequence[bytes], keys_max: int | None = None, bytes_max: int | None = None) -> bytes:
-    """Give each prefix a quota with these limits. None keeps a limit as it is, and -1 lifts it."""
-    return _command(Op.QUOTA_SET, None, prefixes, keys_max, bytes_max)
+def quota_set(prefix: bytes, keys_max: int | None = None, bytes_max: int | None = None) -> bytes:
+    """Create a quota, or change its limits. None keeps a limit as it is, and -1 lifts it."""
+    return _command(Op.QUOTA_SET, None, prefix, keys_max, bytes_max)
 
 
-def quota_remove(prefixes: Sequence[bytes]) -> bytes:
-    """Remove the quotas of these prefixes. It is refused if none of them has one."""
-    return _command(Op.QUOTA_REMOVE, None, prefixes)
+def quota_remove(prefix: bytes) -> bytes:
+    """Remove a quota. It is refused if there is none."""
+    return _command(Op.QUOTA_REMOVE, None, prefix)
 
 
 def quota_count(prefix: bytes) -> bytes:

@@ -463,10 +463,6 @@ def _expire(lease: int, expiry_ms: int) -> None:
     _number("an expiry", expiry_ms, "bad_ttl")
 
 
-def _compact(revision: int) -> None:
-    _number("a revision", revision, "bad_revision")
-
-
 def _settings(changes: Mapping[str, int]) -> None:
     if type(changes) is not dict:
         raise InvalidRequest("settings are a map of name to integer", code="bad_setting")
@@ -541,19 +537,13 @@ def _time(after: int, revision: int, time_ms: int) -> None:
     _number("a time", time_ms, "bad_time", maximum=limits.TIME_MS_MAX)
 
 
-def _seal(history_id: bytes) -> None:
-    _identity("a history's id", history_id)
-
-
 def _names_seen(node_id: str, number: int) -> None:
     _node_id(node_id)
     _number("the number of a change of names", number, "bad_index")
 
 
-def _quotas(prefixes: Sequence[bytes], *maxima: int | None) -> None:
-    if type(prefixes) not in _ARRAYS or not 1 <= len(prefixes) <= 8:
-        raise InvalidRequest("1 to 8 quotas are changed at once", code="bad_quota")
-    if not all(type(prefix) is bytes and len(prefix) <= _KEY_BYTES_MAX for prefix in prefixes):
+def _quota(prefix: bytes, *maxima: int | None) -> None:
+    if type(prefix) is not bytes or len(prefix) > _KEY_BYTES_MAX:
         raise InvalidRequest(f"the prefix of a quota has at most {_KEY_BYTES_MAX} bytes", code="bad_quota")
     for most in maxima:
         _number("the limit of a quota", 0 if most is None else most, "bad_quota", minimum=-1)
@@ -588,12 +578,12 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.PUT: (5, _put),
     Op.DELETE: (3, _delete),
     Op.TXN: (3, partial(_transaction, OPERATIONS)),
-    Op.COMPACT: (1, _compact),
+    Op.COMPACT: (1, partial(_number, "a revision", code="bad_revision")),
     Op.SETTINGS: (1, _settings),
     Op.GENESIS: (6, _genesis),
     Op.REPORT: (4, _report),
     Op.TICK: (2, _tick),
-    Op.SEAL: (1, _seal),
+    Op.SEAL: (1, partial(_identity, "a history's id")),
     Op.CHECK: (3, _check_digests),
     Op.NAME_ADD: (8, check_name_add),
     Op.NAME_REMOVE: (7, check_name_remove),
@@ -614,7 +604,7 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.TXN_STRICT: (3, check_wide),
     Op.RAISE_LIMITS: (1, partial(_number, "a set of sizes", code="malformed", minimum=1, maximum=3)),
     Op.NAME_ADD_UNTIL: (9, check_name_add),
-    Op.QUOTA_SET: (3, _quotas),
-    Op.QUOTA_REMOVE: (1, _quotas),
-    Op.QUOTA_COUNT: (1, lambda prefix: _quotas([prefix])),
+    Op.QUOTA_SET: (3, _quota),
+    Op.QUOTA_REMOVE: (1, _quota),
+    Op.QUOTA_COUNT: (1, _quota),
 }

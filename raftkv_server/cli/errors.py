@@ -10,6 +10,7 @@
 | 5 | outcome unknown: the command may have been applied, or may still be |
 | 6 | the node stopped itself to protect its data |
 | 7 | another client holds the lock, so the command did not run |
+| 8 | a quota is full, so the write was not applied |
 | 130 | interrupted (Ctrl-C) |
 
 Tracebacks appear only with `raftkv --debug …` or RAFTKV_DEBUG=1.
@@ -39,6 +40,7 @@ class ExitCode(IntEnum):
     OUTCOME_UNKNOWN = 5
     NODE_STOPPED = 6
     HELD = 7
+    QUOTA_EXCEEDED = 8
     INTERRUPTED = 130
 
 

@@ -554,11 +554,11 @@ class Applier:
         check_held(sizes, self.held_sizes)
         self.state.sizes |= sizes
 
-    def _set_quotas(self, prefixes: Sequence[bytes], keys_max: int | None, bytes_max: int | None) -> None:
-        self._work += self.quotas.set(prefixes, keys_max, bytes_max)
+    def _set_quota(self, prefix: bytes, keys_max: int | None, bytes_max: int | None) -> None:
+        self._work += self.quotas.set(prefix, keys_max, bytes_max)
 
-    def _remove_quotas(self, prefixes: Sequence[bytes]) -> None:
-        self._work += self.quotas.remove(prefixes)
+    def _remove_quota(self, prefix: bytes) -> None:
+        self._work += self.quotas.remove(prefix)
 
     def _count_quota(self, prefix: bytes) -> None:
         self._work += self.quotas.count(prefix)
@@ -707,8 +707,8 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.FORMAT_6: lambda _applier: None,
     Op.TIME: Applier._note_time,
     Op.RAISE_LIMITS: Applier._raise_limits,
-    Op.QUOTA_SET: Applier._set_quotas,
-    Op.QUOTA_REMOVE: Applier._remove_quotas,
+    Op.QUOTA_SET: Applier._set_quota,
+    Op.QUOTA_REMOVE: Applier._remove_quota,
     Op.QUOTA_COUNT: Applier._count_quota,
 }
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import compress, count
 from operator import ge
 from typing import Final, NamedTuple
@@ -30,7 +30,7 @@ from raftkv_server.fsm.storage.aux_rows import AuxRows
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import QUOTAS_END, QUOTAS_START, USAGE_KEY
 
-__all__ = ["NO_LIMIT", "WARNING_PERCENT", "Quotas", "describe_prefix", "range_of", "read_quotas", "value_start"]
+__all__ = ["WARNING_PERCENT", "Quotas", "describe_prefix", "range_of", "read_quotas", "value_start"]
 
 NO_LIMIT: Final = -1
 QUOTAS_MAX: Final = 10_000
@@ -166,37 +166,30 @@ class Quotas:
 
     # ---------------------------------------------------------------- commands
 
-    def set(self, prefixes: Sequence[bytes], keys_max: int | None, bytes_max: int | None) -> int:
-        """Create quotas or change their limits; None keeps a limit. A new one counts its first step at once. Returns
-        the rows handled."""
-        new = sorted({*prefixes} - self._definitions.keys())
-        if len(self._definitions) + len(new) > QUOTAS_MAX:
-            raise CommandRefused(Status.TOO_LARGE, f"a store has at most {QUOTAS_MAX} quotas; remove some")
-        for prefix in reversed(new):
-            first = self._first_place(prefix)
+    def set(self, prefix: bytes, keys_max: int | None, bytes_max: int | None) -> int:
+        """Create a quota or change its limits; None keeps a limit. It takes a step of its count at once, so a small
+        one is in force when the command is answered. Returns the rows handled."""
+        old = self._definitions.get(prefix)
+        if old is None:
+            if len(self.prefixes) >= QUOTAS_MAX:
+                raise CommandRefused(Status.TOO_LARGE, f"a store has at most {QUOTAS_MAX} quotas; remove some")
+            old, first = _Definition(uncounted=prefix), self._first_place(prefix)
             self._used[first:first] = array("q", (0, 0))
-        for prefix in prefixes:
-            old = self._definitions.get(prefix) or _Definition(uncounted=prefix)
-            limits = (
-                old.keys_max if keys_max is None else keys_max,
-                old.bytes_max if bytes_max is None else bytes_max,
-            )
-            self._define(prefix, _Definition(*limits, old.uncounted))
+        keys = old.keys_max if keys_max is None else keys_max
+        self._define(prefix, _Definition(keys, old.bytes_max if bytes_max is None else bytes_max, old.uncounted))
         self._index()
-        return len(self.prefixes) + sum(map(self.count, new))
+        return len(self.prefixes) + self.count(prefix)
 
-    def remove(self, prefixes: Sequence[bytes]) -> int:
-        """Remove those of the quotas that exist. Raises CommandRefused if none does. Returns the rows handled."""
-        known = sorted(self._definitions.keys() & prefixes)
-        if not known:
+    def remove(self, prefix: bytes) -> int:
+        """Remove a quota. Raises CommandRefused if there is none. Returns the rows handled."""
+        if self._definitions.pop(prefix, None) is None:
             raise CommandRefused(
                 Status.NO_SUCH_QUOTA,
-                f"there is no quota on {describe_prefix(prefixes[0])}; `raftkv quota list` shows the quotas",
+                f"there is no quota on {describe_prefix(prefix)}; `raftkv quota list` shows the quotas",
             )
-        for prefix in reversed(known):
-            first = self._first_place(prefix)
-            del self._used[first : first + 2], self._definitions[prefix]
-            self._aux.put("meta", QUOTAS_START + prefix, None)
+        first = self._first_place(prefix)
+        del self._used[first : first + 2]
+        self._aux.put("meta", QUOTAS_START + prefix, None)
         self._index()
         return len(self.prefixes)
 
@@ -228,10 +221,13 @@ class Quotas:
 
     # ---------------------------------------------------------------- for the node
 
-    def nearly_full(self) -> Iterator[tuple[bytes, str, int, int]]:
-        """Yield prefix, unit, use and limit for each limit of which `WARNING_PERCENT` or more is used."""
-        for place in compress(count(), map(ge, self._used, self._warning)):
-            yield self.prefixes[place // 2], _UNITS[place % 2], self._used[place], self._most[place]
+    def being_counted(self) -> list[bytes]:
+        return [self.prefixes[first // 2] for first in self.uncounted]
+
+    def nearly_full(self) -> list[bytes]:
+        """Return the prefixes that use `WARNING_PERCENT` of a limit, or more."""
+        places = compress(count(), map(ge, self._used, self._warning))
+        return sorted({self.prefixes[place // 2] for place in places})
 
 
 def read_quotas(txn: ReadTransaction) -> list[Quota]:

@@ -28,6 +28,7 @@ Read it in this order:
     join, status, survey   joining a cluster; status and readiness; the other members' statuses
     catch_up               how far a member that is behind has come
     findings               what an operator must act on
+    quotas                 counting new quotas; the warning for full ones
     restart_check          whether the node would come back after a restart
     users, audit           sending the users to workers; the audit log
     environment, faults    the clock and network given to plugins; blaming a plugin for its errors

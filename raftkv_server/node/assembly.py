@@ -48,6 +48,7 @@ from raftkv_server.node.catch_up import CatchUpMonitor
 from raftkv_server.node.environment import SystemClock, SystemNetwork, one_thread
 from raftkv_server.node.faults import Blame, Fatal
 from raftkv_server.node.machine import BeginSnapshot, NodeMachine
+from raftkv_server.node.quotas import QuotaMonitor
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
@@ -310,6 +311,7 @@ class Assembly:
         self.token_expirer = TokenExpirer(
             machine, self.proposer.propose, now_s=self.env.now_s, audit=self.audit.write
         )
+        self.quota_monitor = QuotaMonitor(machine, self.proposer.propose)
         self.genesis = Genesis(
             machine,
             self.proposer.begin_epoch,
@@ -318,7 +320,12 @@ class Assembly:
             settings=config.cluster.settings,
             logger=logger,
         )
-        self.node_machine.on_applied += self.genesis.poll, self.expirer.poll, self.space.check
+        self.node_machine.on_applied += (
+            self.genesis.poll,
+            self.expirer.poll,
+            self.quota_monitor.poll,
+            self.space.check,
+        )
         self.digest_check = DigestCheck(
             machine,
             self.proposer.propose,
@@ -643,7 +650,7 @@ class Assembly:
         self._publish_standing()
         self._leader_timer.on_role(role, leader)
         self.ticker.on_leadership(leads)
-        self.timekeeper.leads = self.token_expirer.leads = leads is not None
+        self.timekeeper.leads = self.token_expirer.leads = self.quota_monitor.leads = leads is not None
         self.space.on_leadership(leads is not None)
         self.expirer.on_leadership(leads is not None)
         self.genesis.on_leadership(leads)

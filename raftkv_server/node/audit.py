@@ -48,6 +48,8 @@ _FIELDS: Final[dict[int, tuple[str, ...]]] = {
     Op.NAME_REMOVE: _RIGHTS,
     Op.NAME_LIMIT: ("target", "limits"),
     Op.SETTINGS: ("settings",),
+    Op.QUOTA_SET: ("prefix", "keys_max", "bytes_max"),
+    Op.QUOTA_REMOVE: ("prefix",),
     Op.COMPACT: ("up_to",),
     Op.SEAL: (),
 }
@@ -210,6 +212,8 @@ class AuditLog:
                 facts = dict(zip(_FIELDS[op], msgpack.unpackb(command)[2:], strict=False))
                 if "token_id" in facts:
                     facts["token_id"] = facts["token_id"][:TOKEN_ID_BYTES].hex()
+                if "prefix" in facts:
+                    facts = {**_key(facts.pop("prefix"), "prefix"), **facts}
                 yield {"event": Op(op).name.lower().removesuffix("_until"), "name": name, **facts}
 
 
@@ -222,11 +226,11 @@ def _after(line: Event, events: Iterator[Event]) -> Iterator[Event]:
     yield from events
 
 
-def _key(key: bytes) -> Event:
+def _key(key: bytes, field: str = "key") -> Event:
     try:
-        return {"key": key.decode()}
+        return {field: key.decode()}
     except UnicodeDecodeError:
-        return {"key_hex": key.hex()}
+        return {f"{field}_hex": key.hex()}
 
 
 def _append(path: str, lines: bytes) -> None:

@@ -169,7 +169,7 @@ class NodeRuntime:
         parts.status.tls.poll(self._logger)  # now, as a bootstrap waits for members that may refuse the certificate
         parts.admission.on_unlabelled = parts.audit.note_unlabelled
         await self._listen(parts, socket)
-        parts.status.findings.watch(parts.audit.findings)
+        parts.status.findings.watch(parts.audit.findings, parts.quota_monitor.findings)
         self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")
         with parts.consensus_blame.refusing("start"):
             await parts.bootstrap_if_configured()
@@ -397,6 +397,7 @@ class NodeRuntime:
             parts.users.poll()
             parts.status.recent_syncs.poll()
             parts.token_expirer.poll()
+            parts.quota_monitor.poll()
             parts.audit.poll()
             parts.status.tls.poll(self._logger)
             if (incidents := inherited_pipe()) is not None:

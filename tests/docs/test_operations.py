@@ -62,11 +62,14 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
     both = {"RAFTKV_TRANSPORT__USE": "http,etcd"}
     with Deployment(tmp_path, storage="lmdb", extra=etcd, environ=both).started() as node:
         node.request("PUT", "/v1/kv/a", b"1")
+        quota = ("PUT", "/v1/quotas?prefix=a", b'{"keys_max": 5}', {"Content-Type": "application/json"})
+        wait_for(lambda: node.request(*quota).status == 204, "a quota")
+        wait_for(lambda: b"raftkv_quota_" in node.request("GET", "/metrics").body, "its metrics")
         wait_for(lambda: b"_etcd_" in node.request("GET", "/metrics").body, "the metrics of etcd's transport")
         shown.update(re.findall(r"^# TYPE (\S+) (\w+)", node.request("GET", "/metrics").body.decode(), re.MULTILINE))
     assert dict(re.findall(r"^\| `(raftkv_\w+)` \| (\w+) \|", METRICS, re.MULTILINE)) == shown
     shown["raftkv_node_figures_tls_certificates_ending"] = "gauge"  # with TLS; test_encryption.py sees it
-    for name in re.findall(r"raftkv_(?:node|http)_\w+", OPERATIONS + RULES):
+    for name in re.findall(r"raftkv_(?:node|http|quota)_\w+", OPERATIONS + RULES):
         assert name in shown, name
 
 

@@ -4,6 +4,7 @@
     python -m tests.simulation --seeds 1000 --holders           # with clients that hold locks and leases
     python -m tests.simulation --seeds 1000 --writers           # with clients that give writes up and write on
     python -m tests.simulation --seeds 1000 --watchers          # with watchers, compactions and short histories
+    python -m tests.simulation --seeds 1000 --tenants           # with clients that set quotas and fill them
     python -m tests.simulation --seeds 1 --start 4711 --trace   # one again, with everything that happened
 
 A seed gives the same run in every process and on every machine.
@@ -29,6 +30,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--holders", action="store_true", help="with clients that hold locks and leases")
     parser.add_argument("--writers", action="store_true", help="with clients that give writes up and write on")
     parser.add_argument("--watchers", action="store_true", help="with watchers, compactions and short histories")
+    parser.add_argument("--tenants", action="store_true", help="with clients that set quotas and fill them")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--trace", action="store_true", help="print what happened in the last seed")
     parser.add_argument("--mutate", choices=sorted(MUTATIONS), help="plant this bug first")

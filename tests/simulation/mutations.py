@@ -10,6 +10,7 @@ seed always gives the same run. `conditions` make a rare bug likely.
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -34,6 +35,7 @@ from raftkv_core.interfaces.consensus import EntryKind, Position
 from raftkv_server._util import pause_detector
 from raftkv_server.fsm import leases
 from raftkv_server.fsm.idempotency import IdempotencyTable
+from raftkv_server.fsm.quotas import Quotas
 from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
@@ -41,6 +43,7 @@ from raftkv_server.fsm.storage.meta import STATE_KEY
 from raftkv_server.locks import claims
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.machine import NodeMachine
+from raftkv_server.node.quotas import QuotaMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.writes.leader_tasks import Ticker
@@ -48,7 +51,7 @@ from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.spans import RevisionSpan
 from tests.simulation.watchers import Planted
-from tests.simulation.world import HOLDERS, WATCHERS, WRITERS
+from tests.simulation.world import HOLDERS, TENANTS, WATCHERS, WRITERS
 
 __all__ = ["MUTATIONS", "Mutation", "mutated"]
 
@@ -592,6 +595,16 @@ def _() -> Patches:
         watch.after = max(watch.after, revision)
 
     return [(Progress, "_advance", at_once)]
+
+
+@bug("counted-twice", "a new quota follows changes to keys that it has yet to count", seeds=6, **TENANTS)
+def _() -> Patches:
+    return [(Quotas, "_counting", lambda self, key: self._places[bisect_right(self._bounds, key)])]
+
+
+@bug("never-counted", "no leader goes on with the count of a new quota", seeds=4, **TENANTS)
+def _() -> Patches:
+    return [(QuotaMonitor, "poll", lambda _self: None)]
 
 
 @bug("no-floor", "a stale read does not wait for the events that were sent", seeds=5, **STORE_WATCHERS)

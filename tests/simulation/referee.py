@@ -166,6 +166,8 @@ class Referee:
         self._same_state(host, machine)
         if entry.index == self.applied_max:
             self._world.holdings.check_machine(machine)
+        if self._world.plan.tenants:
+            self._world.tenants.check_machine(host, machine, entry)
 
     def restored(self, host: Host, machine: StateMachine) -> None:
         self._world.trace("stream", host.node_id, machine.applied.index)

@@ -15,7 +15,7 @@ from tests.simulation.world import run_seed
 pytestmark = [pytest.mark.pysyncobj, pytest.mark.timeout(900)]
 QUICK_SEEDS = 10
 CLIENTS_COST = 3
-"""A seed with clients that hold locks or abandon writes takes this many times as long."""
+"""A seed with clients that hold locks, abandon writes or fill quotas takes this many times as long."""
 SLOW = ("acks-of-any-term", "lost-tail")
 """Bugs that take many seeds to find. Similar ones (`ack-before-sync`, `commit-of-any-term`) are found quickly."""
 
@@ -28,7 +28,7 @@ CHOSEN = [
     pytest.param(name, marks=[pytest.mark.long] * (name in SLOW) + [pytest.mark.etcd] * uses_etcd(bug))
     for name, bug in MUTATIONS.items()
     if os.environ.get("SIMULATION_LONG")
-    or bug.seeds * (CLIENTS_COST if bug.conditions.keys() & {"holders", "writers"} else 1) <= QUICK_SEEDS
+    or bug.seeds * (CLIENTS_COST if bug.conditions.keys() & {"holders", "writers", "tenants"} else 1) <= QUICK_SEEDS
 ]
 
 

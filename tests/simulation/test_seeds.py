@@ -16,7 +16,7 @@ from raftkv_testing.linearizability import linearizable
 from tests.simulation import clients
 from tests.simulation.__main__ import main
 from tests.simulation.mutations import LOST_WRITES
-from tests.simulation.world import HOLDERS, WATCHERS, WRITERS, run_seed
+from tests.simulation.world import HOLDERS, TENANTS, WATCHERS, WRITERS, run_seed
 
 pytestmark = pytest.mark.pysyncobj
 ROOT = Path(__file__).parents[2]
@@ -106,6 +106,19 @@ def test_watchers_get_what_the_model_demands(seeds: int) -> None:
         )
         seen.update(result.held)
     assert [case for case in RISKY_FOR_WATCHES if not seen[case]] == []
+
+
+@pytest.mark.parametrize("seeds", [1, pytest.param(AT_ONCE, marks=pytest.mark.long)])
+def test_quotas_are_exact_on_every_node(seeds: int) -> None:
+    """Use and limits hold through crashes, snapshots and new leaders, and the risky cases do occur."""
+    seen: Counter[str] = Counter()
+    for seed in range(seeds):
+        result = run_seed(seed, conditions=TENANTS)
+        assert not result.complaint, (
+            f"python -m tests.simulation --tenants --seeds 1 --start {seed} --trace\n{result.complaint}"
+        )
+        seen.update(result.held)
+    assert all(seen[case] for case in ("steps of counts", "writes during a count", "writes refused by a quota"))
 
 
 @pytest.mark.long

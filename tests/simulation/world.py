@@ -16,7 +16,7 @@ from raftkv_consensus_pysyncobj import replication
 
 from raftkv_client.connections import attempts, idempotency
 from raftkv_core.interfaces.consensus import Member
-from raftkv_server.fsm import apply, state
+from raftkv_server.fsm import apply, quotas, state
 from raftkv_server.fsm.keys import wide
 from raftkv_server.locks import claims
 from raftkv_server.node import assembly, runtime
@@ -32,6 +32,7 @@ from tests.simulation.holders import Holdings
 from tests.simulation.node import Died, Host
 from tests.simulation.referee import TRIM_EVERY_ENTRIES, Complaint, Referee
 from tests.simulation.scenes import check_told
+from tests.simulation.tenants import STEP_KEYS, Tenants
 from tests.simulation.watchers import Watchers
 from tests.simulation.writers import Writer
 
@@ -56,8 +57,10 @@ HOLDERS: Mapping[str, Any] = MappingProxyType({"holders": 6, "drift": 0.01, "ste
 if the ticker polls often. Getting one takes some time without a fault."""
 WATCHERS: Mapping[str, Any] = MappingProxyType({"watchers": 6, "watch_streams": 3})
 """Conditions for watchers, with compactions, short histories and nodes that apply entries in batches."""
+TENANTS: Mapping[str, Any] = MappingProxyType({"tenants": 3})
+"""Conditions for clients that set quotas and write below them."""
 KINDS: Mapping[str, Mapping[str, Any]] = MappingProxyType(
-    {"holders": HOLDERS, "writers": WRITERS, "watchers": WATCHERS}
+    {"holders": HOLDERS, "writers": WRITERS, "watchers": WATCHERS, "tenants": TENANTS}
 )
 
 
@@ -88,6 +91,8 @@ class Plan:
         """Number of clients that hold locks and leases. With 0, they do not affect the seed's run."""
         self.writers = 0
         """Number of clients that abandon writes and keep writing."""
+        self.tenants = 0
+        """Number of clients that set quotas and write below them."""
         self.unreliable = choice.choice((0.0, 0.0, 0.02, 0.1))
         """Fraction of Raft's messages that are dropped, duplicated or delayed."""
         self.late_s = 0.5
@@ -169,6 +174,7 @@ class World:
         self.holdings = Holdings(self)
         self.writers = [Writer(self, number, is_plain=number % 2 == 0) for number in range(self.plan.writers)]
         self.watchers = Watchers(self)
+        self.tenants = Tenants(self)
         self.told: dict[bytes, tuple[int, ...]] = {}
         """How often each key of `scenes.lost_writes` may have been written, according to its client's answer."""
         self.undecided = 0
@@ -228,6 +234,8 @@ class World:
         working = [asyncio.ensure_future(client.run(end)) for client in (*clients, self.holdings, *self.writers)]
         if self.plan.watchers:
             working.append(asyncio.ensure_future(self.watchers.run(end)))
+        if self.plan.tenants:
+            working.append(asyncio.ensure_future(self.tenants.run(end)))
         await self.faults.run(end)
         await asyncio.gather(*working)
         self.trace("calm")
@@ -238,6 +246,7 @@ class World:
         for writer in self.writers:
             await writer.check(self.hosts[min(members)])
         await self.watchers.check(members)
+        await self._until(self.tenants.are_counted, self.loop.time() + LIVELY_S, "a quota is never counted")
         await check_told(self, self.hosts[min(members)])
         polling.cancel()
         self.undecided = self.history.check()
@@ -329,6 +338,7 @@ def small(world: World) -> Iterator[None]:
         (state, "DIGEST_EVERY_INDEXES", plan.digest_every),
         (wide, "STEP_ROWS", plan.step_rows),
         (apply, "PAUSE_ROWS", plan.pause_rows),
+        (quotas, "STEP_KEYS", STEP_KEYS),
         (watch_registry, "_logger", world.watchers),
         (claims, "secrets", SimpleNamespace(randbits=plan.choice.getrandbits)),
         (claims, "time", SimpleNamespace(time=asyncio.get_running_loop().time)),
@@ -377,6 +387,6 @@ def run_seed(seed: int, steps: int = STEPS, conditions: Mapping[str, Any] = NO_C
         crashes=world.faults.crashes,
         streams=world.streams,
         undecided=world.undecided,
-        held={**world.holdings.seen, **world.watchers.seen},
+        held={**world.holdings.seen, **world.watchers.seen, **world.tenants.seen},
         trace=world.lines,
     )

@@ -64,6 +64,10 @@ ROWS = {
     "http GET /v1/revision": Row("token", "/v1/revision?time=9000-01-01T00:00:00Z"),
     "http GET /v1/revert": Row("read", "/v1/revert?prefix=TEAM/&to=0"),
     "http POST /v1/revert": Row("write", "/v1/revert?prefix=TEAM/&to=0&revision=NEWEST"),
+    "http GET /v1/quotas": Row("token", "/v1/quotas"),
+    "http PUT /v1/quotas": Row("admin", "/v1/quotas?prefix=TEAM/", {"keys_max": 1_000}),
+    "http DELETE /v1/quotas": Row("admin", "/v1/quotas?prefix=TEAM/"),
+    "http GET /v1/usage": Row("read", "/v1/usage?prefix=TEAM/"),
     "http GET /v1/status": Row("token", "/v1/status"),
     "http GET /v1/members": Row("token", "/v1/members"),
     "http GET /v1/whoami": Row("token", "/v1/whoami"),
@@ -112,6 +116,7 @@ class Teams:
     def __init__(self, served: Any) -> None:
         self.served = served
         served.call(lambda: served.store.apply(commands.format_5()))
+        served.call(lambda: served.store.apply(commands.quota_set(b"red/")))
         self._managed: list[Any] = []
 
         async def manage(member: Any, **_options: Any) -> None:
@@ -160,4 +165,5 @@ class Teams:
         boss = self.tokens["boss"]
         shown = [self.served.management.get(path, **boss).json() for path in ("/v1/names", "/v1/settings")]
         leases = [each["lease"] for each in self.served.get("/v1/leases", **boss).json()["leases"]]
+        shown.append(self.served.get("/v1/quotas", **boss).json())
         return self.served.store.revision, leases, shown, [*self._managed]

@@ -57,6 +57,8 @@ _CLIENTS: Final = frozenset(
         Op.NAME_REMOVE,
         Op.FORMAT_5,
         Op.FORMAT_6,
+        Op.QUOTA_SET,
+        Op.QUOTA_REMOVE,
     )
 )
 """Operations that clients may propose; only nodes propose the others."""

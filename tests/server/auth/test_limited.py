@@ -94,6 +94,7 @@ COMMANDS = {
     "keeping": (c.txn([], [c.op_put_keeping(b"blue/a", None, lease=None)]), "write", "blue/a"),
     "compact": (c.compact(0), "admin", ""),
     "settings": (c.settings({"tick_ms": 100}), "admin", ""),
+    "own quota": (c.quota_remove(b"red/"), "admin", ""),
     "own rights": (c.name_add("red", admin=True), "admin", ""),
     "other name": (c.name_remove("blue"), "admin", ""),
     "node's command": (c.expire(1, 1), "admin", ""),

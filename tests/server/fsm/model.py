@@ -301,7 +301,7 @@ class Model:
         if op == Op.NAME_LIMIT:
             return self._limit_user(*arguments)
         if op in (Op.QUOTA_SET, Op.QUOTA_REMOVE, Op.QUOTA_COUNT):
-            return {Op.QUOTA_SET: self._set_quotas, Op.QUOTA_REMOVE: self._unset}.get(op, self._count)(*arguments)
+            return {Op.QUOTA_SET: self._set_quota, Op.QUOTA_REMOVE: self._unset}.get(op, self._count)(*arguments)
         if op == Op.ADVERTISE:
             return self._advertise(*arguments)
         if op in (Op.PUT_LEASED, Op.ADD):
@@ -620,17 +620,14 @@ class Model:
             if uncounted is None and any(after > before and after > most >= 0 for before, after, most in numbers):
                 raise _Refused(Status.QUOTA_EXCEEDED)
 
-    def _set_quotas(self, prefixes: list[bytes], *wanted: int | None) -> None:
-        for prefix in set(prefixes):
-            is_new = prefix not in self.quotas
-            old, uncounted = self.quotas.get(prefix, Quota((-1, -1), prefix))
-            keys, size = (kept if given is None else given for kept, given in zip(old, wanted, strict=True))
-            self.quotas[prefix] = Quota((keys, size), uncounted)
-            if is_new:
-                self._count(prefix)
+    def _set_quota(self, prefix: bytes, *wanted: int | None) -> None:
+        old, uncounted = self.quotas.get(prefix, Quota((-1, -1), prefix))
+        keys, size = (kept if given is None else given for kept, given in zip(old, wanted, strict=True))
+        self.quotas[prefix] = Quota((keys, size), uncounted)
+        self._count(prefix)
 
-    def _unset(self, prefixes: list[bytes]) -> None:
-        if not any([self.quotas.pop(prefix, None) for prefix in prefixes]):  # noqa: C419 - each must go
+    def _unset(self, prefix: bytes) -> None:
+        if self.quotas.pop(prefix, None) is None:
             raise _Refused(Status.NO_SUCH_QUOTA)
 
     def _count(self, prefix: bytes) -> None:

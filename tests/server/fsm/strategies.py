@@ -133,7 +133,7 @@ _digests = st.sampled_from([b"", b"s" * 32, b"t" * 32, b"u" * 32])
 _urls = st.sampled_from([[], ["http://a:1"], ["http://a:1", "http://b:2"]])
 _prefixes = st.sampled_from([b"", b"", b"a", b"a", b"a\x00", b"ab", b"b", b"\xff"])
 _quotas = st.tuples(
-    st.lists(_prefixes, min_size=1, max_size=3),
+    _prefixes,
     st.sampled_from([None, None, -1, 0, 2, 4]),
     st.sampled_from([None, None, -1, 3, 60, 200, 600]),
 )
@@ -191,8 +191,8 @@ GARBAGE = [
         [32, None, "red", [], [], False, False, "", b"t" * 32, 1],
         [32, None, "red", [], [], False, False, "", b"t" * 32, 1, -1],
         [35, None, [], 1, 1],
-        [35, None, [b"a"], -2, None],
-        [36, None, [b"a" * 481]],
+        [35, None, b"a", -2, None],
+        [36, None, b"a" * 481],
         [37, None, "a"],
         [20, None, [], [[31, [], [], []]], []],
         [19, None, 1, [1, b"s;turn=1", b"a", b"", 0, None, False]],
@@ -213,8 +213,8 @@ actions: st.SearchStrategy[Action] = weighted(
     (1, st.tuples(st.just(Op.NAME_REMOVE), _names, _rights, _seldom, _digests)),
     (1, st.tuples(st.just(Op.NAME_LIMIT), _names, _limits)),
     (1, st.tuples(st.just(Op.ADVERTISE), st.sampled_from(["n1", "n2"]), st.sampled_from(["x", "etcd"]), _urls)),
-    (2, st.tuples(st.just(Op.QUOTA_SET), _quotas)),
-    (1, st.tuples(st.just(Op.QUOTA_REMOVE), st.lists(_prefixes, min_size=1, max_size=2))),
+    (3, st.tuples(st.just(Op.QUOTA_SET), _quotas)),
+    (1, st.tuples(st.just(Op.QUOTA_REMOVE), _prefixes)),
     (1, st.tuples(st.just(Op.QUOTA_COUNT), _prefixes)),
     (1, st.tuples(st.just(Op.ADD), _adds, _idempotency)),
     (2, st.tuples(st.just(Op.LEASE_GRANT), _leases, _ttls, _idempotency)),

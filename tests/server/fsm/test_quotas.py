@@ -29,7 +29,7 @@ def listed(node: Node) -> list[Quota]:
 
 def test_a_refusal_names_the_quota_and_its_use(begun: Node) -> None:
     """Of nested quotas, the one that is full refuses, and the puts around the refused one are applied."""
-    begun.do(c.quota_set([b"red/"], bytes_max=20), c.quota_set([b"red/a/"], keys_max=1))
+    begun.do(c.quota_set(b"red/", bytes_max=20), c.quota_set(b"red/a/", keys_max=1))
     puts = [c.put(key, b"12345") for key in (b"red/a/1", b"red/a/2", b"red/b", b"blue", b"red0")]
     _first, inner, outer, *others = begun.do(*puts)
     assert inner.payload.startswith("the quota on 'red/a/' is full: 1 of 1 keys are used, and this write adds 1.")
@@ -40,7 +40,7 @@ def test_a_refusal_names_the_quota_and_its_use(begun: Node) -> None:
 
 def test_writes_that_do_not_grow_pass_beyond_the_limit(begun: Node) -> None:
     """A transaction counts by its net effect, and neither the writer's name nor a content type counts."""
-    begun.do(c.name_add("red", write=["*"]), c.put(b"r/a", b"123"), c.put(b"r/b", b"123"), c.quota_set([b"r/"], 1, 1))
+    begun.do(c.name_add("red", write=["*"]), c.put(b"r/a", b"123"), c.put(b"r/b", b"123"), c.quota_set(b"r/", 1, 1))
     rename = c.txn([], [c.op_put(b"r/c", b"123"), c.op_delete(b"r/b")])
     named = as_principal(encode_principal("red", 1), c.put(b"r/a", b"456"))
     typed = c.put(b"r/a", b"789", attributes={"content-type": "text/plain"})
@@ -52,15 +52,15 @@ def test_writes_that_do_not_grow_pass_beyond_the_limit(begun: Node) -> None:
 def test_a_refused_put_does_not_use_up_its_sequence_number(begun: Node) -> None:
     """Its retry is executed once there is room, and is not answered as if it had been applied."""
     first, second, third = (c.put(b"r/%d" % n, b"", idempotency_key=b"me;turn=%d" % n) for n in (1, 2, 3))
-    begun.do(c.quota_set([b"r/"], keys_max=2), first)
+    begun.do(c.quota_set(b"r/", keys_max=2), first)
     assert statuses(begun, second, third, third) == [OK, EXCEEDED, EXCEEDED]
-    _raised, retried = begun.do(c.quota_set([b"r/"], keys_max=3), third)
+    _raised, retried = begun.do(c.quota_set(b"r/", keys_max=3), third)
     assert (retried.status, retried.replayed, retried.revision) == (OK, False, 3)
 
 
 def test_a_full_quota_takes_no_claim_away(begun: Node) -> None:
     """A claim that exists may be written again with a longer value, up to the size of claims. A new one may not."""
-    begun.do(c.put(b"locks/a/7", b"me", lease=7, ttl_ms=1_000), c.quota_set([b"locks/"], 0, 0))
+    begun.do(c.put(b"locks/a/7", b"me", lease=7, ttl_ms=1_000), c.quota_set(b"locks/", 0, 0))
     again, data = (c.put(b"locks/a/7", b"x" * size, lease=7) for size in (1_024, 1_025))
     other = c.put(b"locks/a/8", b"", lease=8, ttl_ms=1_000)
     assert statuses(begun, again, c.lease_keepalive([7]), data, other) == [OK, OK, EXCEEDED, EXCEEDED]
@@ -73,7 +73,7 @@ def test_a_new_quota_counts_in_steps_and_refuses_nothing_meanwhile(begun: Node) 
     """Writes before and behind its place, a restart and a snapshot in between leave the count exact."""
     begun.do(*(c.put(b"r/%d" % number, b"v") for number in range(1, 8)))
     with mock.patch.object(quotas, "STEP_KEYS", 3):
-        begun.do(c.quota_set([b"r/"], keys_max=1))
+        begun.do(c.quota_set(b"r/", keys_max=1))
         assert listed(begun) == [Quota(b"r/", 3, 12, 1, None, True)]
         assert statuses(begun, c.put(b"r/0", b"vv"), c.put(b"r/9", b"vvv"), c.delete(b"r/2", b"r/6")) == [OK] * 3
         begun.restart()
@@ -84,7 +84,7 @@ def test_a_new_quota_counts_in_steps_and_refuses_nothing_meanwhile(begun: Node) 
 
 def test_a_snapshot_with_another_use_is_refused(begun: Node) -> None:
     """The use is part of the second digest, so members also compare it."""
-    begun.do(c.quota_set([b"r/"], keys_max=5), c.put(b"r/a", b""))
+    begun.do(c.quota_set(b"r/", keys_max=5), c.put(b"r/a", b""))
     begun.commit()
     with begun.storage.write() as txn:
         txn.put("meta", USAGE_KEY, txn.get("meta", USAGE_KEY)[:-1] + b"\x09")
@@ -96,6 +96,6 @@ def test_a_snapshot_with_another_use_is_refused(begun: Node) -> None:
 def test_the_number_of_quotas_is_limited(begun: Node) -> None:
     """At the limit, those that exist can still be changed."""
     with mock.patch.object(quotas, "QUOTAS_MAX", 2):
-        batch = c.quota_set([b"a", b"b"], 1), c.quota_set([b"a", b"c"], 2), c.quota_set([b"b"], 3)
-        assert statuses(begun, *batch) == [OK, Status.TOO_LARGE, OK]
+        batch = c.quota_set(b"a", 1), c.quota_set(b"b", 1), c.quota_set(b"c", 2), c.quota_set(b"b", 3)
+        assert statuses(begun, *batch) == [OK, OK, Status.TOO_LARGE, OK]
     assert [(each.prefix, each.keys_max) for each in listed(begun)] == [(b"a", 1), (b"b", 3)]

@@ -163,7 +163,11 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`forbidden`: the caller [lacks a right](#names-and-rights); `cross_origin`: a web page of another origin "
         "tried to change something",
     ),
-    ((404,), "`key_not_found`, `not_found` (no such path), `lease_not_found`, `claim_not_found`, `no_such_name`"),
+    (
+        (404,),
+        "`key_not_found`, `not_found` (no such path), `lease_not_found`, `claim_not_found`, `no_such_name`, "
+        "`no_such_quota`",
+    ),
     ((405,), "`method_not_allowed`: `Allow` lists the methods of this path"),
     ((406,), "`not_acceptable`: the answer is not available in a format that `Accept` allows"),
     ((415,), "`content_type`, `content_encoding`: the body's format is not supported"),
@@ -173,6 +177,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`sealed`: the store refuses writes until its [engine is changed](clustering.md#change-the-engine); retries "
         "of writes applied before, with their idempotency key, still get their answer. `held`: another client holds "
         "it; `not_a_number`; `lease_exists`; `foreign_key`: a key stored among the claims is not a claim; "
+        "`quota_exceeded`: a [quota](limits.md#quotas) is full; "
         "`check_failed`: a write check raised or was late; `check_missing`: some members lack the check for a rule; "
         "`not_granted`: the name does not have the right or token to remove; "
         "`turn_passed`: the client's [next write](#trying-again) came first; `upgrade_first`: some nodes run a "

@@ -207,6 +207,43 @@ class Reverted(Struct, kw_only=True):
     next: str | UnsetType = UNSET
 
 
+class Folder(Struct, kw_only=True):
+    """The keys below a prefix, and the bytes of those keys and their values."""
+
+    prefix: str | UnsetType = UNSET
+    prefix_base64: Base64 | UnsetType = UNSET
+    keys: Number
+    size: Number = field(name="bytes")
+
+
+class Usage(Struct, kw_only=True):
+    """A page of sums by folder. A folder may go on in the `next` page. Keys in no folder count under the prefix."""
+
+    folders: list[Folder]
+    next: str | UnsetType = UNSET
+
+
+class Quota(Folder, kw_only=True):
+    """A quota with its use; null is no limit. While it is `counting`, the use is too low and nothing is refused."""
+
+    keys_max: Number | None
+    bytes_max: Number | None
+    counting: bool
+
+
+class Quotas(Struct, kw_only=True):
+    """The quotas that the caller may see."""
+
+    quotas: list[Quota]
+
+
+class QuotaLimits(Struct, kw_only=True, forbid_unknown_fields=True):
+    """Changes to a quota. A limit that is left out stays, and null lifts it."""
+
+    keys_max: Number | UnsetType | None = UNSET
+    bytes_max: Number | UnsetType | None = UNSET
+
+
 class Granted(Struct, kw_only=True):
     """A lease and its renewed time to live; 0 if it no longer exists."""
 

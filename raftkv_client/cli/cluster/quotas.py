@@ -1,0 +1,145 @@
+"""`raftkv quota`: limits on the keys and bytes below a prefix."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any
+
+import typer
+
+from raftkv_client.cli.asking import Connect, Json, client_command
+from raftkv_client.cli.cluster.rules import team_rules
+from raftkv_client.cli.printing import print_result, print_table, printable
+from raftkv_client.cli.sizes import parse_size
+from raftkv_client.errors import Conflict, InvalidRequest
+from raftkv_client.health.survey import size
+from raftkv_client.steps.quotas import Limit, Quota, Usage
+from raftkv_client.values import octets, put_octets
+
+__all__ = ["app", "as_row", "print_quotas"]
+
+app = typer.Typer(name="quota", help="Limit the keys and bytes below a prefix.", no_args_is_help=True)
+
+Prefix = Annotated[
+    str | None, typer.Argument(help="Such as red/; '' for the whole store.", metavar="PREFIX", show_default=False)
+]
+Team = Annotated[
+    str | None,
+    typer.Option(
+        "--team",
+        help="TEAM/, and the team's locks, elections and semaphores: four quotas with the same limits.",
+        metavar="TEAM",
+        show_default=False,
+    ),
+]
+
+
+@app.command("set")
+@client_command
+def set_quota(
+    connect: Connect,
+    prefix: Prefix = None,
+    *,
+    team: Team = None,
+    bytes_max: Annotated[
+        str | None,
+        typer.Option(
+            "--bytes", help="Of keys and values, such as 1GiB; or none.", metavar="SIZE", show_default=False
+        ),
+    ] = None,
+    keys_max: Annotated[
+        str | None, typer.Option("--keys", help="A number of keys, or none.", metavar="NUMBER", show_default=False)
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Create a quota or change its limits, and show its use.
+
+    A limit that you leave out stays as it is. Nothing is deleted if the keys
+    are beyond the limit already; they just cannot grow.
+    """
+    prefixes = _prefixes(prefix, team)
+    if bytes_max is None and keys_max is None:
+        raise InvalidRequest("give a limit, such as --bytes 1GiB or --keys 100000")
+    keys, most_bytes = _limit(keys_max, _parse_keys), _limit(bytes_max, parse_size)
+    if prefix and prefix.endswith("*"):
+        warning = f"a prefix is no rule: only keys that begin with {prefix!r} count, with the star"
+        typer.echo(f"warning: {printable(warning)}", err=True)
+    with connect() as db:
+        for each in prefixes:
+            db.set_quota(each, keys_max=keys, bytes_max=most_bytes)
+        _show([each for each in db.quotas() if octets(each.prefix) in prefixes], as_json=as_json)
+
+
+@app.command("list")
+@client_command
+def list_quotas(connect: Connect, *, team: Team = None, as_json: Json = False) -> None:
+    """Show quotas with their use. A name that is no admin sees those of its own keys."""
+    prefixes = (b"",) if team is None else tuple(_prefixes(None, team))
+    with connect() as db:
+        _show([each for each in db.quotas() if octets(each.prefix).startswith(prefixes)], as_json=as_json)
+
+
+@app.command()
+@client_command
+def remove(connect: Connect, prefix: Prefix = None, *, team: Team = None, as_json: Json = False) -> None:
+    """Remove a quota. Its keys stay."""
+    prefixes = _prefixes(prefix, team)
+    with connect() as db:
+        removed = sum(map(db.remove_quota, prefixes))
+    if not removed:
+        raise Conflict(f"there is no quota on {os.fsdecode(prefixes[0])!r}; `raftkv quota list` shows the quotas")
+    print_result({"removed": removed}, f"removed {removed} quota{'s' * (removed > 1)}", as_json=as_json)
+
+
+def as_row(found: Quota | Usage) -> dict[str, Any]:
+    """Return it as in the HTTP API."""
+    row: dict[str, Any] = {}
+    put_octets(row, "prefix", found.prefix)
+    return row | dict(zip(found._fields[1:], found[1:], strict=True))
+
+
+def print_quotas(quotas: Sequence[Quota]) -> None:
+    print_table([*map(_cells, quotas)], ("quota", "keys", "size", "used"))
+
+
+def _show(quotas: Sequence[Quota], *, as_json: bool) -> None:
+    if as_json:
+        typer.echo(json.dumps([*map(as_row, quotas)], indent=2))
+    elif quotas:
+        print_quotas(quotas)
+    else:
+        typer.echo("there are no quotas to show; `raftkv quota set` makes one", err=True)
+
+
+def _cells(quota: Quota) -> tuple[str, ...]:
+    pairs = (quota.keys, quota.keys_max), (quota.bytes, quota.bytes_max)
+    shares = [100 * used // most if most else 100 for used, most in pairs if most is not None]
+    return (
+        quota.prefix or "(whole store)",
+        f"{quota.keys:,}" + ("" if quota.keys_max is None else f" of {quota.keys_max:,}"),
+        size(quota.bytes) + ("" if quota.bytes_max is None else f" of {size(quota.bytes_max)}"),
+        "still counting; refuses nothing yet" if quota.counting else f"{max(shares)} %" if shares else "no limit",
+    )
+
+
+def _prefixes(prefix: str | None, team: str | None) -> list[bytes]:
+    if team is None:
+        if prefix is None:
+            raise InvalidRequest("give a prefix such as red/, or --team red")
+        return [os.fsencode(prefix)]
+    if prefix not in (None, f"{team}/"):
+        raise InvalidRequest(f"--team stands for the prefix {team + '/'!r}; leave out {prefix!r}, or the option")
+    return [rule.removesuffix("*").encode() for rule in team_rules([team])]
+
+
+def _limit(text: str | None, parse: Callable[[str], int]) -> Limit:
+    return ... if text is None else None if text == "none" else parse(text)
+
+
+def _parse_keys(text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,18}", text):
+        raise InvalidRequest(f"--keys takes a whole number such as 100000, or none; got {text!r}")
+    return int(text)

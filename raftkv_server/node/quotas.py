@@ -1,0 +1,50 @@
+"""The node's part in quotas (`fsm/quotas.py`): the leader has new ones counted, and each node warns of full ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import count
+from typing import Final
+
+from raftkv_core import commands
+from raftkv_core.values import Finding
+from raftkv_server.fsm.quotas import WARNING_PERCENT, describe_prefix
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.writes.own_commands import OwnCommands, Propose
+
+__all__ = ["QuotaMonitor"]
+
+NAMED_MAX: Final = 3
+
+
+class QuotaMonitor:
+    """Call `poll` after entries that changed more than keys, and about once a second."""
+
+    def __init__(self, machine: StateMachine, propose: Propose) -> None:
+        self._machine = machine
+        self._commands = OwnCommands(propose)
+        self._turns = count()
+        self.leads = False
+
+    def poll(self) -> None:
+        """Propose the next step of a count. Only one is in flight, so that writes wait for no more than one. New
+        quotas take turns. The store knows how far each has come, so a new leader or a repeated step does no harm."""
+        quotas = self._machine.quotas
+        if self.leads and quotas.uncounted and not self._commands.in_flight and self._machine.accepts_commands:
+            prefixes = quotas.being_counted()
+            step = commands.quota_count(prefixes[next(self._turns) % len(prefixes)])
+            self._commands.send(step, lambda _outcome: self.poll())
+
+    def findings(self) -> Iterator[Finding]:
+        """The summary has no exact use, so that `raftkv doctor` sees that all members report the same."""
+        prefixes = self._machine.quotas.nearly_full()
+        if prefixes:
+            named = ", ".join(map(describe_prefix, prefixes[:NAMED_MAX]))
+            more = f" and {len(prefixes) - NAMED_MAX:,} more" if len(prefixes) > NAMED_MAX else ""
+            yield Finding(
+                "quota",
+                "warning",
+                f"{WARNING_PERCENT} % or more is used of the quota{'s' * (len(prefixes) > 1)} on {named}{more}",
+                "Writes beyond a quota are refused. Delete keys there, or raise it with `raftkv quota set`",
+                "raftkv quota list",
+            )
