@@ -46,6 +46,7 @@ from raftkv_server._util.pause_detector import boottime
 from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.quotas import read_quotas
 from raftkv_server.fsm.sizes import largest, needed_by
+from raftkv_server.fsm.snapshots.increment_pages import decode_request, read_page
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
@@ -461,6 +462,11 @@ class MachineStore:
         await self._enter("backup")
         with self._storage.read() as txn:
             return _Backup(SnapshotSource(txn))
+
+    async def increment_page(self, request: bytes, *, timeout_s: float | None = None) -> bytes:
+        await self._enter("increment_page", timeout_s=timeout_s)
+        with self._storage.read() as txn:
+            return read_page(txn, decode_request(request))
 
     async def audit(self, event: Mapping[str, Any]) -> None:
         self.audited.append(event)

@@ -381,6 +381,9 @@ class SocketStore(WorkerStore):
     async def usage(self, prefix: bytes, *, after: bytes | None = None, timeout_s: float | None = None) -> Usage:
         return await self._call(calls.UsageCall(prefix, after), timeout_s)
 
+    async def increment_page(self, request: bytes, *, timeout_s: float | None = None) -> bytes:
+        return await self._call(calls.IncrementPageCall(request), timeout_s)
+
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         return await self._call(calls.QueryCall(command), timeout_s)
 

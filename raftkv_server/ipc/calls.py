@@ -129,6 +129,11 @@ class UsageCall(MethodCall[Usage]):
     after: bytes | None
 
 
+class IncrementPageCall(MethodCall[bytes]):
+    method = "increment_page"
+    request: bytes
+
+
 class RevisionAtCall(MethodCall[int]):
     method = "revision_at"
     time_ms: int
@@ -229,7 +234,7 @@ def _result_decoder(method: str) -> msgspec.msgpack.Decoder[Any]:
 
 
 class RowStore(Store, Protocol):
-    """A store that can also read many keys at once, and outcomes by their idempotency keys."""
+    """A store that can also read many keys at once, outcomes by their idempotency keys, and increments."""
 
     async def get_rows(
         self, keys: Sequence[bytes], *, level: Level, timeout_s: float
@@ -239,6 +244,9 @@ class RowStore(Store, Protocol):
 
     async def recall(self, command: bytes) -> Outcome | None:
         """See `raftkv_server.node.writes.recall`."""
+
+    async def increment_page(self, request: bytes, *, timeout_s: float | None = None) -> bytes:
+        """Answer an encoded request of `raftkv_server.fsm.snapshots.increment_pages`."""
 
 
 class Sealer(Protocol):

@@ -19,6 +19,7 @@ from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo
 from raftkv_core.values import History, Outcome, Quota, Standing
 from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.quotas import read_quotas
+from raftkv_server.fsm.snapshots.increment_pages import decode_request, read_page
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.counts import RangeCounter
 from raftkv_server.fsm.storage.history import read_history
@@ -214,6 +215,17 @@ class ReadingStore:
             whole_range=True,
         )
         return found
+
+    async def increment_page(self, request: bytes, *, timeout_s: float | None = None) -> bytes:
+        asked = decode_request(request)
+        page, _info = await self._reading.run(
+            partial(read_page, request=asked),
+            level="linearizable" if asked.cut else "stale",
+            min_revision=None,
+            timeout_s=self._resolve_timeout(timeout_s),
+            slow=True,
+        )
+        return page
 
     async def _read_slowly(self, function: Callable[[ReadTransaction], ResultT], timeout_s: float | None) -> ResultT:
         result, _info = await self._reading.run(

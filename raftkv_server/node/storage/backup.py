@@ -29,7 +29,7 @@ from raftkv_server.node.storage.snapshot_file import chunks_of, make_storage
 from raftkv_server.process.datadir import DataDirectory, Layout
 from raftkv_server.reads.backups import open_stream
 
-__all__ = ["Backup", "Progress", "backup", "check_backup", "read_backup", "read_members", "restore"]
+__all__ = ["Backup", "Progress", "backup", "check_backup", "read_backup", "read_members", "restore", "snapshot_in"]
 
 Progress = Callable[[int, int], None]
 """Called with the bytes done and the total."""
@@ -94,7 +94,7 @@ def read_backup(source: Path) -> Backup:
 
 def read_members(source: Path) -> list[str]:
     """Return the ids of all members that the backup's cluster has had. Raises OSError or StreamInvalid."""
-    return [key.decode() for key in keys_of_table(_snapshot_in(source), "members")]
+    return [key.decode() for key in keys_of_table(snapshot_in(source), "members")]
 
 
 def _size_from_etcdctl(length_bytes: int) -> int:
@@ -102,7 +102,7 @@ def _size_from_etcdctl(length_bytes: int) -> int:
     return length_bytes + -length_bytes % 512 + 32
 
 
-def _snapshot_in(source: Path) -> Iterator[bytes]:
+def snapshot_in(source: Path) -> Iterator[bytes]:
     """Yield the file without the end that etcdctl needs. The snapshot has a checksum of its own."""
     left = read_backup(source).header.length_bytes
     for chunk in chunks_of(source):
@@ -163,7 +163,7 @@ def _fill(
                 raise _holds_data(data)
         target = storage.begin_restore()
         try:
-            meta = install(_snapshot_in(source), target, progress, with_changes=False, held_sizes=held_by(storage))
+            meta = install(snapshot_in(source), target, progress, with_changes=False, held_sizes=held_by(storage))
             with target.write() as txn:
                 begin_new_epoch(txn, min_revision, short=short)
                 txn.commit()

@@ -1,0 +1,18 @@
+"""Continuous backups, for a service that schedules and stores them: a full backup, and then the changes.
+
+follower = Follower(store)
+async with follower.open_backup() as full:          # an ordinary backup file, and its position
+    async for chunk in full.chunks(): ...
+while True:
+    async for chunk in follower.increment(10): ...  # one increment; no chunks if nothing changed
+
+merge_backup(full, increments, path)                # one ordinary backup file again
+verify_backup(path, folder)                         # restore it, and count what is there
+"""
+
+from raftkv_server.backups.follower import BackupGap, Follower, FullBackup
+from raftkv_server.backups.merge import merge_backup
+from raftkv_server.backups.verify import verify_backup
+from raftkv_server.fsm.snapshots.increments import BackupPosition
+
+__all__ = ["BackupGap", "BackupPosition", "Follower", "FullBackup", "merge_backup", "verify_backup"]

@@ -1,0 +1,189 @@
+"""Follows a store from one cut to the next, and takes the full backups that these increments build on."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Final, Literal, cast
+
+import msgspec
+
+from raftkv_core.commands.records import CHANGE_KEY, change_key
+from raftkv_core.errors import NotApplied, RaftkvError
+from raftkv_core.interfaces.transport import Store
+from raftkv_server.backups.loose_rows import meta_from
+from raftkv_server.fsm.snapshots.increment_pages import Page, PageRequest, contents_of
+from raftkv_server.fsm.snapshots.increments import BackupPosition, End, begin_increment, encode_frame
+from raftkv_server.fsm.snapshots.snapshot import SnapshotReader
+from raftkv_server.fsm.snapshots.unversioned import position_of
+from raftkv_server.fsm.storage.meta import STATE_KEY, Meta
+from raftkv_server.ipc.calls import RowStore
+from raftkv_server.reads.backups import open_backup
+
+__all__ = ["BackupGap", "Follower", "FullBackup"]
+
+POLL_INTERVAL_S: Final = 0.2
+"""Under full load, the default history holds only a few seconds."""
+PAGE_TIMEOUT_S: Final = 30.0
+"""A cut reads all leases, which may be millions."""
+
+_logger = logging.getLogger("raftkv.backups")
+_PAGE: Final = msgspec.msgpack.Decoder(Page)
+
+
+class BackupGap(RaftkvError):
+    """The changes since a position cannot be known. Only a new full backup can continue."""
+
+    def __init__(self, message: str, reason: Literal["compacted", "epoch"]) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class FullBackup:
+    """A full backup that has begun."""
+
+    def __init__(
+        self, position: BackupPosition, length_bytes: int, first: list[bytes], rest: AsyncIterator[bytes]
+    ) -> None:
+        self.position = position
+        self.length_bytes = length_bytes
+        self._first = first
+        self._rest = rest
+
+    async def chunks(self) -> AsyncIterator[bytes]:
+        """Yield the backup file, once. Raises RequestError if the node goes away."""
+        while self._first:
+            yield self._first.pop(0)
+        async for chunk in self._rest:
+            yield chunk
+
+
+class Follower:
+    """Makes a chain of increments. It needs the store that a service gets, on any member."""
+
+    def __init__(self, store: Store, after: BackupPosition | None = None) -> None:
+        """`after` is the position of a full backup or an increment, from any member. Without one, begin with
+        `open_backup`."""
+        self._store = cast(RowStore, store)
+        self.position = after
+        """The last cut."""
+        self._known: set[bytes] = set()
+        """The ids of the unversioned rows that the chain has. While it is empty, the next cut brings all of them."""
+        self._full: BackupPosition | None = None
+        """The newest full backup, until an increment ends after it."""
+        self._cutting = asyncio.Lock()
+
+    @asynccontextmanager
+    async def open_backup(self) -> AsyncIterator[FullBackup]:
+        """Begin a full backup with every write that was acknowledged before. Another task should go on calling
+        `increment` meanwhile. Raises Unavailable or Overloaded."""
+        async with AsyncExitStack() as stack:
+            async with self._cutting:
+                began_s = time.time()
+                stream = await stack.enter_async_context(open_backup(self._store))
+                rest = stream.chunks()
+                first, meta = await _read_meta(rest)
+                position = position_of(meta, None, began_s)
+                now = await self._read(PageRequest(position.epoch, None))
+                if now.end is not None and (now.epoch, now.contents) == (position.epoch, contents_of(meta)):
+                    position = msgspec.structs.replace(position, rows_digest=now.end.position.rows_digest)
+                self._full, self._known = position, set()
+                self.position = self.position or position
+            yield FullBackup(position, stream.length_bytes, first, rest)
+
+    async def increment(self, interval_s: float) -> AsyncIterator[bytes]:
+        """Follow the store for `interval_s`, then cut. Yields one increment, in chunks of a few megabytes; at its end
+        `position` is the cut. Call it again at once: nobody follows in between.
+
+        If nothing changed, it yields nothing, and only `position.complete_s` moves. It waits while the node is away
+        or has no quorum. Raises BackupGap. If it does not reach its end, drop its chunks and make a new `Follower`.
+        """
+        after = self.position
+        assert after is not None, "a follower without a position begins with open_backup"
+        loop = asyncio.get_running_loop()
+        due_at = loop.time() + interval_s
+        cursor, end = change_key(after.revision + 1, 0), None
+        has_begun = has_waited = False
+        while end is None:
+            request = PageRequest(after.epoch, cursor)
+            try:
+                page = await (self._cut(request, has_begun) if loop.time() >= due_at else self._read(request))
+            except NotApplied as error:
+                if not error.retryable:
+                    raise
+                if not has_waited:
+                    _logger.warning("the changes cannot be read for now, so the increment waits: %s", error)
+                has_waited = True
+                await asyncio.sleep(POLL_INTERVAL_S)
+                continue
+            _raise_for_gap(request, page)
+            cursor, end = page.cursor, page.end
+            if page.frame:
+                if not has_begun:
+                    yield begin_increment(after)
+                has_begun = True
+                yield page.frame
+            if end is None and not page.has_more:
+                await asyncio.sleep(max(0.0, min(POLL_INTERVAL_S, due_at - loop.time())))
+        if not end.rows:
+            self.position = msgspec.structs.replace(after, complete_s=end.position.complete_s)
+            return
+        yield (b"" if has_begun else begin_increment(after)) + encode_frame(end)
+        self.position = end.position
+
+    async def _cut(self, request: PageRequest, has_begun: bool) -> Page:
+        """Read a page that ends the increment if it can. An `end` without rows means that nothing changed."""
+        async with self._cutting:
+            after, full = self.position, self._full
+            assert after is not None
+            # A change that was undone since the last cut may be in the full backup.
+            is_like_full = full is None or (full.revision, full.rows_digest) == (after.revision, after.rows_digest)
+            request.cut, request.known, request.times_from = True, self._known, after.revision
+            request.idle_digest = after.rows_digest if is_like_full and not has_begun else ""
+            began_s = time.time()
+            page = await self._read(request)
+            self._known.difference_update(page.removed)
+            self._known.update(page.added)
+            if page.end is not None:
+                cut = msgspec.structs.replace(page.end.position, complete_s=began_s)
+                page.end = End(cut, page.end.rows)
+                if full is not None and page.end.rows:
+                    if cut.index > full.index:
+                        self._full = None
+                    else:  # a restore from that backup begins with the next increment
+                        self._known = set()
+            return page
+
+    async def _read(self, request: PageRequest) -> Page:
+        return _PAGE.decode(
+            await self._store.increment_page(msgspec.msgpack.encode(request), timeout_s=PAGE_TIMEOUT_S)
+        )
+
+
+async def _read_meta(chunks: AsyncIterator[bytes]) -> tuple[list[bytes], Meta]:
+    """Read a snapshot up to its state. Returns the chunks that this took, too."""
+    reader, taken = SnapshotReader(), []
+    found: dict[bytes, bytes] = {}
+    while STATE_KEY not in found:
+        taken.append(await anext(chunks))
+        found.update(row for table, rows in reader.rows(taken[-1]) if table == "meta" for row in rows)
+    return taken, meta_from(found)
+
+
+def _raise_for_gap(request: PageRequest, page: Page) -> None:
+    if page.epoch != request.epoch:
+        raise BackupGap(
+            f"the store was restored, recovered or migrated since the last backup: its epoch is {page.epoch}, not "
+            f"{request.epoch}",
+            "epoch",
+        )
+    if not page.cursor:
+        assert request.cursor is not None
+        raise BackupGap(
+            f"revisions {CHANGE_KEY.unpack(request.cursor)[0]} to {page.compacted} were compacted before they were "
+            "backed up; if that happens often, raise the settings history_revisions and history_bytes",
+            "compacted",
+        )

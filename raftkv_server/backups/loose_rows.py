@@ -1,0 +1,30 @@
+"""Decodes rows of `meta` that are in no store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.storage.meta import Meta, read_meta
+
+__all__ = ["meta_from"]
+
+
+def meta_from(rows: Mapping[bytes, bytes]) -> Meta:
+    """Return what `read_meta` would in a store with these rows. Raises StorageError for a newer format."""
+    return read_meta(_MetaRows(rows))
+
+
+class _MetaRows(ReadTransaction):
+    def __init__(self, rows: Mapping[bytes, bytes]) -> None:
+        self._rows = rows
+
+    def get(self, _table: str, key: bytes) -> bytes | None:
+        return self._rows.get(key)
+
+    def scan(self, *_table_and_range: Any, **_options: Any) -> Iterator[tuple[bytes, bytes]]:
+        return iter(())
+
+    def close(self) -> None:
+        """Do nothing: the rows are the caller's."""

@@ -1,0 +1,280 @@
+"""Merges a full backup and increments into one ordinary backup file.
+
+The increments go into a scratch database first, which sorts them on disk and keeps the last row of each key. The full
+backup then passes through once. The result must have the counters and digests that the store had at the last cut.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import xxhash
+
+from raftkv_core._util.files import saving
+from raftkv_core.commands.records import KEYS_END, user_key
+from raftkv_core.errors import StreamInvalid
+from raftkv_core.limits import FORMAT
+from raftkv_server.backups.loose_rows import meta_from
+from raftkv_server.backups.scratch import Row, Scratch, open_scratch
+from raftkv_server.fsm.leases import decode_lease, given_ms
+from raftkv_server.fsm.snapshots.increment_pages import LEASE_OF_RECORD, NO_LEASE, ROWS_AT_ONCE
+from raftkv_server.fsm.snapshots.increments import BackupPosition, Begin, End, Rows, read_frames
+from raftkv_server.fsm.snapshots.labels import LABEL_BYTES_MAX, Label, encode_label, read_label
+from raftkv_server.fsm.snapshots.snapshot import (
+    END,
+    END_MARK,
+    HEAD,
+    ROW,
+    TABLES,
+    encode_header,
+    read_header,
+    read_rows,
+)
+from raftkv_server.fsm.snapshots.unversioned import (
+    NAMES,
+    add_ids,
+    is_own,
+    join_names,
+    position_of,
+    row_id,
+    unversioned_in,
+    with_expiry,
+)
+from raftkv_server.fsm.storage.aux_rows import expiry_ms
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, LABEL_KEY, STATE_KEY, TIMES_END, TIMES_START, USERS_KEY, Meta
+from raftkv_server.fsm.storage.recount import Recount
+from raftkv_server.node.storage.snapshot_file import chunks_of
+
+__all__ = ["merge_backup"]
+
+_NOTHING: Final = bytes((FORMAT, 0))
+_AFTER_ALL: Final = (KEYS_END, b"")
+
+
+def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], to: Path) -> BackupPosition:
+    """Write a backup file with the state at the last increment's cut, and return its position. If no increment ends
+    after the full backup, the file is a copy of that.
+
+    Pass the increments with a higher index than the full backup, in order. All of them are read first, then the full
+    backup; each once, in chunks of any length. Blocks. Memory stays flat; the folder of `to` needs room for the
+    increments too. `to` is written completely or not at all. Raises OSError, and StreamInvalid if a part is damaged,
+    missing or of another epoch.
+    """
+    with open_scratch(to.parent) as scratch, saving(to) as file:
+        increments_chain = _Chain(scratch)
+        for number, chunks in enumerate(increments, 1):
+            try:
+                increments_chain.add(chunks)
+            except StreamInvalid as error:
+                raise StreamInvalid(f"increment {number}: {error}") from error
+        head, full = _peek(full)
+        header, first, end = read_header(head), increments_chain.first, increments_chain.end
+        if first is not None and first.epoch != header.history_id.hex():
+            raise StreamInvalid("the full backup and the increments are of different epochs")
+        if first is None or end is None or end.position.index <= header.position.index:
+            label = read_label(head)
+            return _copy(full, file, (label and label.complete_s) or 0.0)
+        if first.revision > header.revision or not increments_chain.has_reset:
+            raise StreamInvalid(
+                f"an increment is missing between the full backup (revision {header.revision}) and increment 1"
+            )
+        return _Merge(scratch, end, file).write(full)
+
+
+class _Chain:
+    """Checks that increments follow each other, and collects their rows."""
+
+    def __init__(self, scratch: Scratch) -> None:
+        self._scratch = scratch
+        self.first: BackupPosition | None = None
+        """Where the first increment begins."""
+        self.end: End | None = None
+        self.has_reset = False
+
+    def add(self, chunks: Iterable[bytes]) -> None:
+        frames = read_frames(chunks)
+        begin, is_reset, last = next(frames), False, self.end.position if self.end else None
+        assert isinstance(begin, Begin)
+        after = begin.after
+        self.first = self.first or after
+        for frame in frames:
+            if isinstance(frame, Rows):
+                self._scratch.add(frame)
+                is_reset = is_reset or frame.is_reset
+            elif isinstance(frame, End):
+                self._scratch.keep(row for row in frame.rows if _is_time(*row[:2]))
+                self.end = frame
+        self.has_reset = self.has_reset or is_reset
+        if last is None or self.end is None:
+            return
+        if after.epoch != last.epoch:
+            raise StreamInvalid("it is of another epoch than the increment before it")
+        if self.end.position.index < last.index:
+            raise StreamInvalid("it is older than the increment before it")
+        if after.revision > last.revision or not (is_reset or after.index == last.index):
+            raise StreamInvalid(
+                f"it begins at revision {after.revision} (index {after.index}), but the one before it ends at "
+                f"revision {last.revision} (index {last.index}): an increment is missing"
+            )
+
+
+class _Merge:
+    """Writes the tables of the merged backup in a snapshot's order."""
+
+    def __init__(self, scratch: Scratch, end: End, file: BinaryIO) -> None:
+        self._scratch = scratch
+        self._cut = end.position
+        self._file = file
+        self._recount = Recount()
+        scratch.keep(end.rows)
+        scratch.keep_unversioned()
+        self._meta = meta_from(dict(scratch.kept("meta", end=TIMES_START)))
+
+    def write(self, full: Iterable[bytes]) -> BackupPosition:
+        tables = _Tables(full)
+        self._file.write(bytes(HEAD.size))
+        state_at = self._write_meta(tables.rows("meta"))
+        self._write("members", self._scratch.kept("members"))
+        self._write("kv", self._noting_leases(_overlay(tables.rows("kv"), self._scratch.records())))
+        self._write("lease", self._leases(tables.rows("lease")))
+        self._write("lease_keys", self._scratch.kept("lease_keys"))
+        tables.finish()
+        self._finish(state_at)
+        return self._cut
+
+    def _write_meta(self, old: Iterable[Row]) -> int:
+        """Returns the offset of the state's row, whose counters are known only at the end."""
+        scratch, meta = self._scratch, self._meta
+        scratch.keep(("meta", key, row) for key, row in old if _is_time("meta", key))
+        if names := dict(scratch.kept("meta", USERS_KEY, USERS_KEY + b"\0")).get(USERS_KEY):
+            scratch.keep([("meta", USERS_KEY, join_names(names, [row for _name, row in scratch.kept(NAMES)]))])
+        time_s = int(self._cut.complete_s)
+        scratch.keep([("meta", LABEL_KEY, encode_label(meta.identity.history_id, Label(time_s, time_s)))])
+        self._write("meta", scratch.kept("meta", end=STATE_KEY))
+        state_at = self._file.tell() + ROW.size + len(STATE_KEY)
+        trimmed = meta.state.compacted if meta.state.compacted > meta.identity.base_revision else 0  # like apply
+        self._write("meta", scratch.kept("meta", STATE_KEY, TIMES_START))
+        self._write("meta", scratch.kept("meta", TIMES_START + trimmed.to_bytes(8, "big")))
+        return state_at
+
+    def _noting_leases(self, records: Iterable[Row]) -> Iterator[Row]:
+        for key, record in records:
+            if (lease := record[LEASE_OF_RECORD]) != NO_LEASE:
+                self._scratch.keep([("lease_keys", lease + user_key(key), _NOTHING)])
+            yield key, record
+
+    def _leases(self, old: Iterable[Row]) -> Iterator[Row]:
+        """Yield all leases as if they had just been renewed."""
+        scratch, meta = self._scratch, self._meta
+        scratch.keep_own_leases()
+        scratch.keep_used_leases((key, row) for key, row in old if is_own(row))
+        for key, row in scratch.kept("lease"):
+            ttl_ms = given_ms(decode_lease(row).ttl_ms)
+            yield key, with_expiry(row, expiry_ms(meta.state, ttl_ms, meta.settings["tick_ms"]))
+
+    def _write(self, table: str, rows: Iterable[Row]) -> None:
+        rows, number, pack = iter(rows), TABLES.index(table), ROW.pack
+        while some := [*islice(rows, ROWS_AT_ONCE)]:
+            self._recount.add(table, some)
+            self._file.write(b"".join([pack(number, len(key), len(row)) + key + row for key, row in some]))
+
+    def _finish(self, state_at: int) -> None:
+        file, meta, counted = self._file, self._meta, self._recount.counted
+        state = meta.state
+        state.compacted, state.dedupe_keys, state.dedupe_bytes = state.revision, 0, 0
+        state.aux_rows, state.aux_bytes = counted.aux_rows, counted.aux_bytes
+        state.local_digest = counted.local_digest & DIGEST_MASK
+        _check(self._recount, meta)
+        if position_of(meta, add_ids(self._scratch.ids()), self._cut.complete_s) != self._cut:
+            raise StreamInvalid("the merged names, leases and settings do not have the digest of the last increment")
+        length_bytes = file.tell() + END.size
+        file.seek(state_at)
+        file.write(state.encode())
+        file.seek(0)
+        file.write(encode_header(meta, length_bytes))
+        file.seek(length_bytes - END.size)
+        file.flush()
+        checksum = xxhash.xxh3_64()
+        for chunk in chunks_of(Path(file.name)):
+            checksum.update(chunk)
+        file.write(END.pack(END_MARK, checksum.intdigest()))
+
+
+class _Tables:
+    """The rows of the full backup, for a reader that asks for its tables in order."""
+
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._batches = _read_full(chunks)
+        self._batch = next(self._batches, None)
+
+    def rows(self, table: str) -> Iterator[Row]:
+        while self._batch is not None and TABLES.index(self._batch[0]) <= TABLES.index(table):
+            if self._batch[0] == table:
+                yield from self._batch[1]
+            self._batch = next(self._batches, None)
+
+    def finish(self) -> None:
+        """Read the rest, for the checksum."""
+        for _batch in self._batches:
+            pass
+
+
+def _copy(full: Iterable[bytes], file: BinaryIO, complete_s: float) -> BackupPosition:
+    """Copy a full backup, and check it as a merged one is."""
+
+    def written() -> Iterator[bytes]:
+        for chunk in full:
+            file.write(chunk)
+            yield chunk
+
+    recount, ids_sum = Recount(), 0
+    found: dict[bytes, bytes] = {}
+    for table, rows in _read_full(written()):
+        if table != "changes":
+            recount.add(table, rows)
+        if table == "meta":
+            found.update(row for row in rows if row[0] < TIMES_START)
+        ids_sum += add_ids(map(row_id, unversioned_in(table, rows)))
+    _check(recount, meta := meta_from(found))
+    return position_of(meta, ids_sum, complete_s)
+
+
+def _overlay(old: Iterable[Row], changed: Iterator[tuple[bytes, bytes | None]]) -> Iterator[Row]:
+    """Replace, insert and delete (None) rows. Both inputs are in order."""
+    change = next(changed, None)
+    for row in chain(old, [_AFTER_ALL]):
+        while change is not None and change[0] < row[0]:
+            if change[1] is not None:
+                yield change[0], change[1]
+            change = next(changed, None)
+        if row is not _AFTER_ALL and (change is None or change[0] != row[0]):
+            yield row
+
+
+def _read_full(chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Row]]]:
+    try:
+        yield from read_rows(chunks)
+    except StreamInvalid as error:
+        raise StreamInvalid(f"the full backup: {error}") from error
+
+
+def _check(recount: Recount, meta: Meta) -> None:
+    if difference := next(recount.differences(meta.state), None):
+        raise StreamInvalid(
+            f"the rows are not those that the store had at revision {meta.state.revision}: {difference}"
+        )
+
+
+def _peek(chunks: Iterable[bytes]) -> tuple[bytes, Iterator[bytes]]:
+    """Return the beginning of a backup, with its label, and all its chunks."""
+    chunks, head = iter(chunks), b""
+    while len(head) < LABEL_BYTES_MAX and (chunk := next(chunks, None)) is not None:
+        head += chunk
+    return head, chain([head], chunks)
+
+
+def _is_time(table: str, key: bytes) -> bool:
+    return table == "meta" and TIMES_START <= key < TIMES_END

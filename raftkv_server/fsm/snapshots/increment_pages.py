@@ -1,0 +1,142 @@
+"""Reads the next page of an increment from a view of the store. It keeps no state: each request brings its own.
+
+The history only says which keys changed; their rows are the newest ones. Pages come from different views, but a key
+that changes again is in a later page. So once a page reaches the end of the history, all pages together are exactly
+the state of its view, and the increment may be cut there.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from raftkv_core.commands.records import CHANGE_HEAD, CHANGE_KEY, KEY_PREFIX, change_key, changed_key
+from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_core.limits import LONG_KEY_BYTES_MAX
+from raftkv_server.fsm.snapshots.increments import End, Rows, TableRow, encode_frame
+from raftkv_server.fsm.snapshots.unversioned import add_ids, is_own, position_of, read_unversioned, row_id
+from raftkv_server.fsm.storage.meta import ENGINE_KEY, STATE_KEY, TIMES_END, TIMES_START, Meta, read_meta
+
+__all__ = ["LEASE_OF_RECORD", "NO_LEASE", "Page", "PageRequest", "contents_of", "decode_request", "read_page"]
+
+PAGE_BYTES: Final = 4 << 20
+"""Size of the rows after which a page ends."""
+PAGE_CHANGES: Final = 4_096
+ROWS_AT_ONCE: Final = 16
+"""Few, as each may have megabytes."""
+TIMES_MAX: Final = 100_000
+"""An increment that covers more busy seconds lacks the times of the oldest."""
+
+LEASE_OF_RECORD: Final = slice(26, 34)
+"""The place of the lease in `RECORD_HEAD`. These bytes are its key in the table `lease`."""
+NO_LEASE: Final = bytes(8)
+_CHANGES_END: Final = b"\xff" * CHANGE_KEY.size
+
+
+class PageRequest(msgspec.Struct, array_like=True):
+    epoch: str
+    cursor: bytes | None
+    """The first change that the follower lacks. None asks only for the `end`."""
+    cut: bool = False
+    """Whether to end the increment if this page can complete it. The read is then linearizable."""
+    known: set[bytes] = set()
+    """For a cut: the ids of the unversioned rows that the follower has."""
+    idle_digest: str = ""
+    """For a cut: if no key changed and this is the `rows_digest`, no rows are wanted."""
+    times_from: int = 0
+    """For a cut: the revision from which on the times are wanted."""
+
+
+class Page(msgspec.Struct, array_like=True):
+    """Has no rows if the epoch is another one, or the cursor is compacted."""
+
+    epoch: str
+    compacted: int
+    contents: list[int]
+    """See `contents_of`."""
+    cursor: bytes = b""
+    frame: bytes = b""
+    """Encoded `Rows`; b"" if there are none."""
+    added: list[bytes] = []
+    removed: list[bytes] = []
+    has_more: bool = False
+    end: End | None = None
+
+
+decode_request: Final = msgspec.msgpack.Decoder(PageRequest).decode
+
+
+def contents_of(meta: Meta) -> list[int]:
+    """Return numbers that are equal in two views of an epoch only if their keys and unversioned rows are."""
+    state = meta.state
+    return [meta.digest, state.local_digest, state.form, state.sizes, state.sealed_index]
+
+
+def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
+    """Return the encoded `Page`. It may take long, so run it in a thread."""
+    meta = read_meta(txn)
+    if not meta.identity.history_id:
+        raise Unavailable("this node has none of the cluster's data yet; retry later", code="no_data")
+    page = Page(meta.identity.history_id.hex(), meta.state.compacted, contents_of(meta))
+    if request.cursor is None:
+        page.end = End(position_of(meta, add_ids(map(row_id, read_unversioned(txn)))), [])
+    elif page.epoch == request.epoch and CHANGE_KEY.unpack(request.cursor)[0] > page.compacted:
+        rows = Rows()
+        rest = _add_keys(txn, request.cursor, rows)
+        page.has_more = rest is not None
+        page.cursor = rest or max(request.cursor, change_key(meta.state.revision + 1, 0))
+        if request.cut and not page.has_more:
+            page.end = _add_unversioned(txn, meta, request, rows)
+            page.added, page.removed, page.has_more = [*rows.added], rows.removed, page.end is None
+        if rows != Rows():
+            page.frame = encode_frame(rows)
+    return msgspec.msgpack.encode(page)
+
+
+def _add_keys(txn: ReadTransaction, cursor: bytes, rows: Rows) -> bytes | None:
+    """Add the keys that changed from `cursor` on. Returns the first change that did not fit; None if all did."""
+    changes = txn.scan_heads("changes", cursor, _CHANGES_END, CHANGE_HEAD.size + LONG_KEY_BYTES_MAX)
+    changed = [(KEY_PREFIX + changed_key(head), at) for at, head in islice(changes, PAGE_CHANGES)]
+    rest = next((at for at, _head in changes), None)
+    keys, size = [*dict(changed)], 0  # in the order of their first changes
+    for first in range(0, len(keys), ROWS_AT_ONCE):
+        if size >= PAGE_BYTES:
+            rest = next(at for key, at in changed if key == keys[first])
+            del keys[first:]
+            break
+        found = txn.get_many("kv", keys[first : first + ROWS_AT_ONCE])
+        rows.records.update(found)
+        size += sum(map(len, found.values()))
+    if len(rows.records) < len(keys):
+        rows.deleted = [key for key in keys if key not in rows.records]
+    leased = {key: lease for key, record in rows.records.items() if (lease := record[LEASE_OF_RECORD]) != NO_LEASE}
+    leases = txn.get_many("lease", [*set(leased.values())])
+    rows.own_leases = {key: leases[lease] for key, lease in leased.items() if is_own(leases[lease])}
+    return rest
+
+
+def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, rows: Rows) -> End | None:
+    """Add the unversioned rows that the follower lacks, and name those that are gone. Returns None if some did not
+    fit."""
+    ids: set[bytes] = set()
+    added: dict[bytes, TableRow] = {}
+    size = 0
+    for row in read_unversioned(txn):
+        ids.add(each := row_id(row))
+        if size < PAGE_BYTES and each not in request.known:
+            added[each] = row
+            size += len(each) + sum(map(len, row))
+    position = position_of(meta, add_ids(ids))
+    if position.rows_digest == request.idle_digest and not (rows.records or rows.deleted):
+        return End(position, [])
+    rows.is_reset, rows.added, rows.removed = not request.known, added, [*request.known - ids]
+    if len(request.known) + len(added) - len(rows.removed) < len(ids):
+        return None
+    own = txn.get_many("meta", [ENGINE_KEY, STATE_KEY]).items()
+    first_time = TIMES_START + request.times_from.to_bytes(8, "big")
+    times = txn.scan("meta", first_time, TIMES_END, reverse=True, limit=TIMES_MAX)
+    members = [("members", key, row) for key, row in txn.scan("members")]
+    return End(position, [("meta", key, row) for key, row in (*own, *times)] + members)

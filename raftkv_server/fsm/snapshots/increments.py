@@ -1,0 +1,132 @@
+"""The format of increments: what changed in a store between two cuts. `raftkv_server/backups/DESIGN.md` explains it.
+
+An increment is the magic `RAFTKVIN`, its format (u16), and frames: a `Begin`, any number of `Rows`, and an `End`. A
+frame is its length (u32), the xxh3-64 of its content (u64), and the content as msgpack.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from struct import Struct
+from typing import Final
+
+import msgspec
+import xxhash
+
+from raftkv_core.errors import StreamInvalid
+
+__all__ = ["BackupPosition", "Begin", "End", "Rows", "TableRow", "begin_increment", "encode_frame", "read_frames"]
+
+INCREMENT_FORMAT: Final = 1
+FRAME_BYTES_MAX: Final = 128 << 20
+
+_MAGIC: Final = b"RAFTKVIN"
+_HEAD: Final = Struct(">8sH")
+_FRAME: Final = Struct(">IQ")
+
+TableRow = tuple[str, bytes, bytes]
+"""Table, key and row."""
+
+
+class BackupPosition(msgspec.Struct, frozen=True):
+    """The state that a full backup or an increment ends with. It means the same on every member, and holds no key
+    names or values. Ids and digests are hexadecimal."""
+
+    cluster_id: str
+    epoch: str
+    index: int
+    """The last log entry that it includes. It orders the positions of one epoch."""
+    revision: int
+    keys: int
+    keys_digest: str
+    rows_digest: str
+    """The digest of names, granted leases, settings and quotas; "" if a full backup could not tell it."""
+    complete_s: float
+    """It has every write that was acknowledged before this time, in seconds since 1970; 0 if that is unknown."""
+
+
+class Begin(msgspec.Struct, tag=1, array_like=True):
+    after: BackupPosition
+
+
+class Rows(msgspec.Struct, tag=2, array_like=True):
+    """Rows as they were at some time up to the cut. A row that changed afterwards comes again in a later frame."""
+
+    records: dict[bytes, bytes] = {}
+    """Rows of `kv`."""
+    deleted: list[bytes] = []
+    own_leases: dict[bytes, bytes] = {}
+    """For each of `records` that has a lease of its own, that lease's row."""
+    is_reset: bool = False
+    """Whether the unversioned rows of all earlier frames and increments are void."""
+    added: dict[bytes, TableRow] = {}
+    """Unversioned rows (`unversioned.py`), by their ids."""
+    removed: list[bytes] = []
+
+
+class End(msgspec.Struct, tag=3, array_like=True):
+    position: BackupPosition
+    rows: list[TableRow]
+    """The rows that change without being a reason for an increment: state, members, and the newest times."""
+
+
+_DECODER: Final[msgspec.msgpack.Decoder[Begin | Rows | End]] = msgspec.msgpack.Decoder(Begin | Rows | End)
+
+
+def begin_increment(after: BackupPosition) -> bytes:
+    """Return the first bytes of an increment."""
+    return _HEAD.pack(_MAGIC, INCREMENT_FORMAT) + encode_frame(Begin(after))
+
+
+def encode_frame(frame: Begin | Rows | End) -> bytes:
+    content = msgspec.msgpack.encode(frame)
+    return _FRAME.pack(len(content), xxhash.xxh3_64_intdigest(content)) + content
+
+
+def read_frames(chunks: Iterable[bytes]) -> Iterator[Begin | Rows | End]:
+    """Yield the frames of one increment, from chunks of any length. Raises StreamInvalid."""
+    source = _Source(chunks)
+    magic, form = _HEAD.unpack(source.take(_HEAD.size))
+    if magic != _MAGIC:
+        raise StreamInvalid("this is no RaftKV increment: its first bytes are wrong")
+    if form != INCREMENT_FORMAT:
+        raise StreamInvalid(f"it has format {form}, and this release reads {INCREMENT_FORMAT}: upgrade raftkv")
+    frame = None
+    while not isinstance(frame, End):
+        is_first, frame = frame is None, _read_frame(source)
+        if isinstance(frame, Begin) != is_first:
+            raise StreamInvalid("it is damaged: its frames are out of order")
+        yield frame
+    if source.fill(1):
+        raise StreamInvalid("it is damaged: more bytes follow its end")
+
+
+def _read_frame(source: _Source) -> Begin | Rows | End:
+    length, checksum = _FRAME.unpack(source.take(_FRAME.size))
+    if length > FRAME_BYTES_MAX or xxhash.xxh3_64_intdigest(content := source.take(length)) != checksum:
+        raise StreamInvalid("it is damaged: a checksum does not match")
+    try:
+        return _DECODER.decode(content)
+    except msgspec.MsgspecError as error:
+        raise StreamInvalid("it has a frame that this release cannot read: upgrade raftkv") from error
+
+
+class _Source:
+    """Reads exact numbers of bytes from chunks."""
+
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._chunks = iter(chunks)
+        self._buffer = bytearray()
+
+    def fill(self, size: int) -> bool:
+        """Return whether there are `size` more bytes."""
+        while len(self._buffer) < size and (chunk := next(self._chunks, None)) is not None:
+            self._buffer += chunk
+        return len(self._buffer) >= size
+
+    def take(self, size: int) -> bytearray:
+        if not self.fill(size):
+            raise StreamInvalid("it is cut short")
+        taken = self._buffer[:size]
+        del self._buffer[:size]
+        return taken

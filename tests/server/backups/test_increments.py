@@ -1,0 +1,251 @@
+"""What increments contain, when there are none, and what a merge refuses."""
+
+import asyncio
+import time
+import tracemalloc
+
+import msgspec
+import pytest
+
+from raftkv_core import commands as c
+from raftkv_core.errors import StreamInvalid, Unavailable
+from raftkv_server.backups import BackupGap, Follower, merge_backup, verify_backup
+from raftkv_server.backups import follower as follower_module
+from raftkv_server.fsm.snapshots import increment_pages
+from raftkv_server.fsm.snapshots.epochs import base_revision, begin_new_epoch
+from raftkv_server.fsm.snapshots.labels import read_label
+from raftkv_server.fsm.storage import reads
+from raftkv_server.fsm.times import time_of
+from tests.server.backups.following import DrivenStore, promised, take_full, take_increment
+from tests.server.fsm.harness import Node, genesis
+
+TOKEN = b"t" * 32
+OTHER_EPOCH = b"e" * 16
+
+
+def do(node, *commands, **options):
+    outcomes = node.do(*commands, **options)
+    assert [outcome.status for outcome in outcomes] == [0] * len(commands), outcomes
+
+
+async def begin(store):
+    follower = Follower(store)
+    _position, full = await take_full(follower)
+    return follower, full
+
+
+def merged(tmp_path, full, *increments):
+    merge_backup([full], [[each] for each in increments], tmp_path / "merged")
+    return (tmp_path / "merged").read_bytes()
+
+
+def restored(node, backup):
+    """Return a node in a new epoch on the backup's data."""
+    new = Node(node.storages)
+    new.install(backup)
+    with new.storage.write() as txn:
+        begin_new_epoch(txn)
+        txn.commit()
+    new.machine.reload()
+    base = base_revision(new.machine.revision, new.machine.identity, time.time())
+    do(new, genesis(history=OTHER_EPOCH, base_revision=base, base=new.machine.state.base))
+    new.commit()
+    return new
+
+
+async def test_an_idle_store_yields_nothing(node, store):
+    """The node's own entries and keep-alives are no changes, right after a full backup and for a new leader too."""
+    do(node, c.format_5(), c.lease_grant(7, 5_000), c.put(b"a", b"1", lease=7), c.put(b"b", b"", lease=8, ttl_ms=900))
+    follower, _full = await begin(store)
+    before = follower.position
+    do(node, c.tick(1, 1_000), c.lease_keepalive([7, 8]), c.time(0, 2, 5), c.report("n1", [5], low_space=False))
+    do(node, c.check("n1", 1_024, (1, 2)), c.compact(2), c.delete(b"nothing", idempotency_key=b"i"))
+    assert await take_increment(follower) == b""
+    assert await take_increment(Follower(store, before)) == b""
+    assert follower.position.index == before.index
+    assert follower.position.complete_s > before.complete_s
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        c.name_remove("red", token_id=TOKEN[:4]),
+        c.name_add("red", ["a*"]),
+        c.settings({"tick_ms": 500}),
+        c.lease_grant(8, 1_000),
+        c.lease_revoke(7),
+        c.format_6(),
+    ],
+    ids=["revoked token", "rule", "setting", "lease", "end of a lease", "format"],
+)
+async def test_a_change_without_a_revision_is_an_increment(node, store, tmp_path, command):
+    """It is in the merged backup, although no key changed."""
+    do(node, c.format_5(), c.name_add("red", digest=TOKEN), c.lease_grant(7, 1_000))
+    follower, full = await begin(store)
+    do(node, command)
+    result = promised(merged(tmp_path, full, await take_increment(follower)))
+    assert result == promised(node.stream()) != promised(full)
+
+
+async def test_what_was_undone_around_a_full_backup_stays_undone(node, store, tmp_path):
+    """The store is as at the last cut again, but the full backup between has the lease."""
+    follower, _first = await begin(store)
+    do(node, c.lease_grant(7, 1_000))
+    _position, full = await take_full(follower)
+    do(node, c.lease_revoke(7))
+    assert promised(merged(tmp_path, full, await take_increment(follower)))["lease"] == {}
+
+
+async def test_many_leases_and_names_do_not_make_increments_large(node, store, tmp_path):
+    """Only the first increment has them all, however often they are renewed."""
+    leases = range(1, 251)
+    do(node, *(c.lease_grant(lease, 5_000) for lease in leases))
+    do(node, *(c.name_add(f"n{n}") for n in range(100)))
+    do(node, *(c.put(b"%d" % lease, b"", lease=lease + 1_000, ttl_ms=5_000) for lease in leases))
+    follower, full = await begin(store)
+    do(node, c.put(b"a", b""))
+    first = await take_increment(follower)
+    do(node, c.tick(1, 1_000), c.lease_keepalive([*leases]), c.lease_revoke(5), c.name_add("new"), c.delete(b"9"))
+    second = await take_increment(follower)
+    assert len(second) < 1_000 < 10_000 < len(first)
+    assert promised(merged(tmp_path, full, first, second)) == promised(node.stream())
+
+
+async def test_memory_is_bounded_however_much_changed(node, store, tmp_path, monkeypatch):
+    """Neither the follower nor the merge holds an increment."""
+    monkeypatch.setattr(increment_pages, "PAGE_BYTES", 1 << 16)
+    follower, full = await begin(store)
+    for number in range(40):
+        do(node, *(c.put(b"%d/%d" % (number, each), bytes(20_000)) for each in range(10)))
+    node.commit()
+    tracemalloc.start()
+    try:
+        with (tmp_path / "increment").open("w+b") as file:
+            async for chunk in follower.increment(0):
+                file.write(chunk)
+            file.seek(0)
+            position = merge_backup([full], [iter(lambda: file.read(1 << 16), b"")], tmp_path / "merged")
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert (position, position.keys) == (follower.position, 400)
+    assert peak < 4 << 20  # half of the data
+
+
+async def test_following_outruns_a_short_history(node, store, tmp_path, monkeypatch):
+    """An increment may cover more revisions than the store keeps, and waits for a node that is away."""
+    monkeypatch.setattr(follower_module, "POLL_INTERVAL_S", 0)
+    do(node, c.settings({"history_revisions": 2}))
+    follower, full = await begin(store)
+    loop, reads_done = asyncio.get_running_loop(), []
+    began = loop.time()
+
+    def write_or_fail():
+        reads_done.append(1)
+        if len(reads_done) % 3 == 0:
+            raise Unavailable("the node is down")
+        do(node, c.put(b"%d" % len(reads_done), b""))
+
+    store.meanwhile = write_or_fail
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "time", lambda: began + len(reads_done))
+        increment = await take_increment(follower, 19.5)
+    assert follower.position.revision > 10
+    assert promised(merged(tmp_path, full, increment)) == promised(node.stream())
+
+
+async def test_a_gap_is_an_error(node, store):
+    """After a compaction or in another epoch, nothing is passed over in silence."""
+    do(node, c.put(b"a", b""))
+    follower, full = await begin(store)
+    do(node, c.put(b"b", b""), c.delete(b"a"), c.compact(2))
+    with pytest.raises(BackupGap, match="revisions 2 to 2 were compacted") as gap:
+        await take_increment(follower)
+    assert gap.value.reason == "compacted"
+    with restored(node, full) as new, pytest.raises(BackupGap, match="was restored") as gap:
+        await take_increment(Follower(DrivenStore(new), follower.position))
+    assert gap.value.reason == "epoch"
+
+
+async def test_after_a_restore_leases_end_and_tokens_are_new(node, store, tmp_path):
+    """A lock from an increment gets its whole time and then ends, and no lost revision is used again."""
+    do(node, c.format_5(), c.put(b"old", b"", lease=6, ttl_ms=2_000))
+    follower, full = await begin(store)
+    do(node, c.lease_grant(7, 2_000), c.put(b"lock", b"", lease=7), c.put(b"own", b"", lease=8, ttl_ms=2_000))
+    do(node, c.time(0, 3, 1_234), *[c.tick(1, 1_000)] * 2)
+    backup = merged(tmp_path, full, await take_increment(follower))
+    do(node, c.put(b"lost", b""))
+    assert read_label(backup).complete_s == int(follower.position.complete_s)
+    with restored(node, backup) as new:
+        assert new.machine.revision > node.machine.revision
+        with new.storage.read() as txn:
+            assert time_of(txn, 3) == 1_234
+        left = []
+        for _second in range(4):
+            do(new, c.tick(1, 1_000), history=OTHER_EPOCH)
+            for lease, expiry in new.machine.leases.due(10):
+                do(new, c.expire(lease, expiry), history=OTHER_EPOCH)
+            new.commit()
+            with new.storage.read() as txn:
+                left.append(len(reads.range_rows(txn, b"", None)[0]))
+        assert left == [3, 3, 3, 0]
+
+
+async def test_a_merge_names_what_is_wrong_and_writes_nothing(node, store, tmp_path):
+    """Missing, swapped, damaged and foreign parts are refused."""
+    do(node, c.put(b"kept", b"in the full backup"))
+    follower, full = await begin(store)
+    parts = []
+    for command in (c.put(b"a", b""), c.name_add("red"), c.put(b"b", b"")):
+        do(node, command)
+        parts.append(await take_increment(follower))
+    one, two, three = parts
+    with restored(node, full) as new:
+        _follower, foreign = await begin(DrivenStore(new))
+    folder = tmp_path / "out"
+    folder.mkdir()
+    for given, said in [
+        ((full, one, three), "increment 2: .* an increment is missing"),
+        ((full, two, three), "missing between the full backup"),
+        ((full, one, two, one), "increment 3: it is older"),
+        ((full, one, two[:-1]), "increment 2: it is cut short"),
+        ((full, one + two), "increment 1: .* more bytes follow"),
+        ((full, one[:-1] + bytes([one[-1] ^ 1])), "increment 1: .* checksum"),
+        ((full, full), "increment 1: this is no RaftKV increment"),
+        ((full, one[:9] + b"\x02" + one[10:]), "increment 1: it has format 2"),
+        ((full[:-1], one), "the full backup: .* cut short"),
+        ((full.replace(b"in the", b"IN THE"), one), "the full backup: .* checksum"),
+        ((full.replace(b"in the", b"IN THE"),), "the full backup: .* checksum"),
+        ((foreign, one), "different epochs"),
+    ]:
+        with pytest.raises(StreamInvalid, match=said):
+            merged(folder, *given)
+        assert [*folder.iterdir()] == []
+
+
+async def test_a_merge_checks_its_result(node, store, tmp_path):
+    """A full backup with other keys, under the same epoch and revision, does not give the digest of the cut."""
+    with Node(node.storages) as twin:
+        twin.begin()
+        do(twin, c.put(b"a", b"2"))
+        _follower, other = await begin(DrivenStore(twin))
+    do(node, c.put(b"a", b"1"))
+    follower, _full = await begin(store)
+    do(node, c.put(b"b", b""))
+    with pytest.raises(StreamInvalid, match="not those that the store had at revision 2"):
+        merged(tmp_path, other, await take_increment(follower))
+
+
+@pytest.mark.lmdb
+async def test_verify_restores_and_finds_the_position(node, store, tmp_path):
+    """The restored rows have the digests that were recorded at the cut; a damaged file has none."""
+    follower, full = await begin(store)
+    do(node, c.put(b"a", b"the value"), c.name_add("red"), c.lease_grant(7, 1_000))
+    backup, cut = merged(tmp_path, full, await take_increment(follower)), follower.position
+    for name in ("good", "bad"):
+        (tmp_path / name).mkdir()
+    found = verify_backup(tmp_path / "merged", tmp_path / "good")
+    assert found == msgspec.structs.replace(cut, complete_s=int(cut.complete_s))
+    (tmp_path / "merged").write_bytes(backup.replace(b"the value", b"THE VALUE"))
+    with pytest.raises(StreamInvalid, match="checksum"):
+        verify_backup(tmp_path / "merged", tmp_path / "bad")
