@@ -152,6 +152,10 @@ ROUTES = [
     ("http", "GET", "/v1/status"),
     ("http", "GET", "/v1/members"),
     ("http", "GET", "/v1/cluster"),
+    ("http", "GET", "/v1/quotas"),
+    ("http", "PUT", "/v1/quotas?prefix=a"),
+    ("http", "DELETE", "/v1/quotas?prefix=a"),
+    ("http", "GET", "/v1/usage"),
     ("http", "GET", "/v1/whoami"),
     ("http", "GET", "/metrics"),
     ("http", "GET", "/version"),
@@ -178,6 +182,7 @@ ROUTES = [
     ("management", "POST", "/v1/names/a"),
     ("management", "DELETE", "/v1/names/a"),
     ("management", "GET", "/v1/can"),
+    ("management", "GET", "/v1/cluster"),
     ("management", "GET", "/status"),
 ]
 """All routes but the health checks. A test below compares the list with the served routes."""

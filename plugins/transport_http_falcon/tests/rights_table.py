@@ -96,6 +96,7 @@ ROWS = {
     "management GET /v1/names": Row("admin", "/v1/names"),
     "management POST /v1/names/{caller}": Row("admin", "/v1/names/TEAM", {"admin": True}),
     "management DELETE /v1/names/{caller}": Row("admin", "/v1/names/TEAM"),
+    "management GET /v1/cluster": Row("metrics", "/v1/cluster"),
     "management GET /v1/can": Row("admin", "/v1/can?name=TEAM&right=admin"),
     "management GET /openapi.json": Row("token", "/openapi.json"),
     "management GET /status": Row("token", "/status"),

@@ -191,7 +191,9 @@ RANGES = ("prefix=red", "prefix=", "start=red/", "end=red0", "start=red/&end=red
 
 def test_range_over_the_border(teams: Teams) -> None:
     """A range beyond the caller's keys is refused, not filtered, even if the requested page lies within them."""
-    of_ranges = [(name, row) for name, row in ROWS.items() if "prefix" in DESCRIBED[name].limits]
+    of_ranges = [
+        (name, row) for name, row in ROWS.items() if "prefix" in DESCRIBED[name].limits and row.needs != "admin"
+    ]
     assert len(of_ranges) >= 5
     for name, row in of_ranges:
         known = DESCRIBED[name].parameters

@@ -15,7 +15,6 @@ import pytest
 
 from raftkv_client.cli.cluster import members as members_module
 from raftkv_client.cli.cluster import newcomer
-from raftkv_client.health.survey import Survey
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus
 from raftkv_server.cli import main
@@ -126,9 +125,9 @@ def test_a_long_copy_is_waited_for_and_shown_in_few_lines(
     cluster.append(MemberStatus("node4", "d:8088", "learner", reachable=True, match_index=0, lag=1_234))
     failures, clock = [Unavailable("node4 did not catch up in time")], SimpleNamespace(now=0.0)
 
-    def copy_to(_survey: Survey, node_id: str) -> dict[str, Any]:
-        copy["done_bytes"] = served.looks << 20
-        return {**copy, "node_id": node_id, "lacking_bytes": 0}
+    async def statuses() -> dict[str, dict[str, Any]]:
+        copies = [{**copy, "done_bytes": served.looks << 20, "lacking_bytes": 0}]
+        return {"node1": {**await served.store.status(), "copies": copies}}
 
     async def look_often() -> None:
         looks = served.looks
@@ -146,9 +145,7 @@ def test_a_long_copy_is_waited_for_and_shown_in_few_lines(
     for module in (members_module, newcomer):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=lambda _seconds: None))
     monkeypatch.setattr(newcomer, "_POLL_INTERVAL_S", 0.001)
-    monkeypatch.setattr(newcomer, "ask_node", lambda _db: Survey("node1", {}, []))
-    monkeypatch.setattr(newcomer, "copy_to", copy_to)
-    served.store.add_member = add
+    served.store.add_member, served.store.statuses = add, statuses
     result = run("add", "node4", "d:8088")
     assert (result.returncode, result.stdout) == (0, "node4 is a member\n"), result.stderr
     lines = result.stderr.splitlines()

@@ -113,6 +113,7 @@ ROUTES: Final = (
     Route("management", "/join", management.JoinResource, management.method_not_allowed),
     Route("management", "/remove", management.RemoveResource, management.method_not_allowed),
     Route("management", "/v1/members", cluster.MembersAdminResource),
+    Route("management", "/v1/cluster", monitoring.ClusterResource),
     Route("management", "/v1/leader", cluster.LeaderResource),
     Route("management", "/v1/settings", cluster.SettingsResource),
     Route("management", "/v1/upgrade", cluster.UpgradeResource),
