@@ -21,6 +21,12 @@ import (
 
 const sessionKey = "raftkv-session"
 
+// With gRPC's defaults, a stream of the store takes a system call for every 32 KiB, and wakes the node as often.
+const (
+	socketBufferBytes = 256 << 10
+	windowBytes       = 4 << 20
+)
+
 // Client calls the node: with frames for calls made with every batch, with gRPC for all others.
 type Client struct {
 	pb.StateMachineClient
@@ -48,6 +54,8 @@ func Dial(address, session string, wire *frames.Wire) (*Client, error) {
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithNoProxy(),
 		grpc.WithAuthority("raftkv"),
+		grpc.WithReadBufferSize(socketBufferBytes), grpc.WithWriteBufferSize(socketBufferBytes),
+		grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(windowBytes),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: waits, MinConnectTimeout: config.Milliseconds(1_000)}),
 		grpc.WithDefaultCallOptions(
 			grpc.MaxCallRecvMsgSize(frames.MessageBytesMax), grpc.MaxCallSendMsgSize(frames.MessageBytesMax)),

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	"google.golang.org/grpc"
 
 	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/report"
@@ -108,7 +109,7 @@ func (s *Snapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 		s.served.Store(&now)
 		s.serving.Add(-1)
 	}
-	stream, err := s.machine.Snapshot(ctx, &pb.SnapshotRequest{})
+	stream, err := s.machine.Snapshot(ctx, &pb.SnapshotRequest{}, grpc.ForceCodecV2(newChunkCodec()))
 	if err != nil {
 		end()
 		return nil, nil, fmt.Errorf("the node makes no stream: %w", err)
