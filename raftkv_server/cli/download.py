@@ -12,6 +12,7 @@ from raftkv_client.cli.asking import MOVED_URL, CliClient
 from raftkv_client.cli.failures import reported
 from raftkv_client.connections.transfers import Transfer
 from raftkv_core._util.files import saving
+from raftkv_server._util.paced_writer import PacedWriter
 from raftkv_server.fsm.snapshots.snapshot import END, END_MARK, HEAD, read_header
 from raftkv_server.node.storage.backup import Backup, Progress, read_backup
 
@@ -25,7 +26,7 @@ class _Receiver:
     """Writes a backup as it arrives, and checks its length and checksum."""
 
     def __init__(self, file: BinaryIO, progress: Progress) -> None:
-        self._file = file
+        self._file = PacedWriter(file)
         self._progress = progress
         self._checksum = xxhash.xxh3_64()
         self._rest = b""

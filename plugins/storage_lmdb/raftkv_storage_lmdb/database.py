@@ -49,7 +49,6 @@ class Database:
         *,
         create: bool = False,
         readonly: bool = False,
-        sync: bool = True,
     ) -> None:
         self._folder = folder
         self._size_max = settings.size_max
@@ -60,7 +59,7 @@ class Database:
         self._writing = False
         self._closed = False
         self._map_fixed = False
-        self._env = open_environment(folder, settings, readonly=readonly, sync=sync)
+        self._env = open_environment(folder, settings, readonly=readonly)
         try:
             with storage_errors(f"opening the tables in {folder}"):
                 self._tables = {name: self._env.open_db(name.encode(), create=create) for name in TABLES}

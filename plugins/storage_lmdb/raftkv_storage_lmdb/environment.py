@@ -32,14 +32,8 @@ _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 _TOO_LARGE_FOR_THE_SYSTEM: Final = (errno.ENOMEM, errno.EOVERFLOW, errno.EFBIG)
 
 
-def open_environment(
-    folder: Path, settings: LmdbSettings, *, readonly: bool = False, sync: bool = True
-) -> lmdb.Environment:
-    """Open the environment in `folder`, which must exist. Raises StorageError.
-
-    Use sync=False for a store that nothing uses yet, and sync it once when it is complete. A crash before that leaves
-    it unusable.
-    """
+def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = False) -> lmdb.Environment:
+    """Open the environment in `folder`, which must exist. Raises StorageError."""
     map_size = _map_size(folder, settings)
     while True:
         try:
@@ -49,7 +43,6 @@ def open_environment(
                 readonly=readonly,
                 create=False,
                 mode=0o600,
-                sync=sync,
                 metasync=settings.metasync,
                 max_readers=settings.max_readers,
                 max_dbs=len(TABLES),

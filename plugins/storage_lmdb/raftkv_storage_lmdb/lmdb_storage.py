@@ -64,7 +64,7 @@ class LmdbStorage(Storage):
             self._reserve.hold()
 
     def _create(self, folder: Path) -> None:
-        Database(folder, self._settings, create=True, sync=False).close()
+        Database(folder, self._settings, create=True).close()
 
     @classmethod
     def open_reader(cls, directory: Path, settings: LmdbSettings) -> LmdbReader:
@@ -171,12 +171,13 @@ class LmdbStorage(Storage):
 
 
 class _LmdbRestore(Restore):
-    """A restore in progress. Its commits are not synced, because nothing uses it until `activate` syncs it once."""
+    """A restore in progress. Nothing uses it before `activate`, but its commits are synced all the same: one sync of
+    gigabytes at the end would stall the log's syncs on that disk."""
 
     def __init__(self, storage: LmdbStorage) -> None:
         self._storage = storage
         folder = storage._generations.begin()
-        self._database: Database | None = Database(folder, storage._settings, create=True, sync=False)
+        self._database: Database | None = Database(folder, storage._settings, create=True)
 
     def write(self) -> WriteTransaction:
         return self._filling().write(self._storage._room)

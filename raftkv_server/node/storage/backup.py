@@ -17,6 +17,7 @@ from raftkv_core._util.files import saving
 from raftkv_core.config import Config
 from raftkv_core.errors import DataDirectoryError, StreamInvalid
 from raftkv_core.registry import Registry
+from raftkv_server._util.paced_writer import PacedWriter
 from raftkv_server.fsm.sizes import held_by
 from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
 from raftkv_server.fsm.snapshots.labels import LABEL_BYTES_MAX, Label, read_label
@@ -64,8 +65,9 @@ async def backup(
         status = partial(client.call, StatusCall(), CONNECT_WITHIN_S)
         async with open_stream(barrier, status, client.backup, stale=stale) as stream:
             with saving(to, replace=replace) as file:
+                writer = PacedWriter(file)
                 async for chunk in stream.chunks():
-                    file.write(chunk)
+                    writer.write(chunk)
                     progress(file.tell(), stream.length_bytes)
                 file.flush()
                 return read_backup(Path(file.name))

@@ -20,6 +20,7 @@ from raftkv_core.errors import StorageDamaged, StorageFull, StreamInvalid
 from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.registry import Registry
+from raftkv_server._util.paced_writer import PacedWriter
 from raftkv_server.fsm.sizes import held_by
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.node.faults import Blame
@@ -121,8 +122,9 @@ class SnapshotFile:
         with os.fdopen(descriptor, "wb", buffering=0) as file:
             # reserves all of the space, or fails before any write
             os.posix_fallocate(descriptor, 0, source.length_bytes)
+            writer = PacedWriter(file)
             for chunk in source.chunks():
-                file.write(chunk)
+                writer.write(chunk)
             os.fsync(descriptor)
 
     @property

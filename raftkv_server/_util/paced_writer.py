@@ -1,0 +1,31 @@
+"""Writes a large file without stalling other syncs on its disk.
+
+The system keeps gigabytes of written data in memory. One sync at the end sends all of it at once, and the log's
+syncs, and so all writes of clients, wait behind that.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import IO, Final
+
+__all__ = ["PacedWriter"]
+
+UNSYNCED_BYTES_MAX: Final = 16 << 20
+
+
+class PacedWriter:
+    """Syncs a file after every `UNSYNCED_BYTES_MAX`. The caller still syncs its end."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self._unsynced_bytes = 0
+
+    def write(self, data: bytes) -> None:
+        """Raises OSError."""
+        self._file.write(data)
+        self._unsynced_bytes += len(data)
+        if self._unsynced_bytes >= UNSYNCED_BYTES_MAX:
+            self._file.flush()
+            os.fdatasync(self._file.fileno())
+            self._unsynced_bytes = 0
