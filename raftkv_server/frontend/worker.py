@@ -299,6 +299,7 @@ class SharedStore(ReadingStore, WorkerStore):
                 is_unchanged=self._client.seen.is_unchanged,
             ),
             self._client.feed,
+            node_id=config.node.id,
             timeout_s=config.limits.request_timeout_s,
         )
 

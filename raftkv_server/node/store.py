@@ -82,6 +82,7 @@ class LocalStore(ReadingStore):
         super().__init__(
             ReadScheduler(StorageViews(storage), barrier.reach, notifier, floor=lambda: watched.floor),
             self._feed,
+            node_id=status.config.node.id,
             timeout_s=timeout_s,
         )
         self._watched = watched
@@ -100,6 +101,10 @@ class LocalStore(ReadingStore):
         self._leader_monitor = Monitor()
         self._told: dict[str, dict[str, Mapping[str, float]]] = {"transports": {}}
         """The metrics that each transport, and each service, reported."""
+
+    def _shows_data(self) -> bool:
+        """Storage that is not durable begins empty at each start."""
+        return not self._status.replaying() and super()._shows_data()
 
     async def get_rows(
         self, keys: Sequence[bytes], *, level: Level, timeout_s: float

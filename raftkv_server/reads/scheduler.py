@@ -5,8 +5,7 @@ barrier. The transaction must have reached the barrier's index. If it has not, b
 this process still has the old store open, the store is reopened once.
 
 A stale read must reach the node's read floor (`Store.raise_floor`), and waits for a storage commit if it does not,
-unless it reads one key that has not changed since.
-Storage that has never held the cluster's data answers none: "no such key" would not be old, but wrong.
+unless it reads one key that has not changed since. The first ones must also pass `require_data`.
 
 A stale read with a staleness limit is served at once if the newest barrier of this process is recent enough.
 Otherwise it waits for a new barrier, from which later reads benefit.
@@ -28,7 +27,7 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import ReadInfo
 from raftkv_server._util.deadlines import Deadlines
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server.fsm.storage.meta import State, read_meta, read_state
+from raftkv_server.fsm.storage.meta import State, read_state
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.reads.slow_reads import SlowReads, behind
 
@@ -74,9 +73,8 @@ class ReadScheduler:
         """`acknowledged()` returns the index that a linearizable read must see, if that is known without a barrier;
         otherwise 0. `floor()` returns the revision that a stale read must see, or None if only `ask_floor` can.
         `is_unchanged` is that of `IndexReader`."""
-        self.epoch: Callable[[], bytes] = bytes
-        """Returns the id of the history that the node applies; b"" until it has one. Set by the store."""
-        self._has_data = False
+        self.require_data: Callable[[], Awaitable[None]] | None = None
+        """Raises Unavailable until the node may answer stale reads. Set by the store; None once it has passed."""
         self._floor = floor
         self._ask_floor = ask_floor
         self._is_unchanged = is_unchanged
@@ -106,7 +104,7 @@ class ReadScheduler:
     def stale_revision(self, key: bytes, state: State) -> int:
         """Return the revision that a stale read of `key` in a view stands for, which is at least the read floor; 0 if
         the view may be too old."""
-        if (floor := self._floor()) is None or not state.revision:
+        if (floor := self._floor()) is None or not state.revision or self.require_data is not None:
             return 0
         if state.revision >= floor:
             return state.revision
@@ -114,19 +112,8 @@ class ReadScheduler:
 
     async def reach_floor(self, after: int, timeout_s: float) -> None:
         """Wait until storage shows the read floor, if that is above the revision `after`."""
-        if (floor := self._floor()) is None or floor > after or not self._has_data:
+        if (floor := self._floor()) is None or floor > after or self.require_data is not None:
             await self.run(_nothing, level="stale", min_revision=None, timeout_s=timeout_s)
-
-    def _require_data(self) -> None:
-        """Raise Unavailable unless storage shows a state of the cluster, or will with its next commit."""
-        meta, state = self.now(read_meta)
-        if not (state.revision or meta.identity.history_id or self.epoch()):
-            raise Unavailable(
-                "this node has none of the cluster's data yet: it is new, waits to be added, or has lost its disk; "
-                "ask another node",
-                code="no_data",
-            )
-        self._has_data = True
 
     async def _asked_floor(self) -> int:
         """Ask the node for the read floor. Stale reads go on while it is down."""
@@ -185,8 +172,9 @@ class ReadScheduler:
         deadline = self._loop.time() + timeout_s
         first: ReadFunction = _nothing if slow else function
         if level == "stale":
-            if not self._has_data:
-                self._require_data()
+            if self.require_data is not None:
+                await self.require_data()
+                self.require_data = None
             if (floor := self._floor()) is None:
                 floor = await self._asked_floor()
             min_revision = max(min_revision or 0, floor if revision is None else min(floor, revision))

@@ -9,20 +9,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 from raftkv_core.commands.arguments import check_bound, check_key
-from raftkv_core.errors import InvalidRequest
+from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record, Usage
-from raftkv_core.values import History, Outcome, Quota, Standing
+from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record, Store, Usage
+from raftkv_core.values import History, Outcome, Quota
 from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.quotas import read_quotas
 from raftkv_server.fsm.snapshots.increment_pages import decode_request, read_page
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.counts import RangeCounter
 from raftkv_server.fsm.storage.history import read_history
+from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.fsm.storage.usage import read_usage
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.scheduler import ReadScheduler
@@ -38,12 +39,11 @@ ResultT = TypeVar("ResultT")
 class ReadingStore:
     """Implements the reading half of a `Store` with `ReadScheduler`."""
 
-    standing: Callable[[], Standing]
-
-    def __init__(self, reading: ReadScheduler, feed: Feed, *, timeout_s: float) -> None:
+    def __init__(self, reading: ReadScheduler, feed: Feed, *, node_id: str, timeout_s: float) -> None:
         """`timeout_s` applies to requests without their own timeout."""
         self._reading = reading
-        reading.epoch = lambda: self.standing().history_id
+        reading.require_data = self._require_data
+        self._node_id = node_id
         self._feed = feed
         feed.changes = partial(self.changes, is_early=True)
         self.progress = feed.progress
@@ -269,6 +269,27 @@ class ReadingStore:
         is_early: bool = False,  # noqa: ARG002 - all watches are
     ) -> AsyncIterator[ChangesPage]:
         return self._feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s)
+
+    async def _require_data(self) -> None:
+        """Raise Unavailable while a new member is catching up: "no such key" would not be old there, but wrong."""
+        if self._shows_data():
+            return
+        whole = cast("Store", self)
+        if not (whole.standing().history_id and (status := await whole.status())["ready"]):
+            raise Unavailable(
+                "this node does not have the cluster's data yet: it is starting, waits to be added, is catching up "
+                "for the first time, or has lost its disk; ask another node",
+                code="no_data",
+            )
+        await whole.raise_floor(status["revision"])  # storage may not show it yet
+
+    def _shows_data(self) -> bool:
+        """Return whether storage holds a restored backup, or this node's first report. That follows in the log all
+        that was written before the node joined."""
+        (meta, report), state = self._reading.now(
+            lambda txn: (read_meta(txn), txn.get("members", self._node_id.encode()))
+        )
+        return report is not None or bool(state.revision and not meta.identity.history_id)
 
     def _resolve_timeout(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else timeout_s

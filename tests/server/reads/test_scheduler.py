@@ -25,6 +25,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.ipc.calls import Calls
 from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.process.datadir import DataDirectory, Layout
 from raftkv_server.reads import scheduler, slow_reads
@@ -628,6 +629,55 @@ def test_a_node_without_the_clusters_data_answers_no_stale_read(run: Run, tmp_pa
             finally:
                 await asyncio.gather(shared.close(), remote.close())
                 await node.stop()
+
+    run(work())
+
+
+@pytest.mark.parametrize("lacks", ["its report", "its replay"])
+def test_a_node_that_is_still_applying_old_entries_answers_no_stale_read(
+    run: Run, start_node: Any, config_of: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacks: str
+) -> None:
+    """It is a new member, or has begun with empty storage. Once ready, it answers with all that it has applied."""
+    if lacks == "its report":
+        monkeypatch.setattr(SpaceMonitor, "report", lambda _monitor: None)
+
+    async def work() -> None:
+        async with start_node(limits=LimitSettings(commit_delay_ms=10_000, request_timeout_s=60.0)) as node:
+            await node.store.propose(commands.put(b"old", b""))
+            await node.store.get(b"old")
+            await node.store.propose(commands.put(b"new", b""))
+            folder = tmp_path / "data"
+            shared = SharedStore(config_of(folder), Layout(folder), lambda: Opened(node.parts.storage))
+            await shared.start()
+            await shared.status()
+            stores = [node.store, shared] if lacks == "its report" else [node.store]
+            node.parts.started = lacks == "its report"
+            node.parts.lag_monitor._in_step = lacks != "its report"
+            try:
+                for store in stores:
+                    with pytest.raises(Unavailable, match="ask another node"):
+                        await store.get(b"new", level="stale")
+                node.parts.started = node.parts.lag_monitor._in_step = True
+                for store in stores:
+                    assert (await store.get(b"new" if shared in stores else b"old", level="stale"))[0]
+            finally:
+                await shared.close()
+
+    run(work())
+
+
+def test_a_member_that_has_caught_up_once_answers_without_a_leader(
+    run: Run, start_node: Any, eventually: Any
+) -> None:
+    """Also if nobody has read there before."""
+
+    async def work() -> None:
+        async with start_node() as node:
+            await eventually(lambda: node.parts.machine.members)
+            await node.store.propose(commands.put(b"a", b""))
+            await node.store.get(b"a")
+            node.parts.lag_monitor._in_step = False
+            assert (node.ready, bool((await node.store.get(b"a", level="stale"))[0])) == (False, True)
 
     run(work())
 

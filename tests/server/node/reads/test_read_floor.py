@@ -178,6 +178,7 @@ def test_a_stale_get_of_an_unchanged_key_needs_no_commit(run: Any, bench: Any) -
     async def work() -> None:
         async with bench() as at:
             store = await at.worker()
+            await store.get(b"first", level="stale")  # a worker's first one checks that the node has data
             await subscribe(store, b"a", b"b")
             await store.propose(commands.put(b"unwatched", b"1"))
             revision = (await store.propose(commands.put(b"a", b"1"))).revision
