@@ -112,7 +112,7 @@ class Writer:
                     await asyncio.sleep(step.seconds)
                     step = next(steps)
                     continue
-                node, data, patience = step
+                node, data, patience, _rivals = step
                 try:
                     answer = await self._send(node.host, data, patience)
                 except OSError as error:
