@@ -7,7 +7,6 @@ from typing import Final
 
 from raftkv_core.commands.records import KEY_LENGTH, KEY_PREFIX, RECORD_HEAD, user_key
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_core.interfaces.transport import Usage
 from raftkv_server.fsm.quotas import range_of, value_start
 
 __all__ = ["read_usage"]
@@ -18,7 +17,9 @@ PAGE_S: Final = 0.2
 """A page ends at the first of these limits. Time comes first if the keys must be read from a slow disk."""
 
 
-def read_usage(txn: ReadTransaction, prefix: bytes, after: bytes | None) -> Usage:
+def read_usage(
+    txn: ReadTransaction, prefix: bytes, after: bytes | None
+) -> tuple[list[tuple[bytes, int, int]], bytes | None]:
     """Implement `Store.usage`."""
     start, end = range_of(prefix)
     depth, deadline = len(start), time.monotonic() + PAGE_S

@@ -28,6 +28,7 @@ ARGUMENTS = {
     "elect": ["a"],
     "lease": ["a", "1", "true"],
     "token": ["list"],
+    "quota": ["list"],
     "settings": ["tick_ms=100"],
 }
 SLOW = {"asyncio", "concurrent", "email", "http", "logging", "ssl", "xml"}
