@@ -26,6 +26,7 @@ include_patterns = [
     "docs/examples/*/README.md",
     "benchmarks/README.md",
     "plugins/auth_jwt/README.md",
+    "plugins/backup/README.md",
     "plugins/check_schema/README.md",
     "plugins/consensus_pysyncobj/README.md",
     "plugins/consensus_sidecar_grpc/README.md",

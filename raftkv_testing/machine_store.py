@@ -482,6 +482,8 @@ class MachineStore:
         return {
             "node_id": "node1",
             "cluster_id": _CLUSTER.hex(),
+            "cluster_name": "test",
+            "history_id": _EPOCH.hex(),
             "role": "leader",
             "leader": "node1",
             "term": _TERM,
@@ -492,7 +494,7 @@ class MachineStore:
             "consensus": "solo",
             "version": "0.1.0",
             "members": [{"node_id": "node1", "address": "127.0.0.1:8088"}],
-            "space": {"used_bytes": 1, "low": False},
+            "space": {"used_bytes": 1, "low": False, "low_bytes": 0},
             "settings": dict(self._machine.settings),
             "figures": {"log": {"syncs": 7}},
             **self.facts,

@@ -90,6 +90,7 @@ MACHINE: Mapping[str, Need] = {
     "overlays": Need("needs overlay file systems", lambda: _runs("unshare", "--mount", "sh", "-ec", _OVERLAY)),
     "systemd": Need("needs systemd-analyze", lambda: shutil.which("systemd-analyze") is not None),
     "strace": Need("needs strace", lambda: _runs("strace", "-e", "trace=none", "true")),
+    "age": Need("needs age and zstd", lambda: all(map(shutil.which, ("age", "zstd")))),
     "curl": Need("needs curl", lambda: shutil.which("curl") is not None),
     "openssl": Need("needs openssl", lambda: shutil.which("openssl") is not None),
     "etcdctl": Need("needs etcdctl", lambda: shutil.which("etcdctl") is not None),
@@ -119,6 +120,7 @@ PLUGINS: Mapping[str, PluginUnderTest] = {
     "solo": PluginUnderTest("plugins/consensus_solo", ("raftkv_consensus_solo",)),
     "console": PluginUnderTest("plugins/console", ("raftkv_console",)),
     "jwt": PluginUnderTest("plugins/auth_jwt", ("raftkv_auth_jwt", "jwt")),
+    "backup": PluginUnderTest("plugins/backup", ("raftkv_backup", "obstore", "pyrage", "zstandard")),
     "schema": PluginUnderTest("plugins/check_schema", ("raftkv_check_schema", "jsonschema_rs")),
 }
 

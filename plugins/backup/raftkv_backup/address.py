@@ -1,0 +1,73 @@
+"""The address of a target, and the file with its credentials."""
+
+from __future__ import annotations
+
+import os
+import re
+from io import StringIO
+from pathlib import Path
+from typing import Final
+
+from raftkv_core.errors import ConfigError
+
+__all__ = ["check_address", "credentials_template", "is_folder", "read_credentials"]
+
+_VARIABLES: Final = {
+    "s3": (
+        "AWS_ACCESS_KEY_ID=",
+        "AWS_SECRET_ACCESS_KEY=",
+        "AWS_REGION=us-east-1",
+        "AWS_ENDPOINT_URL=https://s3.example.org",
+        "AWS_ALLOW_HTTP=true",
+    ),
+    "gs": ("GOOGLE_SERVICE_ACCOUNT_PATH=/etc/raftkv/google.json",),
+    "az": ("AZURE_STORAGE_ACCOUNT_NAME=", "AZURE_STORAGE_ACCOUNT_KEY="),
+}
+"""The most common variables for each scheme."""
+_BUCKET: Final = re.compile(rf"({'|'.join(_VARIABLES)})://[A-Za-z0-9][\w.-]*(/(?!\.\.?(/|$))[\w.=-]+)*", re.ASCII)
+
+
+def check_address(address: str) -> str:
+    """Return a bucket's URL without its last slash, or a folder's absolute path. The ConfigError for anything else
+    does not quote the address, which may hold a password."""
+    if address and address.isprintable() and not re.match(r"[\w+.-]+:", address):
+        return os.path.abspath(Path(address).expanduser())  # noqa: PTH100 - a link may differ between the hosts
+    if _BUCKET.fullmatch(address := address.rstrip("/")):
+        return address
+    raise ConfigError(
+        "the target must be a folder, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH, with only letters, "
+        "digits and ._=- in BUCKET and PATH; credentials and the endpoint belong in the credentials file"
+    )
+
+
+def is_folder(address: str) -> bool:
+    """Whether a checked address is that of a folder."""
+    return address.startswith("/")
+
+
+def credentials_template(address: str) -> str:
+    """Return the first text of a credentials file; "" for a folder."""
+    if is_folder(address):
+        return ""
+    lines = (
+        f"Credentials for {address}. Remove the # before each variable that you need, and set it.",
+        "Without any, the machine's own identity in its cloud is used.",
+        *_VARIABLES[address[:2]],
+    )
+    return "".join(f"# {line}\n" for line in lines)
+
+
+def read_credentials(address: str, file: Path | None) -> dict[str, str]:
+    """Return the file's variables for this kind of store. Raises ConfigError."""
+    from dotenv import dotenv_values  # noqa: PLC0415 - every command imports this module
+
+    if file is None or is_folder(address):
+        return {}
+    try:
+        values = dotenv_values(stream=StringIO(file.read_text("utf-8", "replace")), interpolate=False)
+    except OSError as error:
+        raise ConfigError(f"cannot read the credentials file {file}: {error.strerror}") from None
+    prefix = _VARIABLES[address[:2]][0].partition("_")[0]
+    if not all(re.fullmatch(f"{prefix}_[A-Z0-9_]+", name) and value is not None for name, value in values.items()):
+        raise ConfigError(f"each line of {file} must be a comment or {prefix}_NAME=VALUE")
+    return {name: value for name, value in values.items() if value}

@@ -1,0 +1,121 @@
+"""What the commands `backups`, `init` and `up` do with a target. This module imports without the extra's libraries.
+
+Each function raises a RaftkvError that names its remedy and no credential.
+"""
+
+# ruff: noqa: PLC0415
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from datetime import datetime, timezone
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+import typer
+
+from raftkv_backup.address import check_address, credentials_template
+from raftkv_backup.plugin import BACKUP
+from raftkv_client import InvalidRequest
+from raftkv_client.cli.plugins import parse_time, printable, progress_bar
+from raftkv_core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from raftkv_backup.epochs import Epoch
+    from raftkv_backup.restore import Fetched
+
+__all__ = [
+    "ask_epoch",
+    "check_address",
+    "credentials_template",
+    "fetch",
+    "list_epochs",
+    "make_key",
+    "public_key",
+    "require_libraries",
+]
+
+
+def require_libraries() -> None:
+    for module, extra in BACKUP.requires.items():
+        if find_spec(module) is None:
+            raise ConfigError(f"module {module!r} is missing; install it with: pip install '{extra}'")
+
+
+def make_key() -> tuple[str, str]:
+    """Return the text of a new private key's file, and its public key."""
+    require_libraries()
+    from raftkv_backup import encryption
+
+    return encryption.make_key()
+
+
+def public_key(key_file: Path) -> str:
+    """Return the public key of the first private key in a file."""
+    require_libraries()
+    from raftkv_backup.encryption import read_identities
+
+    return str(read_identities(key_file)[0].to_public())
+
+
+def list_epochs(address: str, credentials_file: Path | None = None) -> list[Epoch]:
+    """Return the epochs at an address, newest first; at least one."""
+    require_libraries()
+    from raftkv_backup.epochs import read_epochs
+    from raftkv_backup.target import Target
+
+    return read_epochs(Target(address, credentials_file))
+
+
+def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:
+    """List the epochs, and let the user choose. Without a terminal, the error lists them."""
+    from raftkv_backup.epochs import choose_epoch
+
+    if not sys.stdin.isatty():
+        return choose_epoch(epochs)
+    numbered = {str(number): epoch for number, epoch in enumerate(epochs, 1)}
+    for number, epoch in numbered.items():
+        typer.echo(f"{number}) {epoch}", err=True)
+    while (answer := typer.prompt(f"Which one (1 to {len(epochs)})", err=True).strip()) not in numbered:
+        pass
+    return numbered[answer]
+
+
+def fetch(
+    address: str,
+    file: Path,
+    *,
+    key_file: Path,
+    credentials_file: Path | None = None,
+    at: str | None = None,
+    epoch: str | None = None,
+    choose: Callable[[Sequence[Epoch]], Epoch] | None = None,
+) -> Fetched:
+    """Write the newest moment up to `at` as an ordinary backup, which appears whole or not at all.
+
+    `epoch` is the beginning of an id. If several epochs match, `choose` is called, or an error lists them. Damage
+    that does not prevent the restore is printed on standard error.
+    """
+    require_libraries()
+    from raftkv_backup import restore
+    from raftkv_backup.encryption import read_identities
+    from raftkv_backup.epochs import choose_epoch, read_epochs
+    from raftkv_backup.target import Target
+
+    try:
+        time = None if at is None else parse_time(at, datetime.now(timezone.utc))
+    except InvalidRequest as error:
+        raise ConfigError(str(error)) from None
+    if not file.parent.is_dir():
+        raise ConfigError(f"the folder {file.parent} does not exist")
+    identities, target = read_identities(key_file), Target(address, credentials_file)
+    chosen = choose_epoch(read_epochs(target, epoch or ""), choose)
+    with TemporaryDirectory(prefix=".raftkv-fetch-", dir=file.parent) as folder, progress_bar("fetch") as progress:
+        fetched = restore.fetch(target, chosen, identities, Path(folder, "backup"), progress, at=time)
+        Path(folder, "backup").replace(file)
+    for fault in fetched.faults:
+        typer.echo(printable(f"warning: {fault}"), err=True)
+    return fetched

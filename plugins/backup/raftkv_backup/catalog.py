@@ -1,0 +1,86 @@
+"""What one epoch has in a target, and which of it can be restored."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+
+from raftkv_backup.manifest import Cut
+from raftkv_backup.target import Target
+
+__all__ = ["Catalog", "link", "newest_cuts", "path_to"]
+
+Links = Mapping[Cut, Cut | None]
+
+
+def link(cuts: Iterable[Cut]) -> Links:
+    """Return the cuts that can be restored, oldest first, each with the one that it builds on, if any.
+
+    An increment builds on the newest full backup that was cut while it ran, or else on the increment before it. Two
+    leaders may both continue from one cut.
+    """
+    links: dict[Cut, Cut | None] = {}
+    fulls: list[Cut] = []
+    increments: dict[int, Cut] = {}
+    for cut in sorted(cuts):
+        earlier = bisect_left(fulls, cut.log_index, key=lambda full: full.log_index)
+        if cut.is_full:
+            links[cut] = None
+            fulls.append(cut)
+        elif earlier and fulls[earlier - 1].log_index >= cut.since:
+            links[cut] = fulls[earlier - 1]
+        elif cut.since in increments:
+            links[cut] = increments[cut.since]
+        if cut in links and not cut.is_full:
+            increments[cut.log_index] = cut
+    return links
+
+
+def path_to(cut: Cut, links: Links) -> list[Cut]:
+    """Return the full backup and the increments that restore a cut, in that order."""
+    path = [cut]
+    while before := links[path[-1]]:
+        path.append(before)
+    return path[::-1]
+
+
+def newest_cuts(target: Target, epoch: str, without: Collection[Cut] = ()) -> list[Cut]:
+    """Return the path to the newest cut; empty if there is no full backup. It lists only what follows the newest
+    full backup, and no parts, so that a new leader continues before the history is compacted."""
+    fulls = [cut for cut in _cuts(target.sizes(f"{epoch}/full")) if cut not in without]
+    if not fulls:
+        return []
+    later = _cuts(target.sizes(f"{epoch}/changes", f"{epoch}/changes/{fulls[-1].log_index:020}"))
+    links = link(cut for cut in (fulls[-1], *later) if cut not in without)
+    return path_to(max(links), links)
+
+
+def _cuts(names: Iterable[str]) -> list[Cut]:
+    return sorted(filter(None, map(Cut.parse, names)))
+
+
+@dataclass(frozen=True)
+class Catalog:
+    """All objects of an epoch."""
+
+    cuts: list[Cut]
+    """Oldest first."""
+    parts: Mapping[str, int]
+    """The bytes of each part, by name."""
+
+    @classmethod
+    def read(cls, target: Target, epoch: str) -> Catalog:
+        """Lists in the reverse order of an upload, so that one in progress does not look incomplete."""
+        cuts = _cuts([*target.sizes(f"{epoch}/changes"), *target.sizes(f"{epoch}/full")])
+        return cls(cuts, target.sizes(f"{epoch}/parts"))
+
+    def missing(self) -> dict[Cut, str]:
+        """Return the cuts that lack a part, and say which."""
+        lacking = ((cut, name) for cut in self.cuts for name in cut.part_names if name not in self.parts)
+        return {cut: f"{name} is missing" for cut, name in lacking}
+
+    def links(self, without: Collection[Cut] = ()) -> Links:
+        """Link the cuts that have all their parts."""
+        unusable = {*without, *self.missing()}
+        return link(cut for cut in self.cuts if cut not in unusable)

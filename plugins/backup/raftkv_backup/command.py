@@ -1,0 +1,198 @@
+"""`raftkv backups`. Only `now` asks the cluster; the others read the target, so they work when no node is left."""
+
+# ruff: noqa: PLC0415 - `now` and the help work without the extra's libraries
+
+from __future__ import annotations
+
+import signal
+import sys
+import time
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any, Final
+
+import msgspec
+import typer
+
+from raftkv_backup import api
+from raftkv_backup.errors import BackupError, Damaged
+from raftkv_backup.plugin import BACKUP, REQUEST_KEY
+from raftkv_client.cli.plugins import (
+    Connect,
+    Json,
+    ask_node,
+    client_command,
+    format_time,
+    print_result,
+    print_table,
+    printable,
+)
+from raftkv_client.health import Survey, size
+from raftkv_core.errors import ConfigError
+
+__all__ = ["app"]
+
+POLL_INTERVAL_S: Final = 0.25
+PATIENCE_S: Final = 30.0
+"""For a leader to begin the backup that `now` asks for."""
+
+app = typer.Typer(help="List, verify and fetch the backups of the service `backup`.", no_args_is_help=True)
+
+
+def _option(flag: str, text: str, variable: str | None = None) -> Any:
+    return typer.Option(flag, help=text, envvar=variable, show_default=False)
+
+
+Address = Annotated[str | None, _option("--target", "The folder or bucket with the backups.", "RAFTKV_BACKUP_TARGET")]
+KeyFile = Annotated[Path | None, _option("--key-file", "File with the private key.", "RAFTKV_BACKUP_KEY_FILE")]
+Credentials = Annotated[
+    Path | None,
+    _option("--credentials-file", "File with the bucket's variables.", "RAFTKV_BACKUP_CREDENTIALS_FILE"),
+]
+EpochId = Annotated[str | None, _option("--epoch", "The start of an epoch's id, if the target has several.")]
+At = Annotated[str | None, _option("--at", 'Not the newest moment, but "14:02", "yesterday 18:00" or "10 min ago".')]
+
+
+@app.callback()
+def _clean_up_on_sigterm(context: typer.Context) -> None:
+    """Temporary folders hold decrypted data."""
+    before = signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
+    context.call_on_close(lambda: signal.signal(signal.SIGTERM, before))
+
+
+@app.command("list")
+def list_backups(
+    target: Address = None, credentials_file: Credentials = None, epoch: EpochId = None, as_json: Json = False
+) -> None:
+    """List the full backups, and how far the changes after each reach. Needs no key."""
+    api.require_libraries()
+    from raftkv_backup.epochs import describe_fulls, read_epochs
+    from raftkv_backup.target import Target
+
+    opened = Target(_given(target, "--target"), credentials_file)
+    found = [(each, *describe_fulls(opened, each)) for each in read_epochs(opened, epoch or "")]
+    if as_json:
+        names = ("id", "cluster", "oldest", "newest", "revision")
+        epochs = [
+            {**{name: getattr(each, name) for name in names}, "backups": rows, "faults": faults}
+            for each, rows, faults in found
+        ]
+        print_result(msgspec.to_builtins(epochs), "", as_json=True)
+        return
+    for number, (each, rows, faults) in enumerate(found):
+        typer.echo(f"{chr(10) if number else ''}{each}")
+        if rows:
+            print_table(list(map(_cells, rows)), ("full backup", "revision", "keys", "size", "changes until", ""))
+        for fault in faults:
+            typer.echo(printable(f"warning: {fault}"))
+
+
+def _cells(row: dict[str, Any]) -> list[str]:
+    until = "-" if row["until"] == row["time"] else format_time(row["until"])
+    figures = [str(row["revision"]), f"{row['keys']:,}", size(row["stored_bytes"])]
+    return [format_time(row["time"]), *figures, until, "after a gap" if row["gap"] else ""]
+
+
+@app.command()
+def verify(
+    file: Annotated[Path | None, typer.Argument(help="A backup file, instead of the target.")] = None,
+    *,
+    target: Address = None,
+    key_file: KeyFile = None,
+    credentials_file: Credentials = None,
+    at: At = None,
+    epoch: EpochId = None,
+    as_json: Json = False,
+) -> None:
+    """Restore the newest moment into a temporary folder, and compare it with the digest that the cluster recorded.
+
+    Exits with 1 if an object is damaged or missing. TMPDIR needs room for about three times the data.
+    """
+    from raftkv_server.backups import verify_backup
+
+    if file and (at or epoch):
+        raise ConfigError("a file holds one moment; leave out --at and --epoch")
+    with TemporaryDirectory(prefix="raftkv-verify-") as folder:
+        (restored := Path(folder, "restored")).mkdir()
+        if file:
+            found = verify_backup(file, restored)
+            facts, about = {}, f"{printable(str(file))}: revision {found.revision}, {found.keys:,} keys"
+        else:
+            fetched = _fetch(Path(folder, "backup"), target, key_file, credentials_file, at=at, epoch=epoch)
+            from raftkv_backup.restore import check_position
+
+            check_position(found := verify_backup(Path(folder, "backup"), restored), fetched.position)
+            facts, about = _facts(fetched), str(fetched)
+    facts |= {"epoch": found.epoch, "revision": found.revision, "keys": found.keys, "digest": found.keys_digest}
+    print_result(facts, f"verified {about}, digest {found.keys_digest}", as_json=as_json)
+    if facts.get("faults"):
+        raise Damaged("this moment can be restored, but other objects are damaged or missing")
+
+
+@app.command()
+def fetch(
+    file: Annotated[Path, typer.Argument(help="Where to write the backup.", show_default=False)],
+    *,
+    target: Address = None,
+    key_file: KeyFile = None,
+    credentials_file: Credentials = None,
+    at: At = None,
+    epoch: EpochId = None,
+    force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Save the newest moment as a file for `raftkv restore`. The file is not encrypted."""
+    if file.exists() and not force:
+        raise ConfigError(f"{file} exists; choose another file, or pass --force")
+    fetched = _fetch(file, target, key_file, credentials_file, at=at, epoch=epoch)
+    print_result(_facts(fetched), f"{printable(str(file))}: {fetched}", as_json=as_json)
+
+
+def _fetch(file: Path, target: str | None, key_file: Path | None, credentials: Path | None, **moment: Any) -> Any:
+    address, key = _given(target, "--target"), Path(_given(key_file, "--key-file"))
+    return api.fetch(address, file, key_file=key, credentials_file=credentials, choose=api.ask_epoch, **moment)
+
+
+def _facts(fetched: Any) -> dict[str, Any]:
+    where = {"cluster": fetched.epoch.cluster, "epoch": fetched.epoch.id, "time": msgspec.to_builtins(fetched.time)}
+    return {**where, "revision": fetched.revision, "keys": fetched.keys, "faults": fetched.faults}
+
+
+def _given(value: str | Path | None, flag: str) -> str:
+    if not value:
+        raise ConfigError(f"give {flag}, or source the admin.env that `raftkv init --backup` wrote")
+    return str(value)
+
+
+@app.command()
+@client_command
+def now(connect: Connect, as_json: Json = False) -> None:
+    """Have the leader make a full backup, and wait until it is uploaded. Needs an admin."""
+    with connect() as db:
+        figures = _leaders_figures(ask_node(db, needs_right=True))
+        failures, revision = figures.get("failures_total", 0), db.put(REQUEST_KEY, b"")
+        db.delete(REQUEST_KEY)
+        deadline = time.monotonic() + PATIENCE_S
+        while (figures := _leaders_figures(survey := ask_node(db))).get("full_revision", 0) <= revision:
+            if figures.get("full_running"):
+                deadline = time.monotonic() + PATIENCE_S
+            elif (is_late := time.monotonic() > deadline) or figures.get("failures_total", 0) > failures:
+                findings = survey.statuses.get(survey.leader or "", {}).get("findings", ())
+                why = next((each["summary"] for each in findings if each["check"] == "backup_failed"), "")
+                if why or is_late:
+                    raise BackupError(printable(why) or "no backup has begun; `raftkv doctor` may say why")
+            time.sleep(POLL_INTERVAL_S)
+    revision = int(figures["full_revision"])
+    print_result({"revision": revision}, f"a full backup at revision {revision} is uploaded", as_json=as_json)
+
+
+def _leaders_figures(survey: Survey) -> dict[str, float]:
+    """Empty during an election."""
+    if not (status := survey.statuses.get(survey.leader or "")):
+        return {}
+    if (figures := status["figures"].get("services", {}).get(BACKUP.name)) is None:
+        raise BackupError(
+            f"the leader {survey.leader} does not run the service `backup`; `raftkv init FOLDER --backup ADDRESS` "
+            "sets it up, and `raftkv backup FILE` makes one backup without it"
+        )
+    return dict(figures)

@@ -1,0 +1,63 @@
+"""Keys in the format of `age`, and the bytes of one part: a zstd frame in an age file."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import pyrage
+import zstandard
+
+from raftkv_backup.errors import Damaged
+from raftkv_core.errors import ConfigError
+
+__all__ = ["PART_BYTES", "decrypt", "encrypt", "make_key", "parse_recipients", "read_identities"]
+
+PART_BYTES: Final = 8 << 20
+"""The most that a part holds, before compression."""
+
+
+def make_key() -> tuple[str, str]:
+    """Return the text of a new private key's file, and its public key."""
+    identity = pyrage.x25519.Identity.generate()
+    return f"# public key: {identity.to_public()}\n{identity}\n", str(identity.to_public())
+
+
+def parse_recipients(public_keys: Sequence[str]) -> list[Any]:
+    """Raises ConfigError, without the text, which may be a private key."""
+    try:
+        return [pyrage.x25519.Recipient.from_str(each) for each in public_keys]
+    except pyrage.RecipientError:
+        raise ConfigError("each of service.backup.recipients must be a public key of age, as in age1…") from None
+
+
+def read_identities(key_file: Path) -> list[Any]:
+    """Return the private keys in a file, at least one. Raises ConfigError."""
+    try:
+        lines = [line.strip() for line in key_file.read_text("utf-8", "replace").splitlines()]
+        found = [pyrage.x25519.Identity.from_str(line) for line in lines if line and not line.startswith("#")]
+    except OSError as error:
+        raise ConfigError(f"cannot read the key file {key_file}: {error.strerror}") from None
+    except pyrage.IdentityError:
+        found = []
+    if not found:
+        raise ConfigError(f"{key_file} is no private key of age; it needs a line that begins with AGE-SECRET-KEY-1")
+    return found
+
+
+def encrypt(data: bytes | bytearray, recipients: Sequence[Any]) -> bytes:
+    return bytes(pyrage.encrypt(zstandard.compress(data, 1), recipients))
+
+
+def decrypt(name: str, part: bytes, identities: Sequence[Any]) -> bytes:
+    """Raises Damaged, or ConfigError if the part is for another key."""
+    try:
+        frame = pyrage.decrypt(part, identities)
+        if not 0 <= zstandard.frame_content_size(frame) <= PART_BYTES:
+            raise Damaged(f"{name} is larger than a part can be")
+        return zstandard.decompress(frame)
+    except (pyrage.DecryptError, zstandard.ZstdError, OSError) as error:
+        if "No matching keys" in str(error):
+            raise ConfigError(f"{name} was encrypted for another key; give that one with --key-file") from None
+        raise Damaged(f"{name} cannot be decrypted: {error}") from None

@@ -1,0 +1,103 @@
+"""The clusters and epochs that have backups in a target, as `raftkv backups list` shows them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from datetime import datetime, timezone
+from typing import Any, Final
+
+from raftkv_backup.catalog import Catalog
+from raftkv_backup.errors import BackupError, Damaged
+from raftkv_backup.manifest import Cut, Manifest
+from raftkv_backup.target import Target
+from raftkv_client.cli.plugins import format_time, printable
+from raftkv_core.errors import ConfigError
+
+__all__ = ["Epoch", "choose_epoch", "describe_fulls", "read_epochs", "time_of"]
+
+READERS: Final = 8
+
+
+def time_of(cut: Cut) -> datetime:
+    return datetime.fromtimestamp(cut.time_ms / 1_000, timezone.utc)
+
+
+@dataclass(frozen=True)
+class Epoch:
+    """The backups of one cluster, from its start, restore or change of engine until the next."""
+
+    id: str
+    cluster: str
+    """Its name; "?" if the newest manifests are damaged."""
+    oldest: datetime
+    newest: datetime
+    revision: int
+    catalog: Catalog = field(repr=False, compare=False)
+
+    def __str__(self) -> str:
+        span = f"{format_time(self.oldest)} to {format_time(self.newest)}"
+        return f"epoch {self.id[:8]} of {printable(self.cluster)}: {span}, revision {self.revision}"
+
+
+def _manifest(target: Target, cut: Cut) -> Manifest | None:
+    try:
+        return Manifest.decode(cut, target.get(cut.name))
+    except Damaged:
+        return None
+
+
+def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
+    """Return the epochs with backups whose id begins with `prefix`, newest first. Raises BackupError if there is
+    none."""
+    found = []
+    for epoch in target.folders():
+        if epoch.startswith(prefix) and (catalog := Catalog.read(target, epoch)).cuts:
+            cuts = list(catalog.links()) or catalog.cuts
+            last = next(filter(None, (_manifest(target, cut) for cut in cuts[:-READERS:-1])), None)
+            cluster, revision = (last.cluster, last.position.revision) if last else ("?", 0)
+            found.append(Epoch(epoch, cluster, time_of(cuts[0]), time_of(cuts[-1]), revision, catalog))
+    if not found and prefix:
+        raise BackupError(f"{target.address} has no epoch {prefix!r}; `raftkv backups list` shows those that it has")
+    if not found:
+        raise BackupError(f"{target.address} has no backups; check the address, and what `raftkv doctor` says")
+    return sorted(found, key=lambda epoch: epoch.newest, reverse=True)
+
+
+def choose_epoch(epochs: Sequence[Epoch], ask: Callable[[Sequence[Epoch]], Epoch] | None = None) -> Epoch:
+    """Never guesses among several: without `ask`, it raises a ConfigError that lists them."""
+    if len(epochs) == 1:
+        return epochs[0]
+    if ask is None:
+        raise ConfigError(f"the target has several epochs; choose one with --epoch ID: {'; '.join(map(str, epochs))}")
+    return ask(epochs)
+
+
+def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], list[str]]:
+    """Return each usable full backup with the changes that continue it, oldest first, and what is visibly wrong."""
+    catalog, links = epoch.catalog, epoch.catalog.links()
+    fulls: dict[Cut, Cut] = {}
+    for cut, before in links.items():
+        fulls[cut] = fulls[before] if before else cut
+    ends = {full: cut for cut, full in fulls.items()}
+    with ThreadPoolExecutor(READERS) as pool:
+        wanted = sorted({*ends, *ends.values()})
+        manifests = dict(zip(wanted, pool.map(lambda cut: _manifest(target, cut), wanted), strict=True))
+    faults = [*catalog.missing().values(), *(f"{cut.name} is damaged" for cut in wanted if not manifests[cut])]
+    if catalog.cuts[-1].log_index > max((cut.log_index for cut in links), default=-1):
+        faults.append("the newest changes cannot be restored: what comes before them is missing, or still uploading")
+    rows = [
+        {
+            "time": time_of(full),
+            "revision": first.position.revision,
+            "keys": first.position.keys,
+            "stored_bytes": sum(part.length_bytes for part in first.parts),
+            "until": time_of(end),
+            "until_revision": last.position.revision,
+            "gap": first.gap,
+        }
+        for full, end in ends.items()
+        if (first := manifests[full]) and (last := manifests[end] or first)
+    ]
+    return rows, faults

@@ -1,0 +1,122 @@
+"""The names of objects in a target, and the clear manifest of each full backup and increment.
+
+    EPOCH/full/INDEX-SINCE-TIME-UPLOAD-PARTS-CHECKSUM.json      a manifest; the same under EPOCH/changes/
+    EPOCH/parts/UPLOAD-00000.zst.age                            the first of its parts
+
+A manifest's name has all that is needed to plan a restore, so a listing replaces thousands of reads. `UPLOAD` has the
+time at which the upload began and a random number, so no two writers choose one name.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from hashlib import sha256
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from raftkv_backup.errors import BackupError, Damaged
+from raftkv_server.backups import BackupPosition
+
+__all__ = ["Cut", "Manifest", "Part", "new_upload", "part_name", "upload_prefix"]
+
+FORMAT: Final = 1
+_NAME: Final = re.compile(r"(\w+)/(full|changes)/(\d{20})-(\d+)-(\d{1,14})-(\w+)-(\d{1,7})-(\w+)\.json", re.ASCII)
+
+
+def upload_prefix(time_s: float) -> str:
+    """Uploads that began earlier sort before this text."""
+    return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(time_s))
+
+
+def new_upload() -> str:
+    return f"{upload_prefix(time.time())}{os.urandom(8).hex()}"
+
+
+def part_name(epoch: str, upload: str, number: int) -> str:
+    return f"{epoch}/parts/{upload}-{number:05}.zst.age"
+
+
+class Cut(NamedTuple):
+    """A full backup or an increment, as its manifest's name describes it. Cuts sort from old to new."""
+
+    log_index: int
+    time_ms: int
+    is_full: bool
+    since: int
+    """The log index after which an increment begins; 0 for a full backup."""
+    epoch: str
+    upload: str
+    parts: int
+    checksum: str
+    """Of the manifest."""
+
+    @classmethod
+    def parse(cls, name: str) -> Cut | None:
+        """Return None if the object is no manifest."""
+        if not (found := _NAME.fullmatch(name)):
+            return None
+        epoch, kind, index, since, time_ms, upload, parts, checksum = found.groups()
+        return cls(int(index), int(time_ms), kind == "full", int(since), epoch, upload, int(parts), checksum)
+
+    @property
+    def name(self) -> str:
+        facts = f"{self.log_index:020}-{self.since}-{self.time_ms}-{self.upload}-{self.parts}-{self.checksum}"
+        return f"{self.epoch}/{'full' if self.is_full else 'changes'}/{facts}.json"
+
+    @property
+    def part_names(self) -> list[str]:
+        return [part_name(self.epoch, self.upload, number) for number in range(self.parts)]
+
+
+class Part(msgspec.Struct, frozen=True):
+    """An object as it is stored."""
+
+    length_bytes: int
+    sha256: str
+
+    @classmethod
+    def of(cls, data: bytes) -> Part:
+        return cls(len(data), sha256(data).hexdigest())
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+    """Describes a cut, without any key's name or value."""
+
+    format: int = FORMAT
+    kind: Literal["full", "changes"]
+    cluster: str
+    """The cluster's name."""
+    position: BackupPosition
+    after: BackupPosition | None = None
+    """Where an increment begins."""
+    gap: str = ""
+    """Why no increments lead up to a full backup, if some should."""
+    upload: str
+    parts: list[Part]
+
+    def encode(self) -> tuple[Cut, bytes]:
+        data, position = msgspec.json.encode(self), self.position
+        start = (position.index, int(position.complete_s * 1_000), self.kind == "full")
+        since = self.after.index if self.after else 0
+        return Cut(*start, since, position.epoch, self.upload, len(self.parts), _checksum(data)), data
+
+    @classmethod
+    def decode(cls, cut: Cut, data: bytes | None) -> Manifest:
+        """Raises Damaged, or BackupError if a newer release wrote it."""
+        if data is None:
+            raise Damaged(f"{cut.name} is missing")
+        if _checksum(data) != cut.checksum:
+            raise Damaged(f"{cut.name} is damaged")
+        try:
+            if (manifest := msgspec.json.decode(data, type=cls)).format == FORMAT:
+                return manifest
+        except msgspec.DecodeError:
+            pass
+        raise BackupError(f"{cut.name} has an unknown format; read it with the release that wrote it")
+
+
+def _checksum(data: bytes) -> str:
+    return sha256(data).hexdigest()[:12]

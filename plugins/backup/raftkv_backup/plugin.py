@@ -1,0 +1,43 @@
+"""Registers the service `backup` and its command. This module must import without the extra's libraries."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_backup.address import check_address, read_credentials
+from raftkv_backup.settings import BackupSettings
+from raftkv_core.hookspecs import CommandPlugin, Register, ServicePlugin, hookimpl
+
+__all__ = ["BACKUP", "REQUEST_KEY", "raftkv_register_commands", "raftkv_register_service"]
+
+REQUEST_KEY: Final = "raftkv/backups/now"
+"""Deleting this key asks the leader for a full backup."""
+
+
+def _check(settings: BackupSettings) -> None:
+    """Leaves the target alone: a node must start while that is away."""
+    from raftkv_backup.encryption import parse_recipients  # noqa: PLC0415 - needs the extra
+
+    parse_recipients(settings.recipients)
+    read_credentials(check_address(settings.target), settings.credentials)
+
+
+BACKUP: Final = ServicePlugin(
+    "backup",
+    "raftkv_backup.service:run",
+    BackupSettings,
+    summary="encrypted full backups, and the changes between them, in a folder or bucket",
+    requires=dict.fromkeys(("obstore", "pyrage", "zstandard"), "raftkv[backup]"),
+    check=_check,
+)
+
+
+@hookimpl
+def raftkv_register_service(register: Register) -> None:
+    register(BACKUP)
+
+
+@hookimpl
+def raftkv_register_commands(register: Register) -> None:
+    summary = "List, verify and fetch the automatic backups."
+    register(CommandPlugin("backups", "raftkv_backup.command:app", summary, group="Backup and repair"))

@@ -1,0 +1,146 @@
+"""Downloads, checks, decrypts and merges what restores one moment."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import accumulate
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv_backup.catalog import path_to
+from raftkv_backup.encryption import decrypt
+from raftkv_backup.epochs import READERS, Epoch, time_of
+from raftkv_backup.errors import BackupError, Damaged
+from raftkv_backup.manifest import Cut, Manifest, Part
+from raftkv_backup.target import Target
+from raftkv_client.cli.plugins import format_time, printable
+from raftkv_core.errors import StreamInvalid
+from raftkv_server.backups import BackupPosition, merge_backup
+
+__all__ = ["Fetched", "check_position", "fetch"]
+
+PARTS_AHEAD: Final = 3
+
+Progress = Callable[[int, int], None]
+
+
+@dataclass(frozen=True)
+class Fetched:
+    """The moment that a merged file holds."""
+
+    epoch: Epoch
+    time: datetime
+    position: BackupPosition
+    """As the cluster recorded it."""
+    faults: list[str]
+    """Damaged or missing objects that were not needed after all."""
+
+    @property
+    def revision(self) -> int:
+        return self.position.revision
+
+    @property
+    def keys(self) -> int:
+        return self.position.keys
+
+    def __str__(self) -> str:
+        cluster = f"{printable(self.epoch.cluster)} (epoch {self.epoch.id[:8]})"
+        return f"{cluster} as of {format_time(self.time)}: revision {self.revision}, {self.keys:,} keys"
+
+
+class _Unusable(Exception):
+    def __init__(self, cut: Cut, error: Damaged) -> None:
+        self.cut, self.why = cut, str(error)
+
+
+def fetch(
+    target: Target, epoch: Epoch, identities: Sequence[Any], file: Path, progress: Progress, *, at: datetime | None
+) -> Fetched:
+    """Write the newest cut up to `at` as a backup file. If objects are damaged, it tries older full backups.
+
+    If only an older moment can be restored, it raises Damaged and names that one; `file` then holds it.
+    """
+    catalog = epoch.catalog
+    cuts = [cut for cut in catalog.cuts if at is None or time_of(cut) <= at]
+    if not cuts or (at and at < epoch.oldest and not catalog.missing()):
+        raise BackupError(f"the oldest backup is of {format_time(epoch.oldest)}; give a later time with --at")
+    faults, reached, position = catalog.missing(), None, None
+    while position is None:
+        links = catalog.links(faults)
+        if (reached := max((cut for cut in cuts if cut in links), default=None)) is None:
+            break
+        try:
+            position = _merge(target, path_to(reached, links), identities, file, progress)
+        except _Unusable as error:
+            faults[error.cut] = error.why
+    if reached and position and reached.log_index == cuts[-1].log_index:
+        return Fetched(epoch, time_of(reached), position, list(faults.values()))
+    start = reached.log_index if reached else -1
+    causes = [why for cut, why in sorted(faults.items()) if start < cut.log_index <= cuts[-1].log_index]
+    following = next(cut for cut in cuts if cut.log_index > start)
+    cause = ", ".join(causes[:3]) or f"the backup that {following.name} continues is missing, or still uploading"
+    if reached is None:
+        raise Damaged(f"{cause}; nothing up to that moment can be restored")
+    moment = time_of(reached).astimezone().isoformat(" ", "milliseconds")
+    raise Damaged(f'{cause}; the newest moment that can still be restored is --at "{moment}"')
+
+
+def _merge(
+    target: Target, path: Sequence[Cut], identities: Sequence[Any], file: Path, progress: Progress
+) -> BackupPosition:
+    """Raises _Unusable."""
+    cuts = [*path[1:], path[0]]  # the order in which the merge reads them
+
+    def read_manifest(cut: Cut) -> Manifest:
+        try:
+            return Manifest.decode(cut, target.get(cut.name))
+        except Damaged as error:
+            raise _Unusable(cut, error) from None
+
+    def read_part(cut: Cut, name: str, part: Part) -> bytes:
+        try:
+            if (data := target.get(name)) is None:
+                raise Damaged(f"{name} is missing")
+            if Part.of(data) != part:
+                raise Damaged(f"{name} is damaged")
+            return decrypt(name, data, identities)
+        except Damaged as error:
+            raise _Unusable(cut, error) from None
+
+    def chunks(cut: Cut) -> Iterator[bytes]:
+        for number in range(starts[cut], starts[cut] + cut.parts):
+            for ahead in range(number, min(number + PARTS_AHEAD + 1, len(parts))):
+                if ahead not in reading:
+                    reading[ahead] = pool.submit(read_part, *parts[ahead])
+            yield reading.pop(number).result()
+            progress(done[number], done[-1])
+
+    pool = ThreadPoolExecutor(READERS)
+    try:
+        manifests = dict(zip(cuts, pool.map(read_manifest, cuts), strict=True))
+        parts = [(cut, *each) for cut in cuts for each in zip(cut.part_names, manifests[cut].parts, strict=True)]
+        starts = dict(zip(cuts, accumulate((cut.parts for cut in cuts), initial=0), strict=False))
+        done = list(accumulate(part.length_bytes for _cut, _name, part in parts))
+        reading: dict[int, Future[bytes]] = {}
+        merged = merge_backup(chunks(path[0]), map(chunks, path[1:]), file)
+    except StreamInvalid as error:
+        remedy = f'try the full backup alone, with --at "{format_time(time_of(path[0]))}"' if path[1:] else ""
+        remedy = remedy or "try an earlier moment with --at"
+        raise Damaged(f"the objects up to {path[-1].name} do not fit together ({error}); {remedy}") from None
+    finally:
+        pool.shutdown(cancel_futures=True)
+    check_position(merged, manifests[path[-1]].position)
+    return manifests[path[-1]].position
+
+
+def check_position(found: BackupPosition, recorded: BackupPosition) -> None:
+    """Raise Damaged unless restored data is what the cluster had at its cut."""
+    has, had = (f"{each.keys:,} keys with the digest {each.keys_digest}" for each in (found, recorded))
+    if has != had or found.revision != recorded.revision:
+        raise Damaged(
+            f"the backup has {has} at revision {found.revision}, but the cluster had {had} at revision "
+            f"{recorded.revision}; try an earlier moment with --at"
+        )

@@ -1,0 +1,140 @@
+"""The service. It runs on every member: the leader makes the backups, and each member checks that it could take over.
+
+Each one leaves an empty marker in the target. A member that does not find the leader's uses another target, such as
+a local folder of the same name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from raftkv_backup.address import is_folder
+from raftkv_backup.connection import Connection
+from raftkv_backup.leader import Leader
+from raftkv_backup.plugin import BACKUP
+from raftkv_backup.settings import BackupSettings
+from raftkv_backup.target import Target
+from raftkv_backup.tasks import race
+from raftkv_core.errors import RequestError
+from raftkv_core.interfaces.transport import Finding, Store
+
+__all__ = ["run"]
+
+POLL_INTERVAL_S: Final = 0.5
+MARKER_PATIENCE: Final = 6
+"""In upload intervals: by default a minute, for which NFS may remember that a file does not exist."""
+RESERVE: Final = 3
+"""A folder keeps this many times the space free at which a node refuses writes."""
+
+
+async def run(store: Store, settings: BackupSettings) -> None:
+    await _Member(store, settings).run()
+
+
+class _Member:
+    def __init__(self, store: Store, settings: BackupSettings) -> None:
+        self._store, self._settings = store, settings
+        self._connection = Connection(settings)
+        self._poll_s = min(POLL_INTERVAL_S, settings.interval_s)
+        self._status: dict[str, Any] = {}
+        """The last that the node gave."""
+        self._leader: Leader | None = None
+        self._stranger = ""
+        """The leader whose marker is not in the target."""
+
+    async def run(self) -> None:
+        await race(self._report(), self._lead(), self._compare_markers())
+
+    async def _report(self) -> None:
+        while True:
+            with suppress(RequestError):  # the uploads of a leader outlast a pause of its node
+                self._status = status = await self._store.status()
+                self._connection.reserve_bytes = RESERVE * status["space"]["low_bytes"]
+                if self._leader:
+                    self._leader.revision = status["revision"]
+                await self._store.tell_figures(BACKUP.name, self._figures())
+                await self._store.tell_findings(BACKUP.name, list(dict.fromkeys(self._findings())))
+            await asyncio.sleep(self._poll_s)
+
+    def _led_epoch(self) -> str:
+        """Return the epoch if this node is its leader; otherwise ""."""
+        return str(self._status["history_id"]) if self._status.get("role") == "leader" else ""
+
+    async def _lead(self) -> None:
+        async def watch(epoch: str) -> None:
+            while self._led_epoch() == epoch:  # noqa: ASYNC110 - another process knows
+                await asyncio.sleep(self._poll_s / 5)
+
+        while True:
+            await watch("")
+            epoch, cluster = self._led_epoch(), self._status["cluster_name"]
+            self._leader = Leader(self._store, self._settings, self._connection, cluster=cluster, epoch=epoch)
+            self._leader.revision = self._status["revision"]
+            await race(self._leader.run(), watch(epoch))
+            self._leader = None
+
+    async def _compare_markers(self) -> None:
+        """Looks again soon while the leader's marker is missing, and otherwise only now and then."""
+        interval_s, missing_since = self._settings.interval_s, None
+        while True:
+            if not (self._status.get("history_id") and (leader := self._status["leader"])):
+                await asyncio.sleep(self._poll_s)
+                continue
+            own, leaders = (
+                f"{self._status['history_id']}/members/{each}" for each in (self._status["node_id"], leader)
+            )
+            if await self._connection.insist("a look at the target", partial(_exchange_markers, own, leaders)):
+                self._stranger, missing_since = "", None
+            elif missing_since is None:
+                missing_since = time.monotonic()
+            elif time.monotonic() - missing_since >= MARKER_PATIENCE * interval_s:
+                self._stranger = leader
+            await asyncio.sleep(interval_s * (MARKER_PATIENCE if missing_since is None else 1))
+
+    def _figures(self) -> dict[str, float]:
+        figures: dict[str, float] = {"failures_total": self._connection.failures_total}
+        if leader := self._leader:
+            figures["unsaved_s"] = round(leader.unsaved_s(), 3)
+            figures["late_after_s"] = self._settings.late_after_s
+            figures["gaps_total"] = leader.gaps_total
+            figures["full_running"] = int(leader.is_making_full)
+            if leader.saved and leader.full:
+                figures["saved_revision"] = leader.saved.revision
+                figures["full_revision"] = leader.full.revision
+                figures["full_age_s"] = round(max(0.0, time.time() - leader.full.complete_s), 3)
+        return figures
+
+    def _findings(self) -> Iterator[Finding]:
+        target = self._settings.target
+        for error in self._connection.failures.values():
+            remedy = "The service keeps trying, and reads its credentials again each time. Writes are not affected"
+            yield Finding("backup_failed", "warning", f"backups fail: {error}", remedy)
+        if self._stranger:
+            summary = f"{target} is not the place to which the leader {self._stranger} writes backups"
+            remedy = "Mount one shared folder there on every member, or use a bucket" if is_folder(target) else ""
+            remedy = remedy or "Give every member the same [service.backup] and endpoint"
+            yield Finding("backup_target", "warning", summary, remedy, member=self._stranger)
+        if (leader := self._leader) is None:
+            return
+        if leader.gap:
+            remedy = (
+                "A full backup closes it. If this repeats, the target is too slow, or the history too short for the "
+                "rate of writes: `raftkv settings` shows and changes its length"
+            )
+            yield Finding("backup_gap", "warning", f"the backups have a gap: {leader.gap}", remedy)
+        if (age_s := leader.unsaved_s()) > self._settings.late_after_s:
+            summary = f"changes of the last {age_s:,.0f} s are in no backup"
+            remedy = f"Check that {target} is reachable and fast enough. A large first backup just takes its time"
+            yield Finding("backup_late", "warning", summary, remedy)
+
+
+def _exchange_markers(own: str, leaders: str, target: Target) -> bool:
+    """Return whether the leader's marker is there."""
+    if target.get(own) is None:
+        target.put(own, b"")
+    return own == leaders or target.get(leaders) is not None

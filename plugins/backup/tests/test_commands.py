@@ -1,0 +1,176 @@
+"""`raftkv backups` on a folder: moments, damage, several epochs and mistakes."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from raftkv_backup import api, encryption
+from raftkv_backup.epochs import time_of
+from raftkv_backup.manifest import Cut, Manifest
+
+from plugins.backup.tests.rig import EPOCH, Rig
+from raftkv_testing import machine_store
+from tests.support.commands import run_here
+
+
+@pytest.fixture
+def rig(play: Any) -> Rig:
+    """An empty full backup, and an increment for each of the keys a, b and c."""
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.saved()
+            for key in "abc":
+                await rig.put(key)
+
+    return play(scenario)
+
+
+def at(cut: Cut) -> str:
+    return time_of(cut).isoformat(timespec="milliseconds")
+
+
+def flip(path: Path) -> None:
+    data = path.read_bytes()
+    path.write_bytes(data[:-9] + bytes([data[-9] ^ 1]) + data[-8:])
+
+
+def test_each_moment_can_be_fetched(rig: Rig) -> None:
+    """The file is an ordinary backup, for its owner only, and `verify` takes it."""
+    cuts, file = rig.catalog.cuts, rig.folder / "file"
+    assert [rig.answer("fetch", str(file), "--force", "--at", at(cut))["keys"] for cut in cuts] == [0, 1, 2, 3]
+    assert rig.answer("verify", str(file))["digest"] == rig.answer("verify")["digest"]
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert "pass --force" in rig.command("backups", "fetch", str(file))[1]
+    flip(file)
+    assert rig.command("backups", "verify", str(file))[0] == 1
+    [epoch] = rig.answer("list")
+    [row] = epoch["backups"]
+    assert (row["revision"], row["until_revision"], epoch["faults"]) == (0, 3, [])
+    assert datetime.fromisoformat(row["until"].replace("Z", "+00:00")) == time_of(cuts[-1])
+
+
+@pytest.mark.parametrize("harm", [flip, Path.unlink])
+@pytest.mark.parametrize("what", ["part", "manifest"])
+def test_damage_is_named_with_the_newest_moment_left(rig: Rig, harm: Callable[[Path], None], what: str) -> None:
+    """No file appears, and the moment in the message can be restored."""
+    *_, broken, last = rig.catalog.cuts
+    name = broken.name if what == "manifest" else broken.part_names[0]
+    harm(rig.target / name)
+    code, text = rig.command("backups", "fetch", str(rig.folder / "file"))
+    assert code == 1
+    assert (last.name if (what, harm) == ("manifest", Path.unlink) else name) in text
+    assert sorted(path.name for path in rig.folder.iterdir()) == ["backup.key", "target"]
+    assert rig.answer("fetch", str(rig.folder / "file"), "--at", re.findall('--at "(.*)"', text)[0])["keys"] == 1
+    if harm is Path.unlink:
+        assert "the newest changes cannot be restored" in rig.command("backups", "list")[1]
+
+
+def test_an_older_full_backup_replaces_a_damaged_one(play: Any) -> None:
+    """`fetch` warns and succeeds; `verify` fails. Without any full backup, both say so."""
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.saved()
+            await rig.full()
+            await rig.put("a")
+
+    rig = play(scenario)
+    older, newer = (cut.part_names[0] for cut in rig.catalog.cuts if cut.is_full)
+    flip(rig.target / newer)
+    assert rig.answer("fetch", str(rig.folder / "file"))["faults"] == [f"{newer} is damaged"]
+    assert rig.command("backups", "verify")[0] == 1
+    flip(rig.target / older)
+    assert "nothing up to that moment can be restored" in rig.command("backups", "verify")[1]
+
+
+def test_data_is_compared_with_the_recorded_digest(rig: Rig) -> None:
+    """Here all checksums hold."""
+    last = rig.catalog.cuts[-1]
+    manifest = Manifest.decode(last, (rig.target / last.name).read_bytes())
+    (rig.target / last.name).unlink()
+    position = msgspec.structs.replace(manifest.position, keys_digest="0" * 16)
+    cut, data = msgspec.structs.replace(manifest, position=position).encode()
+    (rig.target / cut.name).write_bytes(data)
+    code, text = rig.command("backups", "verify")
+    assert (code, f"but the cluster had 3 keys with the digest {'0' * 16}" in text) == (1, True)
+
+
+def test_several_epochs_are_listed_and_never_guessed(rig: Rig, monkeypatch: Any, tmp_path: Path) -> None:
+    """A second cluster at the address changes nothing of the first."""
+    before = rig.objects()
+    monkeypatch.setattr(machine_store, "_EPOCH", b"i" * 16)
+
+    async def other() -> None:
+        rig.store = machine_store.MachineStore()
+        async with rig.service():
+            await rig.put("z")
+
+    asyncio.run(other())
+    assert before.items() <= rig.objects().items()
+    code, text = rig.command("backups", "verify")
+    assert (code, re.findall(r"epoch (\w{8}) of", text), "--epoch" in text) == (2, ["69696969", EPOCH[:8]], True)
+    assert rig.answer("fetch", str(tmp_path / "file"), "--epoch", "68")["keys"] == 3
+    answers = iter(["3", "2"])
+    monkeypatch.setattr("typer.prompt", lambda *_given, **_options: next(answers))
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    assert api.ask_epoch(api.list_epochs(str(rig.target))).id == EPOCH
+
+
+def test_mistakes_name_their_remedy(rig: Rig) -> None:
+    """None quotes a secret."""
+    (other := rig.folder / "other.key").write_text(api.make_key()[0])
+    (junk := rig.folder / "junk.key").write_text("hunter2")
+    for words, code, remedy in (
+        (("--key-file", other), 2, "encrypted for another key"),
+        (("--key-file", junk), 2, "AGE-SECRET-KEY-1"),
+        (("--key-file", rig.folder / "none"), 2, "cannot read the key file"),
+        (("--at", "teatime"), 2, "yesterday 18:00"),
+        (("--at", "2 days ago"), 1, "the oldest backup is of"),
+        (("--epoch", "ff"), 1, "raftkv backups list"),
+        (("--target", rig.target / EPOCH), 1, "has no backups"),
+        (("--target", rig.folder / "none"), 1, "create or mount it"),
+        (("--target", "ftp://me:hunter2@host/path"), 2, "belong in the credentials file"),
+    ):
+        ended, text = rig.command("backups", "verify", *map(str, words))
+        assert (ended, remedy in text, "hunter2" in text) == (code, True, False), text
+    assert b"give --target" in run_here("backups", "list", environ={}).stderr
+
+
+@pytest.mark.long
+def test_without_the_extra_the_error_names_it(tmp_path: Path) -> None:
+    """The plugin and its commands still import."""
+    program = (
+        "import sys; sys.modules.update(obstore=None, pyrage=None, zstandard=None)\n"
+        "from raftkv_server.cli import main; sys.exit(main(sys.argv[1:]))"
+    )
+    for words in (["list"], ["verify", "--key-file", "key"]):
+        command = [sys.executable, "-c", program, "backups", *words, "--target", tmp_path]
+        ended = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert (ended.returncode, "pip install 'raftkv[backup]'" in ended.stderr) == (2, True), ended.stderr
+
+
+@pytest.mark.needs("age")
+def test_the_usual_tools_read_a_full_backup(play: Any, monkeypatch: Any) -> None:
+    """With the line in the README."""
+    monkeypatch.setattr(encryption, "PART_BYTES", 1_000)
+
+    async def scenario(rig: Rig) -> None:
+        rig.store.put(b"a", bytes(3_000))
+        async with rig.service():
+            await rig.saved()
+
+    rig = play(scenario)
+    [line] = re.findall(r"^for part in .*", (Path(__file__).parents[1] / "README.md").read_text(), re.MULTILINE)
+    line = line.replace("UPLOAD", rig.catalog.cuts[0].upload).replace("EPOCH", f"target/{EPOCH}")
+    subprocess.run(["sh", "-ec", line], cwd=rig.folder, check=True)
+    assert rig.answer("verify", str(rig.folder / "full.backup"))["keys"] == 1

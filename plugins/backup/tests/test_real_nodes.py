@@ -1,0 +1,139 @@
+"""Backups of real nodes: to a folder, and to moto's S3 server on loopback with static credentials."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from plugins.backup.tests.rig import SECRET, Site, write_credentials
+from raftkv_testing.deployment import Deployment, wait_for
+from raftkv_testing.ports import free_ports
+from tests.support.nodes import PATIENCE_S, Nodes
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
+
+PLUGIN = Path(__file__).parents[1]
+PREFIX = "raftkv_node_figures_services_backup_"
+
+
+def table(site: Site, target: object, more: str = "") -> str:
+    settings = f'target = "{target}"\nrecipients = ["{site.recipient}"]\ninterval_s = 0.2\n{more}'
+    return f'\n[service]\nuse = ["backup"]\n[service.backup]\n{settings}\n'
+
+
+def figure(node: Deployment, name: str) -> Any:
+    return node.status()["figures"].get("services", {}).get("backup", {}).get(name)
+
+
+def checks(node: Deployment) -> set[str]:
+    return {each["check"] for each in node.status()["findings"] if each["check"].startswith(("backup", "service"))}
+
+
+def wait_saved(node: Deployment) -> None:
+    wait_for(lambda: figure(node, "saved_revision") == node.status()["revision"], "the upload", PATIENCE_S)
+
+
+@pytest.fixture
+def s3_port() -> Iterator[int]:
+    """A server without a bucket."""
+    [port] = free_ports(1)
+
+    def listens() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
+        try:
+            wait_for(listens, "moto", PATIENCE_S)
+            yield port
+        finally:
+            server.kill()
+
+
+def test_a_bucket_from_its_first_failure_to_a_restore(s3_port: int, tmp_path: Path) -> None:
+    """`doctor` fails while the bucket is missing, and nothing shows the credentials. Then every command works."""
+    site, credentials = Site(tmp_path), write_credentials(tmp_path, s3_port)
+    more = f'credentials_file = "{credentials}"\nlate_after_s = 1\nkeep = "monthly for a year"'
+    node = Deployment(tmp_path / "node", storage="lmdb", extra=table(site, "s3://bucket/prod", more))
+    site.environ |= {"RAFTKV_BACKUP_TARGET": "s3://bucket/prod", "RAFTKV_BACKUP_CREDENTIALS_FILE": str(credentials)}
+    site.environ["RAFTKV_URL"] = f"http://127.0.0.1:{node.port}"
+    values = {f"key{number}": os.urandom(1 << 20) for number in range(9)}
+    with node.started():
+        for key, value in values.items():
+            assert node.served("PUT", f"/v1/kv/{key}", value).status == 204
+        wait_for(lambda: checks(node) == {"backup_failed", "backup_late"}, "both findings", PATIENCE_S)
+        code, said = site.command("doctor")
+        assert (code, "404 NoSuchBucket" in said, "are in no backup" in said) == (1, True, True), said
+        code, text = site.command("backups", "now")
+        assert (code, "NoSuchBucket" in text) == (1, True), text
+        assert SECRET not in said + text + node.output() + str(node.status()) + site.command("status")[1]
+
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        direct.open(urllib.request.Request(f"http://127.0.0.1:{s3_port}/bucket", method="PUT")).close()
+        wait_saved(node)
+        wait_for(lambda: not checks(node), "the end of the findings", PATIENCE_S)
+        revisions = [site.answer("now")["revision"] for _each in range(2)]
+        wait_for(lambda: len(site.answer("list")[0]["backups"]) == 2, "retention", PATIENCE_S)
+        assert site.answer("list")[0]["backups"][-1]["revision"] == revisions[-1] > revisions[0]
+        node.kill("service")
+        values["last"] = b"1"
+        node.served("PUT", "/v1/kv/last", b"1")
+        wait_saved(node)
+        assert "up to date; the last full backup is" in site.command("status")[1]
+        assert node.request("GET", "/v1/cluster").json()["backups"]["unsaved_s"] == 0
+
+        shown = set(re.findall(rf"^{PREFIX}(\w+) ", node.request("GET", "/metrics").body.decode(), re.MULTILINE))
+        documented = (PLUGIN / "README.md").read_text().partition("| name | meaning |")[2].partition("\n\n")[0]
+        assert shown == set(re.findall(r"`(\w+)`", documented))
+        rules = (PLUGIN.parents[1] / "config/prometheus-rules.yml").read_text()
+        assert set() < set(re.findall(rf"{PREFIX}(\w+)", rules)) <= shown
+    assert site.answer("verify")["keys"] == len(values)
+    site.answer("fetch", str(tmp_path / "file"))
+    restored = Deployment(tmp_path / "restored", storage="lmdb")
+    assert site.command("restore", str(tmp_path / "file"), "--config", str(restored.config))[0] == 0
+    site.environ["RAFTKV_URL"] = f"http://127.0.0.1:{restored.port}"
+    with restored.started():
+        assert {key: restored.served("GET", f"/v1/kv/{key}").body for key in values} == values
+        assert "does not run the service" in site.command("backups", "now")[1]
+
+
+@pytest.mark.parametrize(
+    "engine", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
+)
+def test_backups_go_on_after_the_leader_is_killed(engine: str, tmp_path: Path) -> None:
+    """The new leader needs no new full backup. A member with a folder of its own is reported."""
+    site = Site(tmp_path)
+    (own := tmp_path / "own").mkdir()
+    with closing(Nodes(tmp_path, engine)) as nodes:
+        for node in (members := nodes.make("node1", "node2", "node3")):
+            node.configure(nodes.addresses(), bootstrap=node is members[0])
+            node.config.write_text(node.config.read_text() + table(site, site.target))
+            node.start(wait=False)
+        for node in members:
+            node.wait_ready(PATIENCE_S)
+        members[0].put("before", b"1")
+        wait_saved(first := nodes.all[members[0].leader()])
+        fulls = len(site.answer("list")[0]["backups"])
+        first.put("not-yet-uploaded", b"1")
+        first.kill_all()
+        survivors = [node for node in members if node is not first]
+        survivors[0].put("after", b"1")
+        revision = survivors[0].status()["revision"]
+        wait_for(lambda: any(figure(node, "saved_revision") == revision for node in survivors), "it", PATIENCE_S)
+        assert (site.answer("verify")["keys"], len(site.answer("list")[0]["backups"])) == (3, fulls)
+
+        first.config.write_text(first.config.read_text().replace(str(site.target), str(own)))
+        first.start()
+        wait_for(lambda: checks(first) == {"backup_target"}, "the finding", PATIENCE_S)
+        assert [checks(node) for node in survivors] == [set(), set()]

@@ -1,0 +1,76 @@
+"""Which backups stay, judged by their names alone."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+from raftkv_backup.catalog import Catalog
+from raftkv_backup.manifest import Cut, part_name, upload_prefix
+from raftkv_backup.retention import expired
+from raftkv_backup.settings import parse_rules
+
+HOUR, DAY = 3_600, 86_400
+
+
+def cut(index: int, time_s: int, since: int | None = None) -> Cut:
+    return Cut(
+        index, time_s * 1_000, since is None, since or 0, "e", f"{upload_prefix(time_s)}{index}x{since}", 1, "0"
+    )
+
+
+def catalog_of(cuts: list[Cut]) -> Catalog:
+    return Catalog(sorted(cuts), {name: 1 for each in cuts for name in each.part_names})
+
+
+def without(catalog: Catalog, names: list[str]) -> Catalog:
+    parts = dict.fromkeys(catalog.parts.keys() - names, 1)
+    return Catalog([each for each in catalog.cuts if each.name not in names], parts)
+
+
+def test_hourly_for_a_day_and_daily_for_a_week() -> None:
+    """Retention runs after each backup, so a backup that a later day needs must survive each run."""
+    catalog, rules = catalog_of([]), parse_rules("hourly for a day,  daily for 7 days")
+    for now_s in range(0, 10 * DAY + 1, HOUR // 2):
+        catalog = catalog_of([*catalog.cuts, cut(now_s + 1, now_s)])
+        catalog = without(catalog, expired(catalog, rules, now_s, 0))
+    assert [each.time_ms // 1_000 for each in catalog.cuts] == [
+        *range(3 * DAY, 9 * DAY, DAY),
+        *range(9 * DAY, 10 * DAY + 1, HOUR),
+    ]
+
+
+def test_the_last_good_backup_stays_for_ever() -> None:
+    """A newer one that lacks a part does not replace it. Parts without a manifest go once they are abandoned."""
+    good, broken = cut(2, HOUR), cut(3, 2 * HOUR)
+    old, young = (part_name("e", upload_prefix(time_s), 0) for time_s in (DAY, 3 * DAY))
+    catalog = without(catalog_of([first := cut(1, 0), good, broken]), broken.part_names)
+    catalog = Catalog(catalog.cuts, {**catalog.parts, old: 1, young: 1})
+    assert expired(catalog, parse_rules("daily for a day"), 999 * DAY, 2 * DAY) == [
+        first.name,
+        *first.part_names,
+        old,
+    ]
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from("Fcccfg"), st.integers(1, 2 * HOUR)), min_size=1, max_size=25),
+    st.integers(0, 5 * HOUR),
+    st.data(),
+)
+def test_every_young_moment_stays_restorable(steps: list[tuple[str, int]], idle_s: int, data: st.DataObject) -> None:
+    """With full backups, changes, a second leader's fork and gaps, and if the deletion stops anywhere."""
+    cuts, now_s, tip, before = [cut(1, 0)], 0, 1, 1
+    for index, (kind, pause_s) in enumerate(steps, 2):
+        now_s += pause_s
+        cuts.append(cut(index, now_s, {"c": tip, "f": before}.get(kind)))
+        if kind != "F":
+            before, tip = tip, index
+    catalog, now_s = catalog_of(cuts), now_s + idle_s
+    names = expired(catalog, parse_rules("all for 3 hours"), now_s, 0)
+    links, start_ms = catalog.links(), (now_s - 3 * HOUR) * 1_000
+    needed = {max(links), *(each for each in links if each.time_ms >= start_ms)}
+    needed |= {*[each for each in links if each.time_ms < start_ms][-1:]}
+    left = without(catalog, names[: data.draw(st.integers(0, len(names)))])
+    assert needed <= left.links().keys()
+    assert not left.missing()
+    assert expired(without(catalog, names), parse_rules("all for 3 hours"), now_s, 0) == []

@@ -1,0 +1,265 @@
+"""What the service uploads, and what it reports when something is in its way."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import threading
+from typing import Any
+
+import pytest
+from raftkv_backup import encryption, uploads
+from raftkv_backup.errors import TargetError
+from raftkv_backup.plugin import BACKUP
+from raftkv_backup.target import Target
+
+from plugins.backup.tests.rig import EPOCH, Rig, Site, until
+from raftkv_core import commands
+from raftkv_testing.service import ServiceContract
+
+
+class TestContract(ServiceContract):
+    plugin = BACKUP
+
+    @pytest.fixture(autouse=True)
+    def target(self, tmp_path: Any) -> None:
+        site = Site(tmp_path)
+        self.settings = {"target": str(site.target), "recipients": [site.recipient], "interval_s": 0.01}
+
+    def arrange(self, store: Any) -> None:
+        store.put(b"a", b"1")
+
+    def has_worked(self, store: Any) -> bool:
+        return store.metrics.get("backup", {}).get("saved_revision") == store.revision
+
+
+def kinds(rig: Rig) -> str:
+    return "".join("F" if cut.is_full else "c" for cut in rig.catalog.cuts)
+
+
+def test_changes_follow_a_full_backup_and_an_idle_store_uploads_nothing(play: Any) -> None:
+    """Not even after a restart, when a full backup is due. No object shows a key or a value."""
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.saved()
+            await rig.put("secret-name", b"secret-value")
+            await rig.full()
+            await rig.rounds(5)
+        before = rig.objects()
+        async with rig.service(full_interval_s=0.001):
+            await rig.saved()
+            await rig.rounds(10)
+            assert (rig.figure("unsaved_s"), rig.findings) == (0, {})
+        assert rig.objects() == before
+        assert not any(b"secret" in data for data in before.values())
+
+    assert play(scenario).answer("verify")["keys"] == 1
+
+
+def test_a_full_backup_comes_on_schedule(play: Any) -> None:
+    """Retention then deletes the older one, and nothing of another epoch or program."""
+
+    async def scenario(rig: Rig) -> None:
+        foreign = ["notes.txt", f"{EPOCH}/notes.txt", "0123/parts/20000101T000000Z00-00000.zst.age"]
+        for name in foreign:
+            Target(str(rig.target)).put(name, b"mine")
+        async with rig.service(full_interval_s=0.01, keep="monthly for a year"):
+            await rig.saved()
+            for key in "abc":
+                rig.store.put(key.encode(), b"")
+                await until(lambda: rig.figure("full_revision") == rig.store.revision)
+            await until(lambda: kinds(rig).count("F") == 2)
+        assert {*foreign} <= {*rig.objects()}
+
+    [epoch] = play(scenario).answer("list")
+    assert [each["keys"] for each in epoch["backups"]] == [0, 3]
+
+
+def test_the_next_leader_continues_the_chain(play: Any) -> None:
+    """A follower uploads nothing, and shows no age."""
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.saved()
+            await rig.put("a")
+            rig.store.facts["role"] = "follower"
+            await until(lambda: rig.figure("unsaved_s") == -1)
+            rig.store.put(b"b", b"")
+            await rig.rounds(5)
+            assert kinds(rig) == "Fc"
+            rig.store.facts["role"] = "leader"
+            await rig.saved()
+        assert kinds(rig) == "Fcc"
+
+    assert play(scenario).answer("verify")["keys"] == 2
+
+
+def test_two_leaders_overwrite_nothing(play: Any, monkeypatch: Any) -> None:
+    """Each name is written once, and the newest moment can be restored."""
+    names, put = [], Target.put
+    monkeypatch.setattr(Target, "put", lambda self, name, data: (names.append(name), put(self, name, data)))
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.saved()
+            async with rig.service():
+                for key in "abc":
+                    await rig.put(key)
+                await rig.full()
+                await rig.put("d")
+
+    assert play(scenario).answer("verify")["keys"] == 4
+    assert len(set(names)) == len(names)
+
+
+def test_changes_are_uploaded_during_a_full_backup(play: Any, monkeypatch: Any) -> None:
+    """They count as saved only once a full backup leads to them."""
+    release, held, put = threading.Event(), [], Target.put
+
+    def slow_put(self: Target, name: str, data: bytes) -> None:
+        if "/full/" in name:
+            held.append(name)
+            release.wait(60)
+        put(self, name, data)
+
+    monkeypatch.setattr(Target, "put", slow_put)
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service(late_after_s=0.02):
+            await until(lambda: held)
+            rig.store.put(b"a", b"")
+            await until(lambda: kinds(rig) == "c" and "backup_late" in rig.findings)
+            assert (rig.figure("saved_revision"), rig.figure("full_running")) == (-1, 1)
+            release.set()
+            await rig.saved()
+            await until(lambda: not rig.findings)
+
+    assert play(scenario).answer("verify")["keys"] == 1
+
+
+def test_a_gap_is_reported_and_closed(play: Any, caplog: Any) -> None:
+    """The list marks the full backup that follows it."""
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.saved()
+            rig.store.set_up(a=b"", b=b"", c=b"")
+            rig.store.compact(rig.store.revision)
+            await rig.saved()
+            assert rig.figure("gaps_total") == 1
+            await rig.put("d")
+            assert (kinds(rig), rig.findings) == ("FFc", {})
+
+    rig = play(scenario)
+    assert "were compacted" in caplog.text
+    assert rig.command("backups", "list")[1].count("after a gap") == 1
+    assert rig.answer("verify")["keys"] == 4
+
+
+def test_a_target_that_is_away_is_reported_and_catches_up(play: Any) -> None:
+    """The service does not create a missing folder, and loses no change that it had read."""
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service(late_after_s=0.05):
+            await rig.saved()
+            await rig.rounds(3)
+            rig.target.rename(rig.folder / "away")
+            rig.store.put(b"a", b"")
+            await until(lambda: {"backup_failed", "backup_late"} == {*rig.findings})
+            assert "does not exist; create or mount it" in rig.findings["backup_failed"]
+            assert not rig.target.exists()
+            (rig.folder / "away").rename(rig.target)
+            await rig.saved()
+            await until(lambda: not rig.findings and rig.figure("unsaved_s") == 0)
+        assert kinds(rig) == "Fc"
+
+    play(scenario)
+
+
+def test_memory_is_bounded_while_the_target_refuses(play: Any, monkeypatch: Any) -> None:
+    """The service stops reading. If the history is gone by then, a full backup follows."""
+    monkeypatch.setattr(uploads, "QUEUE_BYTES_MAX", 20_000)
+    monkeypatch.setattr(encryption, "PART_BYTES", 10_000)
+    packed, encrypt = [], encryption.encrypt
+    monkeypatch.setattr(encryption, "encrypt", lambda *given: (packed.append(1), encrypt(*given))[1])
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.saved()
+            rig.store.facts["space"] = {"low_bytes": 1 << 60}
+            await rig.rounds(2)
+            packed.clear()
+            rig.store.put(b"large", os.urandom(100_000))
+            await until(lambda: len(packed) >= 3 and "leave some space free" in rig.findings.get("backup_failed", ""))
+            await rig.rounds(5)
+            assert len(packed) == 3
+            rig.store.set_up(a=b"", b=b"", c=b"")
+            rig.store.compact(rig.store.revision)
+            rig.store.facts["space"] = {"low_bytes": 0}
+            await rig.saved()
+            assert rig.figure("gaps_total") == 1
+
+    assert play(scenario).answer("verify")["keys"] == 4
+
+
+def test_a_failed_full_backup_leaves_no_parts(play: Any, monkeypatch: Any) -> None:
+    """They would keep a full target full."""
+    monkeypatch.setattr(encryption, "PART_BYTES", 1_000)
+    failures, put = [TargetError("it is full")], Target.put
+
+    def failing_put(self: Target, name: str, data: bytes) -> None:
+        if name.endswith("00002.zst.age") and failures:
+            raise failures.pop()
+        put(self, name, data)
+
+    monkeypatch.setattr(Target, "put", failing_put)
+
+    async def scenario(rig: Rig) -> None:
+        rig.store.put(b"a", bytes(2_000))
+        async with rig.service():
+            await rig.saved()
+            assert (rig.figure("failures_total"), rig.findings) == (1, {})
+        assert [*rig.catalog.cuts[0].part_names] == sorted(rig.catalog.parts)
+
+    play(scenario)
+
+
+def test_backups_that_vanish_are_made_again(play: Any) -> None:
+    """Even an idle store notices."""
+
+    async def scenario(rig: Rig) -> None:
+        rig.store.put(b"a", b"")
+        async with rig.service(full_interval_s=0.01):
+            await rig.saved()
+            shutil.move(rig.target / EPOCH / "parts", rig.folder)
+            await until(lambda: rig.figure("gaps_total") == 1 and not rig.findings)
+
+    [epoch] = play(scenario).answer("list")
+    assert [(each["keys"], "vanished" in each["gap"]) for each in epoch["backups"]] == [(1, True)]
+
+
+def test_a_member_with_a_folder_of_its_own_is_reported(play: Any) -> None:
+    """Until the leader's marker appears there."""
+
+    async def scenario(rig: Rig) -> None:
+        rig.store.facts.update(role="follower", leader="node2")
+        async with rig.service():
+            await until(lambda: "not the place to which the leader node2" in rig.findings.get("backup_target", ""))
+            await asyncio.to_thread(Target(str(rig.target)).put, f"{EPOCH}/members/node2", b"")
+            await until(lambda: not rig.findings)
+
+    play(scenario)
+
+
+def test_a_change_without_a_revision_is_uploaded(play: Any) -> None:
+    """Leases, names and settings are not keys."""
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.saved()
+            rig.store.apply(commands.lease_grant(7, 60_000))
+            await until(lambda: kinds(rig) == "Fc")
+
+    play(scenario)
