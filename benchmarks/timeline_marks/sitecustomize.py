@@ -115,3 +115,5 @@ if "RAFTKV_RESOLVED" in os.environ:
     os.register_at_fork(after_in_child=_record.begin)
     if "BENCHMARK_EVERY_CALL" not in os.environ:
         sys.meta_path.insert(0, _Finder)
+elif "BENCHMARK_TIMELINE" in os.environ:
+    os.pipe()  # with these open, the supervisor starts new interpreters instead of forks, and each runs this module

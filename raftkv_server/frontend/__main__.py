@@ -15,7 +15,6 @@ import uvloop
 
 from raftkv_core._util.schema import convert_table
 from raftkv_core.errors import RaftkvError
-from raftkv_core.registry import Registry
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server.frontend.held_files import hold_files
 from raftkv_server.frontend.listener_settings import EXIT_TIMEOUT_S
@@ -23,7 +22,7 @@ from raftkv_server.frontend.processes import run
 from raftkv_server.frontend.settings import ServingSettings
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_server.frontend.sockets import listen
-from raftkv_server.frontend.worker import connect, resolved_config
+from raftkv_server.frontend.worker import connect, node_registry, resolved_config
 from raftkv_server.process.children import follow_supervisor, wait_for_node
 from raftkv_server.process.observability import configure_logging, keep_logging
 
@@ -71,6 +70,12 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
     return run(count, work, refresh=refresh, stopping=close, stop_s=settings.graceful_timeout_s + EXIT_TIMEOUT_S / 2)
 
 
+def preload(*classes: str) -> None:
+    """Import the classes of the command line. The supervisor calls this before it forks."""
+    for name in classes:
+        resolve_name(name)
+
+
 def _end(error: RaftkvError) -> None:
     logging.getLogger("raftkv.transport").error(str(error))
     sys.exit(error.exit_code)
@@ -78,7 +83,7 @@ def _end(error: RaftkvError) -> None:
 
 if __name__ == "__main__":
     try:
-        _ = Registry.discover(resolved_config().disabled).rows  # imports plugins that are files
+        _ = node_registry(resolved_config().disabled).rows  # imports plugins that are files
         sys.exit(main(resolve_name(sys.argv[1]), resolve_name(sys.argv[2])))
     except RaftkvError as error:
         _end(error)

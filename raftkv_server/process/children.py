@@ -1,6 +1,6 @@
 """Child processes that never outlive their parent, and that it always reaps.
 
-The supervisor starts each child with exec in its own session, and so in its own process group. Ctrl-C in a terminal
+The supervisor starts each child in its own session, and so in its own process group. Ctrl-C in a terminal
 therefore only reaches the supervisor, which then stops its children in order. A child asks the kernel to kill it when
 its parent dies:
 
@@ -20,6 +20,7 @@ from collections.abc import Mapping, Sequence
 from typing import IO, Final
 
 from raftkv_server._util.gc_tuning import tune_gc
+from raftkv_server.process.forks import Fork
 
 __all__ = [
     "PARENT_PID",
@@ -87,8 +88,22 @@ def wait_for_node() -> None:
         os.close(fd)
 
 
+def _execute(
+    command: Sequence[str], environ: Mapping[str, str], pass_fds: Sequence[int], output: IO[bytes] | None
+) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(  # noqa: S603 - commands come from the installed plugins
+        list(command),
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=output,
+        env=environ,
+        pass_fds=pass_fds,
+        start_new_session=True,
+    )
+
+
 class Child:
-    """One child process. It is started with exec, and reaped together with the remains of its process group."""
+    """One child process. It is reaped together with the remains of its process group."""
 
     def __init__(
         self,
@@ -97,20 +112,15 @@ class Child:
         environ: Mapping[str, str],
         pass_fds: Sequence[int] = (),
         output: IO[bytes] | None = None,
+        is_fork: bool = False,
     ) -> None:
-        """`output` receives standard output and error; None means those of this process."""
+        """`output` receives standard output and error; None means those of this process. For `is_fork`, see
+        `forks.preload`."""
+        environ = {**environ, PARENT_PID: str(os.getpid())}
         # The child inherits the mask. A tool that has renewed a certificate may send SIGHUP to every process.
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
         try:
-            self._process = subprocess.Popen(  # noqa: S603 - commands come from the installed plugins
-                list(command),
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                env={**environ, PARENT_PID: str(os.getpid())},
-                pass_fds=pass_fds,
-                start_new_session=True,
-            )
+            self._process = (Fork if is_fork else _execute)(command, environ, pass_fds, output)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         self.pid: Final = self._process.pid

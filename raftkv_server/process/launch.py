@@ -18,6 +18,7 @@ from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_core.registry.files import FILES
 from raftkv_server._util.resolved import RESOLVED
+from raftkv_server.process.children import Child
 from raftkv_server.process.datadir import LOCK_FD, DirectoryLock, Layout
 from raftkv_server.process.incidents import IncidentPipe
 from raftkv_server.process.join_credentials import check_join_files
@@ -69,6 +70,12 @@ class Launch:
     """Receives the children's output; None means the output of this process."""
     incidents: IncidentPipe | None = None
     """All children inherit it."""
+    forks: bool = False
+    """Children are forks of this process, which has imported their modules (`forks.preload`)."""
+
+    def start(self, command: Sequence[str], environ: Mapping[str, str], pass_fds: Sequence[int]) -> Child:
+        """Start a child. Raises OSError."""
+        return Child(command, environ=environ, pass_fds=pass_fds, output=self.output, is_fork=self.forks)
 
     @property
     def fds(self) -> tuple[int, ...]:

@@ -9,6 +9,9 @@ stop    First the transports, so that no new requests arrive, then the node.
 
 Services start and stop with the transports, but are always restarted: their end never stops anything.
 
+After an upgrade has replaced the program's files, nothing is started that would load them: everything stops instead.
+Forks of transports and services load none, so they are still restarted.
+
 `NodeSupervisor` never blocks and has no thread. Its owner calls `step` when one of the `descriptors` is readable or
 `wake_at` has passed, so one loop can drive several nodes (`raftkv up` does). This module imports no plugin and no
 event loop.
@@ -25,6 +28,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
+from raftkv_server.process import installation
 from raftkv_server.process.children import READY_FD, WAIT_FD, Child
 from raftkv_server.process.launch import SERVICE_FAILED, Launch, LogFunction
 from raftkv_server.process.signals import Signals
@@ -143,6 +147,9 @@ class NodeSupervisor:
     def start(self) -> None:
         """Start everything. May be called again after everything has ended."""
         self.state, self.exit_code = Phase.STARTING, 0
+        if self._stop_if_upgraded():
+            self._continue_stop()
+            return
         self._start_node()
         self._transports = [_Transport(name, command) for name, command in self.launch.transports]
         self._transports += [_Transport(name, command, kind="service") for name, command in self.launch.services]
@@ -177,11 +184,8 @@ class NodeSupervisor:
     def _start_node(self) -> None:
         self._ready_pipe, write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
-            self._node = Child(
-                self.launch.node,
-                environ={**self.launch.node_environ, READY_FD: str(write)},
-                pass_fds=(*self.launch.node_fds, write),
-                output=self.launch.output,
+            self._node = self.launch.start(
+                self.launch.node, {**self.launch.node_environ, READY_FD: str(write)}, (*self.launch.node_fds, write)
             )
         finally:
             os.close(write)
@@ -246,6 +250,8 @@ class NodeSupervisor:
             self.launch.incidents.report("crashes", summary)
 
     def _restart_node(self) -> None:
+        if self._stop_if_upgraded():
+            return
         try:
             self._start_node()
         except OSError as error:  # memory or processes may become available again
@@ -271,12 +277,7 @@ class NodeSupervisor:
         for transport in self._transports:
             if transport.kind == "transport" and transport.name in self.launch.waiting:
                 with suppress(OSError):
-                    transport.child = Child(
-                        transport.command,
-                        environ=environ,
-                        pass_fds=(*self.launch.fds, pipe),
-                        output=self.launch.output,
-                    )
+                    transport.child = self.launch.start(transport.command, environ, (*self.launch.fds, pipe))
         os.close(pipe)
 
     def _end_waiting(self) -> None:
@@ -291,13 +292,12 @@ class NodeSupervisor:
                 self._start_transport(transport)
 
     def _start_transport(self, transport: _Transport) -> None:
+        if transport.child is None and not self.launch.forks and self._stop_if_upgraded():
+            return
         transport.start_at = self.clock()
         try:
-            transport.child = transport.child or Child(
-                [*transport.command, *transport.unreported],
-                environ=self.launch.environ,
-                pass_fds=self.launch.fds,
-                output=self.launch.output,
+            transport.child = transport.child or self.launch.start(
+                [*transport.command, *transport.unreported], self.launch.environ, self.launch.fds
             )
         except OSError as error:
             self._lose_transport(transport, EXIT_FAILED, str(error))
@@ -354,6 +354,11 @@ class NodeSupervisor:
         self.exit_code = self.exit_code or code
         self.log("error", event, **fields)
         self.stop()
+
+    def _stop_if_upgraded(self) -> bool:
+        if is_upgraded := installation.was_replaced():
+            self._fail_with(EXIT_FAILED, "raftkv was upgraded while it ran, so everything ends; start it again")
+        return is_upgraded
 
     def _drain(self) -> None:
         self.state = Phase.DRAINING

@@ -68,6 +68,7 @@ class Supervisor:
         self._on_lost = lost
         self._configuration = Configuration(context, settings)
         self._program = find_program(settings.program_file)
+        self._program_stamp = self._stamp_program()
         self.stopping = False
         self._sockets: Sockets | None = None
         self._begun: tuple[Session, pb.HelloResponse] | None = None
@@ -229,6 +230,9 @@ class Supervisor:
             await self._back_off()
             if self.stopping:
                 return False
+            if self._stamp_program() != self._program_stamp:
+                self._fatal(f"{self._program} was replaced while the node ran, and may be of another release")
+                return False
             try:
                 session, _hello = await self._new_session()
                 await self.start(session)
@@ -244,6 +248,13 @@ class Supervisor:
                 assert self._session is not None
                 self._session_failed(self._session, error)
             return True
+
+    def _stamp_program(self) -> tuple[int, int] | None:
+        try:
+            found = self._program.stat()
+        except OSError:
+            return None
+        return found.st_ino, found.st_mtime_ns
 
     def _fatal(self, reason: str) -> None:
         assert self._boundary.machine is not None

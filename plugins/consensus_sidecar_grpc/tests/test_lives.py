@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -385,6 +386,23 @@ def test_a_program_that_cannot_run_here_stops_the_node(
             await place.until(lambda: place.machine.faults, "the node stops")
             assert os.strerror(number) in place.machine.faults[0]
             assert "build it: make sidecar" in place.machine.faults[0]
+
+    asyncio.run(scenario())
+
+
+def test_a_program_that_an_upgrade_has_replaced_is_not_started(place: OneNode) -> None:
+    """It would run beside a node of the old release, so the node stops."""
+
+    def upgrade() -> None:
+        Path(shutil.copy(place.program, f"{place.program}.new")).replace(place.program)
+
+    async def scenario() -> None:
+        async with place.running():
+            upgrade()
+            os.kill(pid_of(place), signal.SIGKILL)
+            await place.until(lambda: place.machine.faults, "the node stops")
+            assert "was replaced while the node ran" in place.machine.faults[0]
+            assert len(place.said("the sidecar runs")) == 1
 
     asyncio.run(scenario())
 

@@ -31,5 +31,10 @@ def main(connect: Callable[[], Awaitable[Store]] = connect_to_node) -> int:
         return error.exit_code
 
 
+def preload() -> None:
+    """Import the server. The supervisor calls this before it forks."""
+    import raftkv_transport_http_falcon.serving.server  # noqa: F401, PLC0415
+
+
 if __name__ == "__main__":
     sys.exit(main())

@@ -23,10 +23,8 @@ FRAMES = 4
 
 def install(path: Path) -> None:
     """Begin once a node has started or a worker admits a caller, because no client waits for a start's imports."""
-    if "raftkv_server.node" in sys.orig_argv:
-        _in_node(path)
-    elif "raftkv_server.cli" not in sys.orig_argv:
-        _in_workers(path)
+    _in_node(path)
+    _in_workers(path)
 
 
 def _in_node(path: Path) -> None:
@@ -92,11 +90,9 @@ class Probe:
             time.sleep(SAMPLE_S)
             if time.monotonic() - self._ticked > 2 * TICK_S:
                 frame, names = sys._current_frames().get(self._thread), []
-                while frame is not None:
-                    module = frame.f_globals.get("__name__", "")
-                    if module.startswith(("raftkv", "sitecustomize")) and not module.endswith(
-                        ("__main__", "processes")
-                    ):
+                # Below `__main__` are the frames of the supervisor, of which this process is a fork.
+                while frame is not None and (module := frame.f_globals.get("__name__", "")) != "__main__":
+                    if module.startswith(("raftkv", "sitecustomize")) and not module.endswith("processes"):
                         names.append(f"{module.rpartition('.')[2]}.{frame.f_code.co_name}")
                     frame = frame.f_back
                 if names:

@@ -68,13 +68,12 @@ def half_an_entry() -> None:
     from raftkv_server.fsm.state import StateMachine
 
     write = StateMachine.write_commit
-    once = Path(os.environ["RAFTKV_RESOLVED"]).with_name("halved")
     commits = 0
 
     def planted(self: StateMachine, layer: Any, *, sync: bool) -> None:
         nonlocal commits
         commits += 1
-        rows = layer.tables["kv"]
+        rows, once = layer.tables["kv"], Path(os.environ["RAFTKV_RESOLVED"]).with_name("halved")
         if commits < SOME_COMMITS or len(rows) < 2 or once.exists():
             write(self, layer, sync=sync)
             return

@@ -30,6 +30,17 @@ use = "memory"
 use = []
 """
 
+COUNTS_IMPORTS = """
+from threading import Event, Thread
+from raftkv_core import CommandPlugin, hookimpl
+
+print("imported", flush=True)
+
+@hookimpl
+def raftkv_register_commands(register):
+    register(CommandPlugin(name="counts", load="counts_imports:app", help=""))
+"""
+
 
 class Serve:
     """A configuration file, and `raftkv serve` with it."""
@@ -99,6 +110,33 @@ def test_a_node_starts_and_stops(serve: Serve) -> None:
     assert serve.data.resolved_file.stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.parametrize(
+    ("plugin", "is_fork"),
+    [
+        ("", True),
+        pytest.param("kept = open(__file__)", False, marks=pytest.mark.long),
+        pytest.param("Thread(target=Event().wait, daemon=True).start()", False, marks=pytest.mark.long),
+    ],
+)
+def test_the_node_is_a_fork_unless_a_plugin_would_lose_something(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch, plugin: str, is_fork: bool
+) -> None:
+    """It always has its own command line, environment and session, and no descriptor of the supervisor's loop."""
+    file = serve.file.with_name("counts_imports.py")
+    file.write_text(COUNTS_IMPORTS + plugin)
+    monkeypatch.setenv("RAFTKV_PLUGINS__FILES", str(file))
+    supervisor = psutil.Process(serve.start().pid)
+    serve.ready()
+    [node] = supervisor.children()
+    assert serve.said.count("imported") == (1 if is_fork else 2)
+    assert node.cmdline()[-3:] == ["raftkv_server.node", str(serve.data.resolved_file), "raftkv_core.node"]
+    assert node.environ()["RAFTKV_RESOLVED"] == str(serve.data.resolved_file)
+    assert os.getsid(node.pid) == node.pid
+    ours, its = ({fd.readlink().name for fd in Path(f"/proc/{p.pid}/fd").iterdir()} for p in (supervisor, node))
+    assert len({name for name in ours & its if name.startswith("pipe:")}) == 1, "only that for incidents"
+    assert serve.stop() == 0
+
+
 @pytest.mark.parametrize(("closes", "status"), [(False, 2), (True, -signal.SIGHUP)])
 def test_sighup_ends_the_start_only_if_the_terminal_was_closed(tmp_path: Path, closes: bool, status: int) -> None:
     """The signal arrives during the imports. A start that goes on finds no configuration, and exits with 2."""
@@ -135,8 +173,8 @@ def test_what_lies_in_the_current_folder_is_no_module(
     assert serve.stop() == 0
 
 
-def test_the_supervisor_imports_little() -> None:
-    """The others wait for the supervisor, so it imports no plugin library, event loop or other slow module."""
+def test_reading_the_configuration_imports_little() -> None:
+    """A wrong configuration is refused before any plugin library, event loop or other slow module is imported."""
     code = (
         "import sys, os; import raftkv_server.cli.serve, raftkv_server.cli.up\n"
         "from raftkv_core.registry import Registry; from raftkv_core.config import load_config\n"

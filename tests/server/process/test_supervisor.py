@@ -458,6 +458,25 @@ def test_a_node_that_cannot_be_started_for_now_is_tried_again(fakes: Fakes) -> N
     fakes.reach(supervised, Phase.RUNNING)
 
 
+@pytest.mark.parametrize("who", ["node", "t0"])
+def test_no_process_is_restarted_from_the_files_of_an_upgrade(
+    fakes: Fakes, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, who: str
+) -> None:
+    """The node runs on until one dies; then all end, so that a service manager starts the new release as a whole."""
+    supervised = fakes.start("good", "good")
+    fakes.reach(supervised, Phase.RUNNING)
+    fakes.until(lambda: fakes.pids("t0"))
+    monkeypatch.setattr("raftkv_core.__file__", str(tmp_path / "fake.py"))
+    supervised.step()
+    assert supervised.state is Phase.RUNNING
+    os.kill(fakes.pids(who)[0], signal.SIGKILL)
+    (fakes.lose_node if who == "node" else fakes.lose_transport)(supervised)
+    fakes.time += 0.1
+    fakes.reach(supervised, Phase.ENDED)
+    assert (supervised.exit_code, len(fakes.pids(who))) == (1, 1)
+    assert "error raftkv was upgraded while it ran, so everything ends; start it again " in fakes.said
+
+
 def test_a_transport_that_refuses_passes_its_status_on(fakes: Fakes) -> None:
     """If only the transport can detect a wrong configuration, the exit status is still that of a wrong one."""
     supervised = fakes.start("good", "exit2")

@@ -1,0 +1,29 @@
+"""Notices that an upgrade has replaced the program's files under a running node.
+
+A process that starts after that would load some or all of the new release, beside processes of the old one.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import raftkv_core
+
+__all__ = ["was_replaced"]
+
+
+def _stamp() -> tuple[int, int] | None:
+    """Identify the file with the version. pip writes it anew at each installation."""
+    try:
+        found = Path(raftkv_core.__file__).stat()
+    except OSError:
+        return None
+    return found.st_ino, found.st_mtime_ns
+
+
+_AT_START: Final = _stamp()
+
+
+def was_replaced() -> bool:
+    return _stamp() != _AT_START
