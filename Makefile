@@ -49,11 +49,8 @@ bench: $(INSTALLED) ## compare speed with etcd, on one node and three, then meas
 sidecar: $(TOX) ## build the Go program of the consensus engine "sidecar", if its sources have changed
 	@exec $(VENV)/bin/python -m tools.sidecar
 
-dist: $(INSTALLED) ## build the wheel for your hosts into dist/, with the Go program inside
-	@$(VENV)/bin/python -m tools.sidecar >/dev/null
-	@rm -f dist/raftkv-*.whl
-	@$(VENV)/bin/python -m pip wheel --quiet --disable-pip-version-check --no-build-isolation --no-deps -w dist .
-	@ls dist/raftkv-*.whl
+dist: $(INSTALLED) ## build the wheels for x86-64 and arm64 hosts into dist/, with the Go program inside
+	@exec $(VENV)/bin/python -m tools.packaging.wheels
 
 lint: $(TOX) ## check style with ruff
 	@exec $(RUN_TOX) lint

@@ -4,10 +4,13 @@ and the wheel contains the client under other names than the client's own distri
 `make sidecar` builds the program. If it exists and matches the sources, the wheel includes it. Otherwise the wheel
 fits any machine and includes the sources, and the consensus engine "sidecar" builds the program at its first start.
 Editable installations use the existing program, and the client in its own folder.
+
+For another processor, `make dist` passes `--plat-name`, and that processor's program in SIDECAR_PROGRAM.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 from collections.abc import Iterator
@@ -19,6 +22,7 @@ from setuptools.command.bdist_wheel import bdist_wheel
 ROOT = Path(__file__).resolve().parent
 PLUGIN = ROOT / "plugins" / "consensus_sidecar_grpc"
 PACKAGE = "raftkv_consensus_sidecar_grpc"
+PROGRAM = PLUGIN / PACKAGE / "bin" / "raftkv-sidecar"
 CLIENT = "raftkv_client"
 SOURCES = (
     "pyproject.toml",  # for the version
@@ -33,13 +37,13 @@ SOURCES = (
 """Sources of the program and of the tools that build it. The wheel has them in the same folder structure."""
 sys.path.insert(0, str(PLUGIN))
 
-from packing import faults  # noqa: E402 - found through the path above
+from packing import faults, stamp_of  # noqa: E402 - found through the path above
 
 
 class Product(Distribution):
     def missing(self) -> list[str]:
         """Return why the program cannot be packed; empty if it can."""
-        return faults(PLUGIN / PACKAGE / "bin" / "raftkv-sidecar", PLUGIN / "sidecar", self.get_version())
+        return faults(PROGRAM, PLUGIN / "sidecar", self.get_version())
 
     def has_ext_modules(self) -> bool:
         """Return whether the wheel has the program, which ties it to a platform as a compiled module would."""
@@ -63,8 +67,13 @@ class Wheel(bdist_wheel):
             self.warn(f'without the program of the consensus engine "sidecar": {self.distribution.missing()[0]}')
             self._add_sources(built / PACKAGE / "source")
         else:
-            self.distribution.package_data[PACKAGE] = ["bin/raftkv-sidecar*"]
+            self._add_program(built / PACKAGE / "bin")
         super().run()
+
+    def _add_program(self, folder: Path) -> None:
+        folder.mkdir(parents=True)
+        shutil.copy(os.environ.get("SIDECAR_PROGRAM", PROGRAM), folder / PROGRAM.name)
+        shutil.copy(stamp_of(PROGRAM), folder)
 
     def _add_client(self, built: Path) -> None:
         """Add the client's modules in a folder that `raftkv-client` lacks; see tools/packaging/client_module.py."""
@@ -83,7 +92,7 @@ class Wheel(bdist_wheel):
                 shutil.copy(path, copy)
 
     def get_tag(self) -> tuple[str, str, str]:
-        """Return the wheel's tags: any Python, and any Linux on this processor, as the program is linked statically.
+        """Return the wheel's tags: any Python, and any Linux on one processor, as the program is linked statically.
         Every pip since 2021 accepts these two platform tags, for either C library."""
         python, abi, platform = super().get_tag()
         if self.root_is_pure:

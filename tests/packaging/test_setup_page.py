@@ -10,7 +10,6 @@ import os
 import shlex
 import shutil
 import ssl
-import subprocess
 import sys
 import sysconfig
 from collections.abc import Iterator, Mapping
@@ -25,6 +24,7 @@ from tests.support.machines import PATIENT, Machine, empty_machines
 from tools.docs.check import ROOT
 from tools.docs.examples import Reader, blocks, commands
 from tools.go.programs import BUILT, find_go
+from tools.packaging.wheels import programs
 from tools.sidecar import MODULE
 
 PAGE = ROOT / "docs/setup.md"
@@ -47,7 +47,7 @@ UNHURRIED = f"""raftkv() {{
 
 def make_clone(folder: Path) -> None:
     """Copy what `make dist` needs. The reader's .venv is this test's environment."""
-    subprocess.run([sys.executable, "-m", "tools.sidecar"], cwd=ROOT, check=True)
+    programs()
     for name in ("Makefile", "pyproject.toml", "requirements.txt", "setup.py", "MANIFEST.in", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, folder)
     for name in ("raftkv_client", "raftkv_core", "raftkv_server", "raftkv_testing", "plugins", "tools"):
@@ -157,6 +157,15 @@ def test_an_installed_node_is_not_overwritten(followed: dict[str, Machine]) -> N
     assert "mv /etc/raftkv /etc/raftkv.node1" in refusal
     assert "its program stays" in on_host(host, "sh node1/install.sh raftkv-*.whl")
     assert host.run("cksum /etc/raftkv/*") == before
+
+
+def test_the_wheel_for_the_hosts_processor_is_chosen(followed: dict[str, Machine]) -> None:
+    """No wheel for it, or two, are refused."""
+    host, own = followed[HOSTS[0]], f"raftkv-9_{os.uname().machine}.whl"
+    host.run(f"mkdir some; cd some; touch {own} raftkv-9_other.whl raftkv-9-any.whl")
+    assert f"to install some/{own}," in on_host(host, "sh node1/install.sh some/raftkv-9_*")
+    assert "no wheel for this machine's" in on_host(host, "! sh node1/install.sh some/raftkv-9_other.whl")
+    assert "give only one of them" in on_host(host, "! sh node1/install.sh some/*")
 
 
 def test_unusable_certificates_replace_no_good_ones(followed: dict[str, Machine]) -> None:

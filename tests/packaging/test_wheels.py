@@ -226,6 +226,20 @@ def test_the_sidecar_is_packed_for_any_python_of_this_machine(wheels: dict[str, 
     assert '"fatal":true' in ended.stderr
 
 
+def test_make_dist_builds_a_wheel_for_each_processor(tree: Path, tmp_path: Path) -> None:
+    """Each has the executable program for its own processor, and the same other files."""
+    shutil.copytree(tree, tmp_path / "tree")
+    made = run(sys.executable, "-m", "tools.packaging.wheels", cwd=tmp_path / "tree").split()
+    contents = []
+    for processor, elf_machine in {"aarch64": 183, "x86_64": 62}.items():
+        (name,) = [each for each in made if each.endswith(f"_2_17_{processor}.musllinux_1_1_{processor}.whl")]
+        with zipfile.ZipFile(tmp_path / "tree" / name) as wheel:
+            assert wheel.read(BINARY.as_posix())[18] == elf_machine
+            assert wheel.getinfo(BINARY.as_posix()).external_attr >> 16 & 0o111 == 0o111
+            contents.append(set(wheel.namelist()))
+    assert contents[0] == contents[1]
+
+
 def test_the_same_wheel_goes_into_the_oldest_and_the_newest_python(wheels: dict[str, Path], tmp_path: Path) -> None:
     """The wheel needs neither Go nor a compiler there."""
     interpreters = find_interpreters(os.environ)

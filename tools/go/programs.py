@@ -59,13 +59,18 @@ Version = tuple[int, int, int]
 @dataclass(frozen=True)
 class GoProgram:
     """`module` is the folder with go.mod, `package` the package to build, and `stamps` the variables to set.
-    `overlay` replaces files of the module, named relative to it."""
+    `overlay` replaces files of the module, named relative to it. `goarch` is Go's name of another processor than this
+    machine's."""
 
     name: str
     module: Path
     package: str = "."
     stamps: Mapping[str, str] = field(default_factory=dict)
     overlay: Mapping[str, Path] = field(default_factory=dict)
+    goarch: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.name} for {self.goarch}" if self.goarch else self.name
 
 
 @dataclass(frozen=True)
@@ -101,7 +106,7 @@ def _build_lock(folder: Path, title: str) -> Iterator[None]:
 
 
 def _build(program: GoProgram, go: Go, path: Path) -> None:
-    _say(f"Building {program.name} with {go}; the first time takes a minute or two")
+    _say(f"Building {program} with {go}; the first time takes a minute or two")
     if modules := downloads.required(program.module):
         cache, proxy = run_go(go, ["env", "GOMODCACHE", "GOPROXY"], program.module).splitlines()
         if modules := downloads.missing(modules, Path(cache)):
@@ -113,16 +118,17 @@ def _build(program: GoProgram, go: Go, path: Path) -> None:
         overlay.write_text(json.dumps({"Replace": replaced}))
         flags = " ".join(["-s -w", *(f"-X {name}={value}" for name, value in program.stamps.items())])
         options = ["-v", "-overlay", str(overlay), "-ldflags", flags, "-o", str(made)]
-        run_go(go, ["build", *options, program.package], program.module, title=f"Building {program.name}")
+        environ = {"GOARCH": program.goarch}
+        run_go(go, ["build", *options, program.package], program.module, environ=environ, title=f"Building {program}")
         made.replace(path)
     for old in sorted(path.parent.parent.iterdir(), key=lambda folder: folder.stat().st_mtime)[:-BUILDS_KEPT_MAX]:
         shutil.rmtree(old, ignore_errors=True)  # another process may remove them too
-    _say(f"Built {program.name} in {time.monotonic() - began:.0f} s")
+    _say(f"Built {program} in {time.monotonic() - began:.0f} s")
 
 
 def built_path(program: GoProgram, go: Go) -> Path:
     """Return the path for a program built from these sources with this version of Go."""
-    digest = hashlib.sha256(f"{go} {program.package} {sorted(program.stamps.items())}\n".encode())
+    digest = hashlib.sha256(f"{go}{program.goarch} {program.package} {sorted(program.stamps.items())}\n".encode())
     sources = {
         str(path.relative_to(program.module)): path
         for path in program.module.rglob("*")

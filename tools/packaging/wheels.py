@@ -1,0 +1,55 @@
+"""Build the wheels of `raftkv` into dist/, one for each processor, and print their paths: `make dist`.
+
+They differ only in the sidecar's program, which Go cross-compiles.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from tools.go.programs import ROOT, build
+from tools.sidecar import PROGRAM, install
+
+__all__ = ["programs"]
+
+GOARCHS = {"aarch64": "arm64", "x86_64": "amd64"}
+"""Go's names of processors, by those of `uname -m`."""
+
+
+def programs() -> dict[str, Path]:
+    """Return the sidecar's program for each processor, and for this machine's. Raises RuntimeError if a build
+    fails."""
+    here = {platform.machine(): install()}
+    return here | {name: build(replace(PROGRAM, goarch=GOARCHS[name])) for name in GOARCHS.keys() - here.keys()}
+
+
+def main() -> None:
+    built, dist = programs(), ROOT / "dist"
+    for old in dist.glob("raftkv-*.whl"):
+        old.unlink()
+    for processor, program in built.items():
+        subprocess.run(  # noqa: S603 - our own command line
+            [
+                *(sys.executable, "-m", "pip", "wheel", "--quiet", "--disable-pip-version-check"),
+                *("--no-build-isolation", "--no-deps", "--wheel-dir", dist),
+                *(f"--config-settings=--build-option=--plat-name=linux_{processor}", ROOT),
+            ],
+            env={**os.environ, "SIDECAR_PROGRAM": str(program)},
+            check=True,
+        )
+    for wheel in sorted(dist.glob("raftkv-*.whl")):
+        print(wheel.relative_to(ROOT))
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except (RuntimeError, subprocess.CalledProcessError) as error:
+        sys.exit(f"error: {error}")
+    except KeyboardInterrupt:
+        sys.exit("interrupted")
