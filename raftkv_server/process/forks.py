@@ -46,6 +46,8 @@ def preload(config: Config, *, own_fds: Collection[int] = ()) -> bool:
     They may not with an engine or transport of another distribution, which expects a new interpreter; if an import
     has started a thread or opened a file, which a fork would lose; or if the kernel does not let a fork change its
     command line. `own_fds` are the descriptors that the caller has opened."""
+    if _holds_more(own_fds):
+        return False
     registry = keep_registry(config)
     selected = [("storage", config.storage), ("consensus", config.consensus)]
     selected += [("transport", transport) for transport in config.transports]
@@ -66,7 +68,7 @@ def preload(config: Config, *, own_fds: Collection[int] = ()) -> bool:
     except Exception:  # noqa: BLE001 - the process that needs the module meets the error again, and reports it
         return False
     tune_gc()
-    return len(os.listdir("/proc/self/task")) == 1 and not _opened_fds() - set(own_fds)  # noqa: PTH208
+    return not _holds_more(own_fds)
 
 
 def _import_command(command: Sequence[str]) -> None:
@@ -89,14 +91,14 @@ def _main_code(package: str) -> CodeType:
     return code
 
 
-def _opened_fds() -> set[int]:
-    """Return the descriptors that this process has opened; those that it was started with are inheritable."""
-    opened = set()
+def _holds_more(own_fds: Collection[int]) -> bool:
+    """Return whether this process has a second thread, or has opened other descriptors. Those that it was started
+    with are inheritable."""
     for number in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
         with suppress(OSError):  # the listing's own
-            if not os.get_inheritable(number):
-                opened.add(number)
-    return opened
+            if number not in own_fds and not os.get_inheritable(number):
+                return True
+    return len(os.listdir("/proc/self/task")) > 1  # noqa: PTH208
 
 
 class Fork:
