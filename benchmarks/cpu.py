@@ -75,6 +75,16 @@ class Cluster(NamedTuple):
         return {**spent, "puts an entry": commands / (entries - entries_before), "puts a second": commands / seconds}
 
 
+def set_quotas(url: str, *, is_wanted: bool) -> None:
+    """Give the keys of the load a thousand quotas, or else give the log as many entries without an effect."""
+    with Client(url) as db:
+        for number in range(1_000):
+            if is_wanted:
+                db.set_quota(f"bench/0{number:03}", keys_max=1_000, bytes_max=1 << 30)
+            else:
+                db.remove_quota("bench/")
+
+
 def show(results: dict[str, list[dict[str, float]]]) -> None:
     """Print the medians, and the median ratio of the pairs."""
     table = Table(title="µs of processor time a put, median of the rounds", caption=f"Python {sys.version}")
@@ -129,10 +139,8 @@ def main() -> None:
             if is_checked:
                 with Client(urls[0]) as db:
                     db.put_many({f"raftkv/schemas/team{number}/": "{}" for number in range(100)})
-            if when == "now" and arguments.quotas:
-                with Client(urls[0]) as db:
-                    for number in range(1_000):
-                        db.set_quota(f"bench/0{number:03}", keys_max=1_000, bytes_max=1 << 30)
+            if arguments.quotas:
+                set_quotas(urls[0], is_wanted=when == "now")
             clusters[when] = Cluster(urls, process.pid)
             clusters[when].measure(WARM_UP_S, arguments.connections)
         results: dict[str, list[dict[str, float]]] = {when: [] for when in clusters}

@@ -41,7 +41,7 @@ WARNING_PERCENT: Final = 80
 
 _HEAD: Final = bytes((FORMAT, 0))
 _RECORD_HEAD_BYTES: Final = RECORD_HEAD.size
-_ENDLESS: Final = 1 << 63
+_ENDLESS: Final = (1 << 63) - 1
 _UNITS: Final = ("keys", "bytes")
 
 
@@ -70,8 +70,8 @@ class Quotas:
         self.prefixes = sorted(self._definitions)
         self.uncounted: dict[int, bytes] = {}
         """The first key that each new quota has yet to count, by its first place."""
-        self._most = [_ENDLESS] * len(self._used)
-        self._warning = [*self._most]
+        self._most = array("q", (_ENDLESS,)) * len(self._used)
+        self._warning = self._most[:]
         self._bounds: list[bytes] = []
         self._places: list[tuple[int, ...]] = [()]
         """The first places of the quotas between two bounds, outermost first."""

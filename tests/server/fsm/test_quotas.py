@@ -28,7 +28,7 @@ def listed(node: Node) -> list[Quota]:
 
 
 def test_a_refusal_names_the_quota_and_its_use(begun: Node) -> None:
-    """Of nested quotas, the one that is full refuses, and the puts around the refused one are applied."""
+    """Of nested quotas, the inner one that is full refuses, and the puts around the refused one are applied."""
     begun.do(c.quota_set(b"red/", bytes_max=20), c.quota_set(b"red/a/", keys_max=1))
     puts = [c.put(key, b"12345") for key in (b"red/a/1", b"red/a/2", b"red/b", b"blue", b"red0")]
     _first, inner, outer, *others = begun.do(*puts)
