@@ -78,9 +78,15 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "The quota on '{{ $labels.prefix }}' has used 80 % of its {{ $labels.unit }}, or more"}
 
+      - alert: RaftkvBackupLate
+        expr: raftkv_node_figures_services_backup_unsaved_s > raftkv_node_figures_services_backup_late_after_s
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: changes of {{ $value | humanizeDuration }} are in no backup"}
+
       # The alert gets the finding's severity as its label.
       - alert: RaftkvFinding
-        expr: raftkv_node_findings{severity!="note", check!="quota"} > 0
+        expr: raftkv_node_findings{severity!="note", check!~"quota|backup_late"} > 0
         for: 2m
         annotations: {summary: "{{ $labels.instance }}: the check {{ $labels.check }} fails; run `raftkv doctor`"}
 

@@ -70,7 +70,7 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
     assert dict(re.findall(r"^\| `(raftkv_\w+)` \| (\w+) \|", METRICS, re.MULTILINE)) == shown
     shown["raftkv_node_figures_tls_certificates_ending"] = "gauge"  # with TLS; test_encryption.py sees it
     for name in re.findall(r"raftkv_(?:node|http|quota)_\w+", OPERATIONS + RULES):
-        assert name in shown, name
+        assert name in shown or "_services_backup_" in name, name  # plugins/backup/tests see those
 
 
 def test_every_metric_of_the_board_exists() -> None:

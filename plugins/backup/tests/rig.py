@@ -96,7 +96,9 @@ class Rig(Site):
         return Catalog.read(Target(str(self.target)), EPOCH)
 
     async def saved(self) -> None:
+        """Wait until the service has nothing left to write."""
         await until(lambda: self.figure("saved_revision") == self.store.revision)
+        await until((self.target / (await self.store.status())["history_id"] / "members/node1").exists)
 
     async def put(self, key: str, value: bytes = b"1") -> None:
         """Write, and wait for the upload."""

@@ -75,6 +75,7 @@ def test_damage_is_named_with_the_newest_moment_left(rig: Rig, harm: Callable[[P
         assert "the newest changes cannot be restored" in rig.command("backups", "list")[1]
 
 
+@pytest.mark.long
 def test_an_older_full_backup_replaces_a_damaged_one(play: Any) -> None:
     """`fetch` warns and succeeds; `verify` fails. Without any full backup, both say so."""
 
@@ -126,6 +127,7 @@ def test_several_epochs_are_listed_and_never_guessed(rig: Rig, monkeypatch: Any,
     assert api.ask_epoch(api.list_epochs(str(rig.target))).id == EPOCH
 
 
+@pytest.mark.long
 def test_mistakes_name_their_remedy(rig: Rig) -> None:
     """None quotes a secret."""
     (other := rig.folder / "other.key").write_text(api.make_key()[0])
@@ -159,6 +161,7 @@ def test_without_the_extra_the_error_names_it(tmp_path: Path) -> None:
         assert (ended.returncode, "pip install 'raftkv[backup]'" in ended.stderr) == (2, True), ended.stderr
 
 
+@pytest.mark.long
 @pytest.mark.needs("age")
 def test_the_usual_tools_read_a_full_backup(play: Any, monkeypatch: Any) -> None:
     """With the line in the README."""

@@ -18,7 +18,7 @@ import pytest
 from plugins.backup.tests.rig import SECRET, Site, write_credentials
 from raftkv_testing.deployment import Deployment, wait_for
 from raftkv_testing.ports import free_ports
-from tests.support.nodes import PATIENCE_S, Nodes
+from tests.support.nodes import PATIENCE_S, PATIENT, Nodes
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
 
@@ -117,7 +117,7 @@ def test_backups_go_on_after_the_leader_is_killed(engine: str, tmp_path: Path) -
     (own := tmp_path / "own").mkdir()
     with closing(Nodes(tmp_path, engine)) as nodes:
         for node in (members := nodes.make("node1", "node2", "node3")):
-            node.configure(nodes.addresses(), bootstrap=node is members[0])
+            node.configure(nodes.addresses(), bootstrap=node is members[0], more=PATIENT)
             node.config.write_text(node.config.read_text() + table(site, site.target))
             node.start(wait=False)
         for node in members:

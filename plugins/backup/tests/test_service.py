@@ -46,7 +46,7 @@ def test_changes_follow_a_full_backup_and_an_idle_store_uploads_nothing(play: An
             await rig.saved()
             await rig.put("secret-name", b"secret-value")
             await rig.full()
-            await rig.rounds(5)
+            await until(lambda: kinds(rig).count("c") == 2)
         before = rig.objects()
         async with rig.service(full_interval_s=0.001):
             await rig.saved()
@@ -96,6 +96,7 @@ def test_the_next_leader_continues_the_chain(play: Any) -> None:
     assert play(scenario).answer("verify")["keys"] == 2
 
 
+@pytest.mark.long
 def test_two_leaders_overwrite_nothing(play: Any, monkeypatch: Any) -> None:
     """Each name is written once, and the newest moment can be restored."""
     names, put = [], Target.put
@@ -164,7 +165,6 @@ def test_a_target_that_is_away_is_reported_and_catches_up(play: Any) -> None:
     async def scenario(rig: Rig) -> None:
         async with rig.service(late_after_s=0.05):
             await rig.saved()
-            await rig.rounds(3)
             rig.target.rename(rig.folder / "away")
             rig.store.put(b"a", b"")
             await until(lambda: {"backup_failed", "backup_late"} == {*rig.findings})
@@ -178,6 +178,7 @@ def test_a_target_that_is_away_is_reported_and_catches_up(play: Any) -> None:
     play(scenario)
 
 
+@pytest.mark.long
 def test_memory_is_bounded_while_the_target_refuses(play: Any, monkeypatch: Any) -> None:
     """The service stops reading. If the history is gone by then, a full backup follows."""
     monkeypatch.setattr(uploads, "QUEUE_BYTES_MAX", 20_000)
