@@ -75,8 +75,10 @@ async def test_an_idle_store_yields_nothing(node, store):
         c.lease_grant(8, 1_000),
         c.lease_revoke(7),
         c.format_6(),
+        c.name_limit("red", {"writes": 5}),
+        c.quota_set(b"a/", keys_max=5),
     ],
-    ids=["revoked token", "rule", "setting", "lease", "end of a lease", "format"],
+    ids=["revoked token", "rule", "setting", "lease", "end of a lease", "format", "limit", "quota"],
 )
 async def test_a_change_without_a_revision_is_an_increment(node, store, tmp_path, command):
     """It is in the merged backup, although no key changed."""
@@ -85,6 +87,16 @@ async def test_a_change_without_a_revision_is_an_increment(node, store, tmp_path
     do(node, command)
     result = promised(merged(tmp_path, full, await take_increment(follower)))
     assert result == promised(node.stream()) != promised(full)
+
+
+async def test_the_use_of_a_quota_comes_along(node, store, tmp_path):
+    """The restored store refuses a key beyond the quota, also one that only increments filled."""
+    do(node, c.format_6(), c.quota_set(b"a/", keys_max=2), c.quota_set(b"b/", keys_max=0), c.put(b"a/1", b""))
+    follower, full = await begin(store)
+    do(node, c.put(b"a/2", b""), c.quota_remove(b"b/"))
+    with restored(node, merged(tmp_path, full, await take_increment(follower))) as new:
+        outcomes = new.do(c.put(b"a/3", b""), c.put(b"b/1", b""), history=OTHER_EPOCH)
+    assert [outcome.status for outcome in outcomes] == [c.Status.QUOTA_EXCEEDED, c.Status.OK]
 
 
 async def test_what_was_undone_around_a_full_backup_stays_undone(node, store, tmp_path):
@@ -130,6 +142,15 @@ async def test_memory_is_bounded_however_much_changed(node, store, tmp_path, mon
         tracemalloc.stop()
     assert (position, position.keys) == (follower.position, 400)
     assert peak < 4 << 20  # half of the data
+
+
+async def test_a_full_page_passes_over_no_key(node, store, tmp_path, monkeypatch):
+    """The next page begins at the first change of the key that did not fit, not at its last."""
+    monkeypatch.setattr(increment_pages, "PAGE_BYTES", 1)
+    monkeypatch.setattr(increment_pages, "ROWS_AT_ONCE", 1)
+    follower, full = await begin(store)
+    do(node, *(c.put(key, b"") for key in (b"a", b"b", b"c", b"b")))
+    assert promised(merged(tmp_path, full, await take_increment(follower))) == promised(node.stream())
 
 
 async def test_following_outruns_a_short_history(node, store, tmp_path, monkeypatch):

@@ -4,6 +4,7 @@ import asyncio
 from unittest import mock
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -34,6 +35,8 @@ _steps = weighted(
     (1, st.tuples(st.just("full"), st.lists(_entries, max_size=2))),
     (1, st.tuples(st.just("new leader"))),
 )
+_pages = st.sampled_from([(1, 100), (1, 2), (150, 3), (1 << 20, 100)])
+"""The most bytes and changes in a page."""
 
 
 class Backups:
@@ -119,13 +122,25 @@ async def _run(backups, plan):
             await (backups.full() if name == "full" else backups.cut(rest[1]))
 
 
-@given(long_lists(_steps, 40), st.sampled_from([(1, 2), (150, 3), (1 << 20, 100)]))
-@examples(6)
-def test_a_merge_is_the_store_at_its_cut(tmp_path_factory, plan, page):
-    """Whatever is written between the pages of an increment, during a full backup or around a change of leader, the
-    merged file has the keys, names, leases, settings and quotas of one moment; if there is no increment, nothing
-    changed."""
-    folder = tmp_path_factory.mktemp("merge")
+def _check_plan(folder, plan, page):
     sizes = {"PAGE_BYTES": page[0], "PAGE_CHANGES": page[1], "ROWS_AT_ONCE": 2}
     with small_bounds(), mock.patch.multiple(increment_pages, **sizes), Node(Storages("memory", folder)) as node:
         asyncio.run(_run(Backups(node, folder), plan))
+
+
+@given(long_lists(_steps, 20), _pages)
+@examples(8)
+def test_a_merge_is_the_store_at_its_cut(tmp_path_factory, plan, page):
+    """Whatever is written between the pages of an increment, during a full backup or around a change of leader, the
+    merged file has the keys, names, leases, settings and quotas of one moment. Without an increment, nothing
+    changed."""
+    _check_plan(tmp_path_factory.mktemp("merge"), plan, page)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_800)
+@given(long_lists(_steps, 40), _pages)
+@examples(100)
+def test_a_merge_is_the_store_at_its_cut_in_long_runs(tmp_path_factory, plan, page):
+    """The same, with more and longer plans."""
+    _check_plan(tmp_path_factory.mktemp("merge"), plan, page)
