@@ -106,9 +106,11 @@ class LocalCluster:
             node.start()
 
     def reset(self) -> None:
-        """Start all nodes and remove all keys, which also releases locks and leadership. Revisions continue."""
+        """Start all nodes and remove all quotas and keys, which also releases locks. Revisions continue."""
         self.start()
         wait_for(self._is_empty, "the removal of all keys")
+        for quota in self.client.quotas():
+            self.client.remove_quota(quota.prefix)
 
     def _is_empty(self) -> bool:
         """Remove some keys; return whether none is left."""

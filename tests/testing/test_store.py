@@ -41,11 +41,12 @@ def test_each_test_finds_a_store_as_new(raftkv: LocalCluster, time: str) -> None
 
 
 def test_many_keys_are_removed_too(raftkv: LocalCluster) -> None:
-    """The store has more keys than one request removes."""
+    """The store has more keys than one request removes, and a quota that would refuse the next test's."""
     for start in range(0, 1_500, 500):
         raftkv.client.txn([], [put(f"{number}", "") for number in range(start, start + 500)])
+    raftkv.client.set_quota("", keys_max=1)
     raftkv.reset()
-    assert list(raftkv.client.range()) == []
+    assert (list(raftkv.client.range()), raftkv.client.quotas()) == ([], [])
 
 
 def test_a_store_that_runs_is_not_begun_again(raftkv: LocalCluster) -> None:

@@ -14,7 +14,7 @@ from raftkv_client.cli.asking import Connect, Json, client_command
 from raftkv_client.cli.cluster.rules import team_rules
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.cli.sizes import parse_size
-from raftkv_client.errors import Conflict, InvalidRequest
+from raftkv_client.errors import ClientError, Conflict, InvalidRequest, RequestError
 from raftkv_client.health.survey import size
 from raftkv_client.steps.quotas import Limit, Quota, Usage
 from raftkv_client.values import octets, put_octets
@@ -70,7 +70,11 @@ def set_quota(
     with connect() as db:
         for each in prefixes:
             db.set_quota(each, keys_max=keys, bytes_max=most_bytes)
-        _show([each for each in db.quotas() if octets(each.prefix) in prefixes], as_json=as_json)
+        try:
+            quotas = db.quotas()
+        except RequestError as error:  # its exit code would say that nothing was applied
+            raise ClientError(f"the limits are set, but their use cannot be shown: {error}") from error
+    _show([each for each in quotas if octets(each.prefix) in prefixes], as_json=as_json)
 
 
 @app.command("list")

@@ -7,11 +7,13 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from raftkv_client import AsyncClient, Client, InvalidRequest, Quota, QuotaExceeded, Usage
 from raftkv_client.cli.sizes import parse_size
+from raftkv_core.errors import Unavailable
 from raftkv_server.cli.errors import ExitCode
 from tests.client.cli.test_tokens import Cluster
 
@@ -55,6 +57,13 @@ def test_a_slip_sets_no_quota(cluster: Cluster, words: tuple[str, ...], said: st
     """The error says what to type instead."""
     status, _out, error = cluster.run("quota", "set", *words)
     assert (status, said in error, cluster.served.store.commands) == (ExitCode.CONFIGURATION, True, [])
+
+
+def test_a_quota_that_is_set_is_not_reported_as_not_applied(cluster: Cluster) -> None:
+    """Only the read of its use fails."""
+    cluster.served.store.quotas = AsyncMock(side_effect=Unavailable("no leader", retryable=False))
+    status, _out, error = cluster.run("quota", "set", "red/", "--keys", "1")
+    assert (status, "the limits are set" in error) == (ExitCode.ERROR, True)
 
 
 def test_sizes_have_binary_and_decimal_units() -> None:
