@@ -71,9 +71,14 @@ class Catalog:
 
     @classmethod
     def read(cls, target: Target, epoch: str) -> Catalog:
-        """Lists in the reverse order of an upload, so that one in progress does not look incomplete."""
-        cuts = _cuts([*target.sizes(f"{epoch}/changes"), *target.sizes(f"{epoch}/full")])
-        return cls(cuts, target.sizes(f"{epoch}/parts"))
+        """A cut that is being uploaded or deleted does not look incomplete: its manifest comes last, and goes
+        first."""
+
+        def list_cuts() -> list[Cut]:
+            return _cuts([*target.sizes(f"{epoch}/changes"), *target.sizes(f"{epoch}/full")])
+
+        catalog = cls(list_cuts(), target.sizes(f"{epoch}/parts"))
+        return cls(sorted({*catalog.cuts} & {*list_cuts()}), catalog.parts) if catalog.missing() else catalog
 
     def missing(self) -> dict[Cut, str]:
         """Return the cuts that lack a part, and say which."""

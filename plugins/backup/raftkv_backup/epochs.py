@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -53,7 +54,8 @@ def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
     none."""
     found = []
     for epoch in target.folders():
-        if epoch.startswith(prefix) and (catalog := Catalog.read(target, epoch)).cuts:
+        is_wanted = epoch.startswith(prefix) and re.fullmatch("[0-9a-f]{32}", epoch)  # lost+found is unreadable
+        if is_wanted and (catalog := Catalog.read(target, epoch)).cuts:
             cuts = list(catalog.links()) or catalog.cuts
             last = next(filter(None, (_manifest(target, cut) for cut in cuts[:-READERS:-1])), None)
             cluster, revision = (last.cluster, last.position.revision) if last else ("?", 0)

@@ -164,7 +164,8 @@ class Leader:
         backoff = Backoff(self._settings.interval_s / 10, BACKOFF_MAX_S)
         full_at = inspect_at = 0.0
         while self._queue or not self._is_broken:
-            if not self._is_broken and time.monotonic() >= full_at and await self._is_full_due():
+            may_start = await self._has_new_request() or time.monotonic() >= full_at
+            if may_start and not self._is_broken and self._is_full_due():
                 if await self._try_full():
                     backoff.reset()
                 else:
@@ -175,15 +176,21 @@ class Leader:
                 inspect_at = time.monotonic() + min(INSPECTION_INTERVAL_S, self._settings.full_interval_s)
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
-    async def _is_full_due(self) -> bool:
+    async def _has_new_request(self) -> bool:
+        """Look for `raftkv backups now`, which also ends the pause after a failure."""
+        before = self._requested_revision
+        if (revision := self.revision) != self._seen_revision:
+            with suppress(RequestError):  # the next look finds the request
+                versions = (await self._store.history(REQUEST_KEY.encode(), limit=1)).versions
+                if versions and versions[0].record is None:
+                    self._requested_revision = versions[0].revision
+                self._seen_revision = revision
+        return self._requested_revision > before
+
+    def _is_full_due(self) -> bool:
         full, now = self.full, self._follower.position
         if self._needs_full or full is None or now is None:
             return True
-        if (revision := self.revision) != self._seen_revision:
-            with suppress(RequestError):  # the next look finds the request
-                for version in (await self._store.history(REQUEST_KEY.encode(), limit=1)).versions:
-                    self._requested_revision = 0 if version.record else version.revision
-                self._seen_revision = revision
         has_changed = now.revision > full.revision or full.rows_digest not in ("", now.rows_digest)
         is_old = abs(time.time() - full.complete_s) >= self._settings.full_interval_s  # a clock may be set back
         return self._requested_revision > full.revision or (has_changed and is_old)

@@ -16,6 +16,7 @@ import pytest
 from raftkv_backup import api, encryption
 from raftkv_backup.epochs import time_of
 from raftkv_backup.manifest import Cut, Manifest
+from raftkv_backup.target import Target
 
 from plugins.backup.tests.rig import EPOCH, Rig
 from raftkv_testing import machine_store
@@ -92,6 +93,21 @@ def test_an_older_full_backup_replaces_a_damaged_one(play: Any) -> None:
     assert rig.command("backups", "verify")[0] == 1
     flip(rig.target / older)
     assert "nothing up to that moment can be restored" in rig.command("backups", "verify")[1]
+
+
+def test_a_deletion_during_the_listing_is_no_damage(rig: Rig, monkeypatch: Any) -> None:
+    """Retention may run at any time. Folders of others, which may be unreadable, are not listed."""
+    last, sizes = rig.catalog.cuts[-1], Target.sizes
+    (rig.target / "lost+found").mkdir()
+
+    def racing(self: Target, folder: str) -> dict[str, int]:
+        assert folder.startswith(EPOCH)
+        if folder.endswith("parts"):
+            self.delete([last.name, *last.part_names])
+        return sizes(self, folder)
+
+    monkeypatch.setattr(Target, "sizes", racing)
+    assert rig.answer("list")[0]["faults"] == []
 
 
 def test_data_is_compared_with_the_recorded_digest(rig: Rig) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from raftkv_backup import encryption, uploads
+from raftkv_backup.connection import Backoff
 from raftkv_backup.errors import TargetError
 from raftkv_backup.plugin import BACKUP
 from raftkv_backup.target import Target
@@ -223,6 +224,24 @@ def test_a_failed_full_backup_leaves_no_parts(play: Any, monkeypatch: Any) -> No
             await rig.saved()
             assert (rig.figure("failures_total"), rig.findings) == (1, {})
         assert [*rig.catalog.cuts[0].part_names] == sorted(rig.catalog.parts)
+
+    play(scenario)
+
+
+def test_a_request_ends_the_pause_after_a_failure(play: Any, monkeypatch: Any) -> None:
+    """Whoever has repaired the target need not wait for the next attempt."""
+    monkeypatch.setattr(Backoff, "next_s", lambda _self: 3_600)
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.saved()
+            (rig.target / EPOCH / "full").rename(rig.folder / "full")
+            (rig.target / EPOCH / "full").touch()
+            request = asyncio.ensure_future(rig.full())
+            await until(lambda: "backup_failed" in rig.findings)
+            (rig.target / EPOCH / "full").unlink()
+            await rig.full()
+            await request
 
     play(scenario)
 
