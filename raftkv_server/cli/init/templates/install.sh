@@ -60,7 +60,7 @@ elif systemctl is-active --quiet raftkv; then
 else
     [ -x /opt/raftkv/bin/pip ] || "${PYTHON:-python3}" -m venv /opt/raftkv ||
         fail "this needs Python 3.10 or newer with venv (Debian: python3-venv); PYTHON chooses another"
-    /opt/raftkv/bin/pip install --quiet --disable-pip-version-check "${wheel}[jwt,schema]"
+    /opt/raftkv/bin/pip install --quiet --disable-pip-version-check "${wheel}[jwt,schema,backup]"
 fi
 
 /opt/raftkv/bin/raftkv config check "$here/raftkv.toml" >/dev/null ||
