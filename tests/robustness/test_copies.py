@@ -1,20 +1,28 @@
-"""Copies of the store between real nodes: over a slow link, and between today's code and the last release's."""
+"""Copies of the store between real nodes: over slow and broken links, and to and from the last release."""
 
 from __future__ import annotations
 
 import itertools
+import math
 import random
+import re
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from raftkv_client import Client
+from raftkv_client.cli.cluster.newcomer import Newcomer
 from raftkv_testing.deployment import Deployment, wait_for
+from tests.support.commands import said_here
 from tests.support.old_code import THEN, released
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
@@ -28,6 +36,8 @@ class SlowLink:
 
     def __init__(self, target: str, rate_bytes: int) -> None:
         self.carried_bytes = 0
+        self.break_at_bytes = math.inf
+        """A connection ends once it has carried this much."""
         self._target = ("127.0.0.1", int(target.rpartition(":")[2]))
         self._rate_bytes = rate_bytes
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -53,7 +63,11 @@ class SlowLink:
     def _pass(self, source: socket.socket, target: socket.socket) -> None:
         with suppress(OSError):
             target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            passed = 0
             while data := source.recv(32 << 10):
+                if (passed := passed + len(data)) > self.break_at_bytes:
+                    source.shutdown(socket.SHUT_RDWR)
+                    break
                 target.sendall(data)
                 self.carried_bytes += len(data)
                 time.sleep(len(data) / self._rate_bytes)
@@ -67,9 +81,9 @@ def start(tmp_path: Path, engine: str) -> Iterator[Start]:
     numbers = itertools.count(1)
     with ExitStack() as running:
 
-        def make(*, is_released: bool = False, rate_bytes: int = 0) -> Any:
+        def make(*, is_released: bool = False, rate_bytes: int = 0, settings: str = "") -> Any:
             name = f"node{next(numbers)}"
-            extra = "workers = 1\n[limits]\npin_max_s = 0.5"
+            extra = f"workers = 1\n[limits]\npin_max_s = 0.5\n{settings}"
             node: Any = Deployment(
                 tmp_path / name,
                 storage="lmdb",
@@ -163,3 +177,85 @@ def test_copies_pass_between_releases(start: Start, released_one: str) -> None:
     ]
     assert len(changes[0]) == 3
     assert [each["revision"] for each in changes[0]] == [each["revision"] for each in changes[1]]
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_the_last_release_cannot_join_a_newer_format(start: Start) -> None:
+    """The refusal comes at once and names the remedy. After the upgrade, the same node can be added."""
+    leader, newcomer = start(), start(is_released=True)
+    fill(leader, 1)
+    wait_for(lambda: leader.status()["format"] == 6, "the format of a new cluster")
+    url = f"http://127.0.0.1:{leader.management_port}"
+    refused = said_here("members", "add", "node2", newcomer.raft, "--url", url, "--timeout", "60")
+    assert refused.returncode
+    said = f"node2 runs release {THEN}, which cannot read this store's format 6, so it was not added: upgrade it"
+    assert said in " ".join(refused.stderr.split())
+    wait_for(lambda: len(leader.status()["members"]) == 1, "the end of the change")
+    newcomer.stop()
+    newcomer.enter = ()
+    newcomer.start(wait=False)
+    wait_for(lambda: add(leader, "node2", newcomer.raft, 20.0), "a new member", PATIENCE_S)
+    wait_for(lambda: agree(leader, newcomer), "equal stores", PATIENCE_S)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_copies_that_keep_failing_are_reported(start: Start) -> None:
+    """`members add` and the leader's findings say so, until one succeeds."""
+    leader = start()
+    newcomer: Any = start(rate_bytes=10**8)
+    newcomer.link.break_at_bytes = 3 * 10**6
+    fill(leader, 6)
+
+    def failures() -> list[str]:
+        return [each["summary"] for each in leader.status()["findings"] if each["check"] == "copy_failed"]
+
+    def repair() -> None:
+        said.wait(PATIENCE_S / 4)
+        newcomer.link.break_at_bytes = math.inf
+
+    said, say = threading.Event(), Newcomer.say
+
+    def note(command: Newcomer, step: str, text: str) -> None:
+        say(command, step, text)
+        if step == "failure":
+            said.set()
+
+    with ThreadPoolExecutor(1) as pool, patch.object(Newcomer, "say", note):
+        repairing = pool.submit(repair)
+        url = f"http://127.0.0.1:{leader.management_port}"
+        added = said_here("members", "add", "node2", newcomer.link.address, "--url", url)
+        repairing.result()
+    assert added.returncode == 0, added.stderr
+    assert re.search(r"node2: \d+ copies of the store to it have failed in a row; the last: \w", added.stderr)
+    wait_for(lambda: not failures(), "the end of the finding")
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_the_log_grows_with_the_store_for_a_member_that_is_away(start: Start, engine: str) -> None:
+    """It misses more than the usual tail, and needs no copy. Once it is back, the log is cut to that tail."""
+    leader, *others = (start(settings='[log]\nsegment_bytes = "16MiB"') for _ in range(3))
+    for other in others:
+        wait_for(partial(add, leader, other.node_id, other.raft, 20.0), "a new member", PATIENCE_S)
+    away = others[-1]
+    fill(leader, 220)
+    wait_for(lambda: agree(leader, away), "equal stores", PATIENCE_S)
+    before = away.status()
+    away.stop()
+    if engine == "sidecar":  # its tail ends at 64 MiB; the other's at 10,000 entries
+        fill(leader, 95)
+    else:
+        fill(leader, 20)  # ends the segment
+        with Client(f"http://127.0.0.1:{leader.port}", timeout=PATIENCE_S) as db:
+            for _ in range(10_500):
+                db.put("small", "x")
+
+    def first_index() -> int:
+        status = leader.status()
+        log = status["figures"]["consensus"]
+        return int(log["first_index"] if "first_index" in log else log["last_index"] - log["log_entries"] + 1)
+
+    away.start(wait=False)
+    away.wait_ready(PATIENCE_S)
+    wait_for(lambda: agree(leader, away), "equal stores", PATIENCE_S)
+    assert away.status()["figures"]["storage"]["generation"] == before["figures"]["storage"]["generation"]
+    wait_for(lambda: first_index() > before["applied_index"] + 1, "a short log", PATIENCE_S)
