@@ -93,7 +93,7 @@ class Forbidden(InvalidRequest):
 
     @property
     def right(self) -> str:
-        """The missing right: `read`, `write`, `admin` or `metrics`; `lease` if the lease is another user's."""
+        """The missing right: `read`, `write`, `admin`, `metrics` or `backup`; `lease` for another user's lease."""
         return str(self.details.get("right", ""))
 
     @property

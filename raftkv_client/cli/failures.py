@@ -64,7 +64,7 @@ def _grant_command(error: Forbidden) -> str:
     """Return the command that gives the caller the missing right; empty if there is none."""
     if error.right in ("read", "write") and error.key:
         right = [f"--{error.right}", error.key]
-    elif error.right in ("admin", "metrics"):
+    elif error.right in ("admin", "metrics", "backup"):
         right = [f"--{error.right}"]
     else:
         return ""

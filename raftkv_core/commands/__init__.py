@@ -26,6 +26,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | NAME_ADD | name, read rules, write rules, admin, metrics, subject, a token's SHA-256 or b"", its date (s) |
 | NAME_ADD_UNTIL | the same, and the date at which the token expires (s) |
 | NAME_REMOVE | name, read rules, write rules, admin, metrics, subject (a flag), a token's id or b"" |
+| NAME_ADD_BACKUP, NAME_REMOVE_BACKUP | those of NAME_ADD_UNTIL and NAME_REMOVE; they include the right `backup` |
 | NAME_LIMIT | name, map of a kind of limit to its number or nil |
 | NAMES_SEEN | node id, number of a change of users |
 | QUOTA_SET, QUOTA_REMOVE, QUOTA_COUNT | those of `quota_set`, `quota_remove` and `quota_count` |
@@ -382,13 +383,15 @@ def name_add(
     *,
     admin: bool = False,
     metrics: bool = False,
+    backup: bool = False,
     subject: str = "",
     digest: bytes = b"",
     now_s: int = 0,
     expires_s: int = 0,
 ) -> bytes:
     """Create a user or add to it. `digest` is the SHA-256 of a new token. See `raftkv_server.auth.Administration`."""
-    op, dates_s = (Op.NAME_ADD_UNTIL, (now_s, expires_s)) if expires_s else (Op.NAME_ADD, (now_s,))
+    op = Op.NAME_ADD_BACKUP if backup else Op.NAME_ADD_UNTIL if expires_s else Op.NAME_ADD
+    dates_s = (now_s,) if op == Op.NAME_ADD else (now_s, expires_s)
     return _command(op, None, name, read, write, admin, metrics, subject, digest, *dates_s)
 
 
@@ -399,11 +402,13 @@ def name_remove(
     *,
     admin: bool = False,
     metrics: bool = False,
+    backup: bool = False,
     subject: bool = False,
     token_id: bytes = b"",
 ) -> bytes:
     """Take rules, rights or credentials from a user; without any, remove the user."""
-    return _command(Op.NAME_REMOVE, None, name, read, write, admin, metrics, subject, token_id)
+    op = Op.NAME_REMOVE_BACKUP if backup else Op.NAME_REMOVE
+    return _command(op, None, name, read, write, admin, metrics, subject, token_id)
 
 
 def name_limit(name: str, limits: Mapping[str, int | None]) -> bytes:

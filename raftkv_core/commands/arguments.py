@@ -587,6 +587,8 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.CHECK: (3, _check_digests),
     Op.NAME_ADD: (8, check_name_add),
     Op.NAME_REMOVE: (7, check_name_remove),
+    Op.NAME_ADD_BACKUP: (9, check_name_add),
+    Op.NAME_REMOVE_BACKUP: (7, check_name_remove),
     Op.NAME_LIMIT: (2, check_name_limit),
     Op.NAMES_SEEN: (2, _names_seen),
     Op.LEASE_GRANT: (2, _lease_grant),

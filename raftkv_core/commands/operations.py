@@ -67,6 +67,8 @@ class Op(IntEnum):
     QUOTA_REMOVE = 36
     QUOTA_COUNT = 37
     NAME_LIMIT = 38
+    NAME_ADD_BACKUP = 39
+    NAME_REMOVE_BACKUP = 40
 
 
 WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))

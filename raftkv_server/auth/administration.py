@@ -45,6 +45,7 @@ class Administration:
         write: Sequence[str] = (),
         admin: bool = False,
         metrics: bool = False,
+        backup: bool = False,
         subject: str = "",
         token: bool = True,
         ttl_s: int | None = None,
@@ -59,7 +60,7 @@ class Administration:
         expires_s = now_s + ttl_s if ttl_s else 0
         secret = make_token(expires_s) if token else b""
         digest = digest_of(secret) if token else b""
-        rights: dict[str, Any] = {"admin": admin, "metrics": metrics, "subject": subject}
+        rights: dict[str, Any] = {"admin": admin, "metrics": metrics, "backup": backup, "subject": subject}
         command = commands.name_add(name, read, write, **rights, digest=digest, now_s=now_s, expires_s=expires_s)
         unconfirmed = await self._change(command, ADD_TIMEOUT_S)
         made = {"token": secret.decode(), "id": digest[:TOKEN_ID_BYTES].hex(), **_expiry(expires_s)}
@@ -74,12 +75,20 @@ class Administration:
         write: Sequence[str] = (),
         admin: bool = False,
         metrics: bool = False,
+        backup: bool = False,
         subject: bool = False,
     ) -> dict[str, Any]:
         """Remove a user, or only the given token, rules, rights or subject. Returns when every member enforces that,
         or after 30 s."""
         command = commands.name_remove(
-            name, read, write, admin=admin, metrics=metrics, subject=subject, token_id=_token_id(token_id)
+            name,
+            read,
+            write,
+            admin=admin,
+            metrics=metrics,
+            backup=backup,
+            subject=subject,
+            token_id=_token_id(token_id),
         )
         return {"name": name, "unconfirmed": await self._change(command, REMOVE_TIMEOUT_S)}
 
@@ -105,7 +114,7 @@ class Administration:
         """Say whether a user has a right, and by which rule. `read` and `write` need a key."""
         if right not in get_args(Right):
             raise InvalidRequest(
-                f"the right must be read, write, admin or metrics, not {safe_repr(right)}", code="bad_right"
+                f"the right must be read, write, admin, metrics or backup, not {safe_repr(right)}", code="bad_right"
             )
         known = (await self._users()).get(name)
         if known is None:
@@ -113,8 +122,8 @@ class Administration:
                 f"there is no name {safe_repr(name)}; `raftkv token list` shows the names", code="no_such_name"
             )
         caller = Caller(Validity(inf), name, known)
-        if right in ("admin", "metrics"):
-            return {"allowed": caller.is_admin if right == "admin" else caller.sees_metrics, "rule": ""}
+        if right in (flags := caller.flags()):
+            return {"allowed": flags[right], "rule": ""}
         commands.check_key(key)
         rule = caller.rule_that_allows(cast(Right, right), key)
         return {"allowed": bool(rule), "rule": rule}
@@ -133,6 +142,7 @@ class Administration:
                 "write": [*known.write],
                 "admin": known.admin,
                 "metrics": known.metrics,
+                "backup": known.backup,
                 "subject": known.subject,
                 "tokens": [*map(_describe, known.tokens)],
             }

@@ -14,7 +14,7 @@ from raftkv_server.fsm.users import User
 
 __all__ = ["Caller", "Forbidden", "Right", "Unauthorized", "Validity"]
 
-Right = Literal["read", "write", "admin", "metrics"]
+Right = Literal["read", "write", "admin", "metrics", "backup"]
 
 _RULES_SHOWN: Final = 5
 
@@ -65,6 +65,7 @@ class Caller:
         "audit_name",
         "head",
         "is_admin",
+        "may_back_up",
         "name",
         "readable",
         "sees_metrics",
@@ -91,17 +92,21 @@ class Caller:
         self.audit_name = sender = name or label
         self.is_admin = known.admin
         self.sees_metrics = known.admin or known.metrics
+        self.may_back_up = known.admin or known.backup
         write = ("*",) if known.admin else known.write
         self._rules = {"read": sorted({*known.read, *write}), "write": sorted(write)}
         self.readable, self.writable = Rules(self._rules["read"]), Rules(write)
         self.head = principal_head(encode_principal(sender, known.rights_version)) if sender else b""
         """The bytes that precede each of this caller's commands."""
 
+    def flags(self) -> dict[str, bool]:
+        """Return the rights that concern no keys."""
+        return {"admin": self.is_admin, "metrics": self.sees_metrics, "backup": self.may_back_up}
+
     def describe(self) -> dict[str, Any]:
         """Implement `LimitedStore.whoami`."""
-        rights = {"admin": self.is_admin, "metrics": self.sees_metrics}
         rules = {"read": [*self._known.read], "write": [*self._known.write]}
-        return {"name": self.name, **rights, **rules, "expires": self._expires_s or None}
+        return {"name": self.name, **self.flags(), **rules, "expires": self._expires_s or None}
 
     def rule_that_allows(self, right: Right, key: bytes) -> str:
         """Return a rule that lets the caller read or write the key; "" if there is none."""

@@ -110,8 +110,8 @@ class LimitedStore:
     # ---------------------------------------------------------------- rights
 
     def whoami(self) -> dict[str, Any]:
-        """Return the caller's `name`, its rights `admin` and `metrics`, its `read` and `write` rules, and when its
-        token `expires` (seconds since 1970, or None). It needs no right."""
+        """Return the caller's `name`, its rights `admin`, `metrics` and `backup`, its `read` and `write` rules,
+        and when its token `expires` (seconds since 1970, or None). It needs no right."""
         return self._current().describe()
 
     def require(self, right: Right, key: bytes = b"") -> None:
@@ -122,7 +122,7 @@ class LimitedStore:
         if right in ("read", "write"):
             if key not in (caller.readable if right == "read" else caller.writable):
                 raise self._refusal(caller.lacks_keys(right, key, key + b"\x00"))
-        elif right != "metrics" or not caller.sees_metrics:
+        elif not caller.flags().get(right):
             raise self._refusal(caller.lacks(right))
 
     def require_range(self, right: Right, start: bytes, end: bytes | None) -> None:
@@ -346,8 +346,8 @@ class LimitedStore:
         await self._store.advertise(transport, urls)
 
     async def backup(self) -> Snapshot:
-        snapshot = await self._manage(self._store.backup, event="backup_request")
-        return _CheckedSnapshot(snapshot, partial(self.require, "admin"))
+        snapshot = await self._manage(self._store.backup, "backup", event="backup_request")
+        return _CheckedSnapshot(snapshot, partial(self.require, "backup"))
 
     async def members(self) -> Sequence[MemberStatus]:
         self._current()
@@ -365,8 +365,10 @@ class LimitedStore:
         change = partial(self._store.transfer_leadership, node_id, timeout_s=timeout_s)
         await self._manage(change, event="transfer_leadership", member=node_id)
 
-    async def _manage(self, request: Callable[[], Awaitable[ResultT]], **event: Any) -> ResultT:
-        self.require("admin")
+    async def _manage(
+        self, request: Callable[[], Awaitable[ResultT]], right: Right = "admin", **event: Any
+    ) -> ResultT:
+        self.require(right)
         outcome = "unknown"
         try:
             result = await request()

@@ -42,7 +42,7 @@ def _only_monitors(known: User) -> bool:
 
     Such a user needs no confirmation: it gets no data, and metrics matter most when there is no leader.
     """
-    return known.metrics and not (known.admin or known.read or known.write)
+    return known.metrics and not (known.admin or known.backup or known.read or known.write)
 
 
 class UserCache:

@@ -694,6 +694,8 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.NAME_ADD: lambda applier, *arguments: applier.users.add(*arguments),
     Op.NAME_ADD_UNTIL: lambda applier, *arguments: applier.users.add(*arguments),
     Op.NAME_REMOVE: lambda applier, *arguments: applier.users.remove(*arguments),
+    Op.NAME_ADD_BACKUP: lambda applier, *arguments: applier.users.add(*arguments, backup=True),
+    Op.NAME_REMOVE_BACKUP: lambda applier, *arguments: applier.users.remove(*arguments, backup=True),
     Op.NAME_LIMIT: lambda applier, *arguments: applier.users.limit(*arguments),
     Op.NAMES_SEEN: Applier._note_users_seen,
     Op.LEASE_GRANT: Applier._grant,
@@ -718,7 +720,9 @@ _PAUSING_HANDLERS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {
     Op.LEASE_REVOKE: Applier._revoke,
     Op.EXPIRE: Applier._expire,
 }
-_USER_OPERATIONS: Final = frozenset((Op.NAME_ADD, Op.NAME_ADD_UNTIL, Op.NAME_REMOVE, Op.NAME_LIMIT))
+_USER_OPERATIONS: Final = frozenset(
+    (Op.NAME_ADD, Op.NAME_ADD_UNTIL, Op.NAME_ADD_BACKUP, Op.NAME_REMOVE, Op.NAME_REMOVE_BACKUP, Op.NAME_LIMIT)
+)
 """Operations that encode all users again."""
 
 _SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)

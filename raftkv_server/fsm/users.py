@@ -54,6 +54,7 @@ class User(NamedTuple):
     """The fields of each token, oldest first. One that never expires has only two, which older releases read."""
     limit_rows: tuple[tuple[str, int], ...] = ()
     """The kind and number of each limit, in the order of `LIMITS`."""
+    backup: bool = False
 
     @property
     def limits(self) -> dict[str, int]:
@@ -143,6 +144,7 @@ class Users:
         subject: str,
         digest: bytes,
         *dates_s: int,
+        backup: bool = False,
     ) -> int:
         """Create a user, or add to it. A subject replaces the one that it had. Returns the number of the change."""
         old = self._users.get(name) or User(self.number + 1)
@@ -161,6 +163,7 @@ class Users:
             subject or old.subject,
             (*old.token_rows, (digest, *dates_s)) if is_new_token else old.token_rows,
             old.limit_rows,
+            old.backup or backup,
         )
         if len(new.read) + len(new.write) > RULES_MAX:
             raise CommandRefused(
@@ -177,6 +180,8 @@ class Users:
         metrics: bool,
         subject: bool,
         token_id: bytes,
+        *,
+        backup: bool = False,
     ) -> int:
         """Take something from a user, or remove the user if nothing is given. Returns the number of the change.
 
@@ -184,12 +189,13 @@ class Users:
         right.
         """
         old = self._existing(name)
-        if not (read or write or admin or metrics or subject or token_id):
+        if not (read or write or admin or metrics or backup or subject or token_id):
             return self._set(name, None)
         tokens = tuple(token for token in old.token_rows if token[0][:TOKEN_ID_BYTES] != token_id)
         missing = [f"read rule {rule!r}" for rule in read if rule not in old.read]
         missing += [f"write rule {rule!r}" for rule in write if rule not in old.write]
         missing += ["right admin"] * (admin and not old.admin) + ["right metrics"] * (metrics and not old.metrics)
+        missing += ["right backup"] * (backup and not old.backup)
         missing += ["subject"] * (subject and not old.subject)
         missing += [f"token {token_id.hex()}"] * (bool(token_id) and tokens == old.token_rows)
         if missing:
@@ -205,6 +211,7 @@ class Users:
             "" if subject else old.subject,
             tokens,
             old.limit_rows,
+            old.backup and not backup,
         )
         return self._set(name, new)
 

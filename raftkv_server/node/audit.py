@@ -45,7 +45,9 @@ _RIGHTS: Final = ("target", "read", "write", "admin", "metrics", "subject", "tok
 _FIELDS: Final[dict[int, tuple[str, ...]]] = {
     Op.NAME_ADD: _RIGHTS,
     Op.NAME_ADD_UNTIL: (*_RIGHTS, "created", "expires"),
+    Op.NAME_ADD_BACKUP: (*_RIGHTS, "created", "expires"),
     Op.NAME_REMOVE: _RIGHTS,
+    Op.NAME_REMOVE_BACKUP: _RIGHTS,
     Op.NAME_LIMIT: ("target", "limits"),
     Op.SETTINGS: ("settings",),
     Op.QUOTA_SET: ("prefix", "keys_max", "bytes_max"),
@@ -214,7 +216,10 @@ class AuditLog:
                     facts["token_id"] = facts["token_id"][:TOKEN_ID_BYTES].hex()
                 if "prefix" in facts:
                     facts = {**_key(facts.pop("prefix"), "prefix"), **facts}
-                yield {"event": Op(op).name.lower().removesuffix("_until"), "name": name, **facts}
+                if op in (Op.NAME_ADD_BACKUP, Op.NAME_REMOVE_BACKUP):
+                    facts["backup"] = True
+                event = Op(op).name.lower().removesuffix("_until").removesuffix("_backup")
+                yield {"event": event, "name": name, **facts}
 
 
 def _after(line: Event, events: Iterator[Event]) -> Iterator[Event]:

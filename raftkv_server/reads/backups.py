@@ -48,7 +48,8 @@ def open_backup(store: Store, *, stale: bool = False) -> AbstractAsyncContextMan
     """Begin a backup with every write that was acknowledged before, as `raftkv restore` reads it.
 
     Raises Unavailable if the node cannot confirm that with a majority. With `stale` it then gives the data that it
-    has, and the backup says since when it may lack writes. A `LimitedStore` needs `admin`, and audits the request.
+    has, and the backup says since when it may lack writes. A `LimitedStore` needs the right `backup`, and audits the
+    request.
     """
     return open_stream(partial(store.get_many, []), store.status, store.backup, stale=stale)
 

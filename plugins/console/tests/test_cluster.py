@@ -129,3 +129,10 @@ def test_lost_nodes(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> No
     own.start()
     expect(banner).to_be_empty()
     expect(tab.main.get_by_role("table").or_(tab.main.get_by_text("No keys yet"))).to_be_visible()
+
+
+def test_the_right_to_back_up_shows_the_command(open_tab: Callable[[str], Tab], store: Store) -> None:
+    """Such a token opens no keys, and need not be an admin's."""
+    store.add_name("archive", backup=True)
+    tab = open_tab(store.url).sign_in(store.tokens["archive"])
+    tab.shows("--token-file backup.token")

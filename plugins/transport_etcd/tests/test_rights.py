@@ -297,3 +297,12 @@ def test_a_node_that_is_cut_off_refuses_names(teams):
     owner = teams.client("owner")
     assert eventually(lambda: refusal(owner, row), "a refusal")[0] == 14
     assert refusal(teams.client("token file"), row) is None
+
+
+def test_the_right_to_back_up_allows_only_snapshots(teams):
+    """Every other call that needs a right is refused."""
+    teams.tokens["archive"] = teams.add("archive", backup=True)
+    assert next(iter(teams.client("archive").responses("Maintenance/Snapshot"))).blob.startswith(b"RAFTKVST")
+    for row in ROWS:
+        if row.needs >= READER and row.method != "Maintenance/Snapshot":
+            assert refusal(teams.client("archive"), row) == DENIED, row

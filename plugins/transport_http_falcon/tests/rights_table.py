@@ -20,8 +20,8 @@ class Row(NamedTuple):
     `NEWEST` is the store's revision."""
 
     needs: str
-    """`nothing`, a `token`, `metrics`, `admin`, `read` or `write` on the team's keys, any key to write (`a rule`), or
-    to be the lease's `owner`."""
+    """`nothing`, a `token`, `metrics`, `backup`, `admin`, `read` or `write` on the team's keys, any key to write (`a
+    rule`), or to be the lease's `owner`."""
     target: str
     body: Any = None
     content_type: str = "application/json"
@@ -91,7 +91,7 @@ ROWS = {
     "management GET /v1/settings": Row("admin", "/v1/settings"),
     "management PUT /v1/settings": Row("admin", "/v1/settings", {"history_revisions": 50_000}),
     "management POST /v1/upgrade": Row("admin", "/v1/upgrade"),
-    "management GET /v1/backup": Row("admin", "/v1/backup"),
+    "management GET /v1/backup": Row("backup", "/v1/backup"),
     "management POST /v1/compact": Row("admin", "/v1/compact"),
     "management GET /v1/names": Row("admin", "/v1/names"),
     "management POST /v1/names/{caller}": Row("admin", "/v1/names/TEAM", {"admin": True}),
@@ -112,7 +112,7 @@ def rules(team: str) -> list[str]:
 
 class Teams:
     """`red` and `blue` each have a key, a lease and a claim of each kind. `reader` may read all that is red's,
-    `nobody` has no right, `monitor` has `metrics`, and `boss` has `admin`."""
+    `nobody` has no right, `monitor` has `metrics`, `archive` has `backup`, and `boss` has `admin`."""
 
     def __init__(self, served: Any) -> None:
         self.served = served
@@ -128,6 +128,7 @@ class Teams:
             "reader": served.add_name("reader", read=rules("red")),
             "nobody": served.add_name("nobody"),
             "monitor": served.add_name("monitor", metrics=True),
+            "archive": served.add_name("archive", backup=True),
             "boss": served.add_name("boss", admin=True),
         }
         self._words: dict[Any, dict[str, str]] = {}

@@ -173,10 +173,11 @@ def test_every_caller_learns_its_own_rights(served: Any, serve: Callable[..., An
     """The end is that of the token in use. A token file and an open listener give an admin without a name."""
     lasting = add(served, "red", {"write": ["red/*"], "read": ["motd"]})
     ending = add(served, "red", {"ttl_s": 3_600})
-    red = {"name": "red", "admin": False, "metrics": False, "read": ["motd"], "write": ["red/*"], "expires": None}
+    red = {"name": "red", "admin": False, "metrics": False, "backup": False}
+    red |= {"read": ["motd"], "write": ["red/*"], "expires": None}
     assert served.get("/v1/whoami", **bearer(lasting)).json() == red
     assert served.get("/v1/whoami", **bearer(ending)).json() == red | {"expires": ending.json()["expires"]}
-    admin = {"name": "", "admin": True, "metrics": True, "read": [], "write": [], "expires": None}
+    admin = {"name": "", "admin": True, "metrics": True, "backup": True, "read": [], "write": [], "expires": None}
     assert served.get("/v1/whoami", **BOSS).json() == serve().get("/v1/whoami").json() == admin
 
 

@@ -29,7 +29,7 @@ DESCRIBED = {
 }
 WITH_HEAD = {f"{route.listener} GET {route.path}" for route in ROUTES if "HEAD" in route.methods}
 OF_A_TEAM = ("read", "write", "owner")
-LIMITED = (*OF_A_TEAM, "a rule", "metrics", "admin")
+LIMITED = (*OF_A_TEAM, "a rule", "metrics", "backup", "admin")
 GUARDED = (*LIMITED, "token")
 
 
@@ -78,7 +78,8 @@ def test_every_route_has_a_row() -> None:
 def test_the_right_is_enough(fresh: Teams, name: str) -> None:
     """The control: each row succeeds for the caller with the fewest rights that allow it."""
     row = ROWS[name]
-    least = {"token": "nobody", "read": "reader", "metrics": "monitor", "admin": "boss"}.get(row.needs, "red")
+    callers = {"token": "nobody", "read": "reader", "metrics": "monitor", "backup": "archive", "admin": "boss"}
+    least = callers.get(row.needs, "red")
     answer = fresh.ask(name, row, {} if row.needs == "nothing" else fresh.tokens[least])
     assert answer.status in (200, 204), answer
     assert answer.body != b"error"
@@ -131,8 +132,9 @@ def test_unconfirmed(fresh: Teams) -> None:
     [
         ("nobody", LIMITED),
         ("monitor", (*OF_A_TEAM, "a rule", "admin")),
-        ("reader", ("write", "owner", "a rule", "metrics", "admin")),
-        ("red", ("metrics", "admin")),
+        ("reader", ("write", "owner", "a rule", "metrics", "backup", "admin")),
+        ("archive", (*OF_A_TEAM, "a rule", "metrics", "admin")),
+        ("red", ("metrics", "backup", "admin")),
     ],
 )
 def test_wrong_name(teams: Teams, caller: str, needs: tuple[str, ...]) -> None:
@@ -155,7 +157,7 @@ def test_other_prefix(teams: Teams) -> None:
 
 def test_trailing_slash(teams: Teams) -> None:
     """A trailing slash leads to another key or an unknown path, and never bypasses a check."""
-    for name, row in rows(*OF_A_TEAM, "metrics", "admin"):
+    for name, row in rows(*OF_A_TEAM, "metrics", "backup", "admin"):
         path, mark, query = row.target.partition("?")
         slashed = row._replace(target=f"{path}/{mark}{query}")
         assert_refused(teams.ask(name, slashed, teams.tokens["red"], "blue"), 400, 403, 404, 405, about=name)
@@ -164,7 +166,7 @@ def test_trailing_slash(teams: Teams) -> None:
 
 def test_head(teams: Teams) -> None:
     """HEAD needs the same right as GET, because headers reveal a key's existence, size and revision."""
-    for name, row in rows(*OF_A_TEAM, "metrics", "admin"):
+    for name, row in rows(*OF_A_TEAM, "metrics", "backup", "admin"):
         if " GET " in name:
             statuses = (403,) if name in WITH_HEAD else (404, 405)
             assert_refused(teams.ask(name, row, teams.tokens["red"], "blue", "HEAD"), *statuses, about=name)

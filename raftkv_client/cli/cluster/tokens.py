@@ -55,6 +55,7 @@ Team = Annotated[
 ]
 Admin = Annotated[bool, typer.Option("--admin", help="The right to do everything.")]
 Metrics = Annotated[bool, typer.Option("--metrics", help="The right to read /metrics and the cluster's health.")]
+Backup = Annotated[bool, typer.Option("--backup", help="The right to take a backup, which holds all data.")]
 
 
 @app.command()
@@ -69,6 +70,7 @@ def add(
     write: Write = None,
     admin: Admin = False,
     metrics: Metrics = False,
+    backup: Backup = False,
     subject: Annotated[
         str,
         typer.Option("--subject", help="The common name of its client certificate.", show_default=False),
@@ -88,6 +90,8 @@ def add(
     """
     given: dict[str, Any] = {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
     given |= {"admin": admin, "metrics": metrics, "subject": subject, "token": not no_token}
+    if backup:  # older nodes refuse the field
+        given["backup"] = True
     if expires is not None:
         given["ttl_s"] = parse_duration(expires)
     if config:
@@ -118,7 +122,7 @@ def list_names(connect: Connect, context: typer.Context, *, config: Config = Non
 
 
 def _row(known: dict[str, Any]) -> tuple[str, str, str]:
-    rights = [right for right in ("admin", "metrics") if known[right]]
+    rights = [right for right in ("admin", "metrics", "backup") if known.get(right)]
     rights += [f"{right} {shlex.quote(rule)}" for right in ("write", "read") for rule in known[right]]
     tokens = [*map(_describe_token, known["tokens"])]
     if known["subject"]:
@@ -150,6 +154,7 @@ def remove(
     write: Write = None,
     admin: Admin = False,
     metrics: Metrics = False,
+    backup: Backup = False,
     subject: Annotated[bool, typer.Option("--subject", help="The name's certificate.")] = False,
     config: Config = None,
     as_json: Json = False,
@@ -161,7 +166,7 @@ def remove(
     if token_id == "":  # most likely an unset shell variable, which must not remove the whole name
         raise InvalidRequest("--id is empty; give a token's id, or leave the option out to remove the whole name")
     given: dict[str, Any] = {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
-    given |= {"admin": admin, "metrics": metrics, "subject": subject}
+    given |= {"admin": admin, "metrics": metrics, "subject": subject} | ({"backup": True} if backup else {})
     if config:
         done = _local(context)(config, lambda users: users.remove(name, token_id=token_id or "", **given))
     else:
@@ -184,7 +189,7 @@ def can(
     connect: Connect,
     context: typer.Context,
     name: Name,
-    right: Annotated[str, typer.Argument(help="read, write, admin or metrics.", show_default=False)],
+    right: Annotated[str, typer.Argument(help="read, write, admin, metrics or backup.", show_default=False)],
     key: Annotated[str, typer.Argument(help="The key, for read and write.", show_default=False)] = "",
     *,
     config: Config = None,

@@ -226,3 +226,18 @@ def test_a_token_with_an_end_shows_it(cluster: Cluster) -> None:
     end = datetime.fromtimestamp(listed["expires"], timezone.utc)
     assert token.endswith(f"_{end:%Y%m%dT%H%M%SZ}\n")
     assert all(f"until {end:%Y-%m-%d %H:%M:%S} UTC" in text for text in (said, cluster.run("token", "list")[1]))
+
+
+def test_the_right_to_back_up(cluster: Cluster, tmp_path: Path) -> None:
+    """It is given, shown and taken like the others, and allows a backup but no read."""
+    backup = "backup", str(tmp_path / "file"), "--force"
+    cluster.add("archive", "--metrics")
+    assert "raftkv token add archive --backup --no-token" in cluster.run(*backup, caller="archive")[2]
+    assert cluster.run("token", "add", "archive", "--backup", "--no-token")[0] == 0
+    assert re.search(r"^archive +metrics, backup ", cluster.run("token", "list")[1], re.MULTILINE)
+    assert cluster.run("token", "can", "archive", "backup")[:2] == (0, "yes\n")
+    assert cluster.run(*backup, caller="archive")[0] == 0
+    assert cluster.run("get", "a", caller="archive")[0] == ExitCode.CONFIGURATION
+    assert cluster.run("token", "remove", "archive", "--backup")[:2] == (0, "removed from archive\n")
+    assert cluster.run(*backup, caller="archive")[0] == ExitCode.CONFIGURATION
+    assert "archive has no right backup" in cluster.run("token", "remove", "archive", "--backup")[2]

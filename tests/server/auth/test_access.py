@@ -148,11 +148,12 @@ async def test_a_node_that_is_cut_off_refuses_names(token_file, teams):
     watching = asyncio.ensure_future(anext(teams.red.watch(0, start=b"red/", end=b"red0", heartbeat_s=600)))
     await teams.add("monitor", metrics=True)
     await teams.add("curious", metrics=True, read=["a"])
+    await teams.add("archive", metrics=True, backup=True)
     teams.store.is_cut_off = True
     for request in (watching, teams.red.get(b"red/a", level="stale")):
         with pytest.raises(Unavailable, match="cannot confirm"):
             await request
-    for name in ("red", "curious"):
+    for name in ("red", "curious", "archive"):
         with pytest.raises(Unavailable):
             door.enter(teams.tokens[name])
     door.enter(teams.tokens["monitor"]).require("metrics")

@@ -324,3 +324,12 @@ async def test_removing_what_is_not_there_fails(teams, name, what, said):
     with pytest.raises(Refused, match=said):
         await teams.names.remove(name, **what)
     assert await teams.names.list() == before
+
+
+async def test_a_backup_ends_with_its_right(teams):
+    """No further chunk is sent after it was withdrawn."""
+    archive = await teams.add("archive", backup=True, metrics=True)
+    snapshot = await archive.backup()
+    await teams.names.remove("archive", backup=True)
+    with pytest.raises(Forbidden, match="archive lacks the right backup"):
+        await anext(snapshot.chunks())

@@ -100,7 +100,8 @@ class User(NamedTuple):
     def fields(self) -> list[Any]:
         rules = [sorted(rule for right, rule in self.rights if right == kind) for kind in ("read", "write")]
         flags = [(flag, True) in self.rights for flag in ("admin", "metrics")]
-        return [self.rights_version, *rules, *flags, self.subject, self.tokens, *filter(None, [self.limits])]
+        later = [self.limits, True] if ("backup", True) in self.rights else filter(None, [self.limits])
+        return [self.rights_version, *rules, *flags, self.subject, self.tokens, *later]
 
 
 class Quota(NamedTuple):
@@ -293,9 +294,10 @@ class Model:
             self._most = self.wide_keys_max, self.wide_bytes_max
             self._is_strict = op == Op.TXN_STRICT
             return self._follow(*self._decide(*arguments))
-        if op in (Op.NAME_ADD, Op.NAME_ADD_UNTIL, Op.NAME_REMOVE):
-            change = self._remove_from_user if op == Op.NAME_REMOVE else self._add_to_user
-            change(arguments[0], _rights(*arguments[1:5]), *arguments[5:])
+        if op in (Op.NAME_ADD, Op.NAME_ADD_UNTIL, Op.NAME_ADD_BACKUP, Op.NAME_REMOVE, Op.NAME_REMOVE_BACKUP):
+            change = self._remove_from_user if op in (Op.NAME_REMOVE, Op.NAME_REMOVE_BACKUP) else self._add_to_user
+            backup = {("backup", True)} if op in (Op.NAME_ADD_BACKUP, Op.NAME_REMOVE_BACKUP) else set()
+            change(arguments[0], _rights(*arguments[1:5]) | backup, *arguments[5:])
             self.user_changes += 1
             return self.user_changes
         if op == Op.NAME_LIMIT:

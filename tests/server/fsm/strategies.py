@@ -126,7 +126,10 @@ _strict_compares = st.tuples(
 _names = st.sampled_from(["red", "red", "blue"])
 _rules = st.sampled_from([[], [], [], ["a*"], ["b", "a*"]])
 _seldom = st.sampled_from([False, False, False, True])
-_rights = st.one_of(st.just(([], [], False, False)), st.tuples(_rules, _rules, _seldom, _seldom))
+_rights = st.one_of(
+    st.tuples(st.just([]), st.just([]), st.just(False), st.just(False), _seldom),
+    st.tuples(_rules, _rules, _seldom, _seldom, _seldom),
+)
 _limits = st.sampled_from([{"leases": 0, "writes": 5}, {"leases": None}, {"writes": None, "reads": 1}])
 _subjects = st.sampled_from(["", "", "x", "y"])
 _digests = st.sampled_from([b"", b"s" * 32, b"t" * 32, b"u" * 32])
@@ -352,8 +355,8 @@ class Sender:
             parts = [[compare], *branches]
             return Command(commands.txn(*([[], [commands.op_txn(*parts)]] if is_nested else parts), is_strict=True))
         if op in (Op.NAME_ADD, Op.NAME_REMOVE):
-            name, (read, write, admin, metrics), subject, digest, *end = rest
-            rights = {"admin": admin, "metrics": metrics, "subject": subject}
+            name, (read, write, admin, metrics, backup), subject, digest, *end = rest
+            rights = {"admin": admin, "metrics": metrics, "backup": backup, "subject": subject}
             if op == Op.NAME_REMOVE:
                 return Command(commands.name_remove(name, read, write, **rights, token_id=digest[:4]))
             return Command(commands.name_add(name, read, write, **rights, digest=digest, now_s=5, expires_s=end[0]))

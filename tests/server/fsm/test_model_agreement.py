@@ -100,6 +100,6 @@ def _apply(node: Node, sender: Sender, batch: list, term: int) -> None:
     for actual, wanted in zip(node.do(*encoded, term=term), expected, strict=True):
         same_outcome(actual, wanted)
     assert {name: tuple(report) for name, report in node.machine.members.items()} == model.members
-    ends = [token[2] for user in model.users.values() for token in user.tokens if token[2:]]
+    ends = [token[2] for user in model.users.values() for token in user.tokens if any(token[2:])]
     first = node.machine.users.first_to_expire()
     assert (first and first[1].expires_s) == min(ends, default=None)

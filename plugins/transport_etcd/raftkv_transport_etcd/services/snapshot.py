@@ -18,7 +18,7 @@ SECTOR_BYTES: Final = 512
 
 async def snapshot(store: LimitedStore, _request: SnapshotRequest) -> AsyncGenerator[bytes, None]:
     """etcdctl keeps only a file of whole sectors that its SHA-256 follows. `raftkv restore` allows for that end."""
-    store.require("admin")
+    store.require("backup")
     checksum = sha256()
     async with open_backup(store) as backup:
         padding = bytes(-backup.length_bytes % SECTOR_BYTES)

@@ -62,7 +62,7 @@ class AccessControl:
             store = self._authenticator.enter(token, "", scope[ADDRESS])
         else:  # a header that we cannot read must not fall back on the certificate
             store = self._without_token("" if b"authorization" in fields else scope[SUBJECT], scope[ADDRESS])
-        if right in ("admin", "metrics"):
+        if right in ("admin", "metrics", "backup"):
             store.require(right)
         return store
 

@@ -45,7 +45,7 @@ __all__ = [
 Responder = Callable[..., Awaitable[None]]
 ResponderT = TypeVar("ResponderT", bound=Responder)
 
-Right = Literal["open", "any", "metrics", "read", "write", "admin"]
+Right = Literal["open", "any", "metrics", "backup", "read", "write", "admin"]
 """The right that a caller needs. `open`: not even a token; `any`: a valid token, whatever its rights. For `read` and
 `write`, `req.store` checks each key; the router checks the others.
 """

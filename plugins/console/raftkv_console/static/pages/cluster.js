@@ -188,7 +188,7 @@ function backupCard(bound) {
   const draw = () => {
     const words = ['raftkv backup "$(date +%F).backup" --url', shellWord(fromText(address.value))];
     const files = [
-      hasToken() && "--token-file admin.token",
+      hasToken() && `--token-file ${me.admin ? "admin" : "backup"}.token`,
       address.value.startsWith("https:") && "--ca-file ca.pem",
     ];
     fill(line, command([...words, ...files].filter(Boolean).join(" ")));
@@ -217,6 +217,6 @@ export async function clusterPage(root, _parameters, signal) {
   }
 
   await refresh();
-  if (me.admin) root.append(backupCard(samples.at(-1).management_url));
+  if (me.backup) root.append(backupCard(samples.at(-1).management_url));
   repeat(refresh, INTERVAL_MS, signal, (error) => showFailure(problem, error));
 }

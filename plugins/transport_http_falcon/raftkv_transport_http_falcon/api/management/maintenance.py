@@ -27,7 +27,7 @@ __all__ = ["BackupResource", "CompactResource"]
 class BackupResource(Resource):
     """GET only. After a failure the connection is closed before the end of the body, so that clients notice."""
 
-    @reads("[download a backup](#backup-and-compaction)", Answer(200, {OCTETS: None}), "stale", right="admin")
+    @reads("[download a backup](#backup-and-compaction)", Answer(200, {OCTETS: None}), "stale", right="backup")
     async def on_get(self, req: Request, resp: Response) -> None:
         parts = _backup_parts(req.store, stale=req.query().flag("stale"))
         await anext(parts)  # raises while the status can still say why

@@ -19,7 +19,7 @@ from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["CanResource", "UserResource", "UsersResource", "WhoamiResource"]
 
-_FLAGS: Final = ("admin", "metrics", "subject")
+_FLAGS: Final = ("admin", "metrics", "backup", "subject")
 
 
 class UsersResource(Resource):

@@ -408,6 +408,7 @@ class Rights(Struct, kw_only=True, forbid_unknown_fields=True):
     write: list[str] = []
     admin: bool = False
     metrics: bool = False
+    backup: bool = False
     subject: str = ""
 
 
@@ -456,6 +457,7 @@ class Caller(Struct, kw_only=True):
     name: str
     admin: bool
     metrics: bool
+    backup: bool
     read: list[str]
     write: list[str]
     expires: Number | None
