@@ -587,7 +587,7 @@ def _() -> Patches:
     return [(reads, "_compacted_changes", lambda *wanted: [each for each in read(*wanted) if each.record])]
 
 
-@bug("early-progress", "a progress request is answered before the events up to there", seeds=10, **MANY_STREAMS)
+@bug("early-progress", "a progress request is answered before the events up to there", seeds=40, **MANY_STREAMS)
 def _() -> Patches:
     from raftkv_transport_etcd.services.progress import Progress  # only this bug needs the plugin
 

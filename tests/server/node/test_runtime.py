@@ -167,6 +167,7 @@ def test_reads_have_the_level_they_say(run: Run, start_node: Any) -> None:
 
     async def work() -> None:
         async with start_node(limits=LimitSettings(commit_delay_ms=10_000, request_timeout_s=30.0)) as node:
+            assert await value(node, b"a", level="stale") is None  # a new node's first one waits for storage
             await put(node, b"a")
             assert await value(node, b"a", level="stale") is None
             record, info = await node.store.get(b"a", level="linearizable")
