@@ -286,3 +286,25 @@ def test_an_audit_log_that_cannot_be_written(run, start_node, tmp_path, logger):
         assert logger.said("the audit log cannot be written")
 
     run(work())
+
+
+def test_the_right_to_back_up_needs_a_finished_upgrade(run, connected, eventually, tmp_path):
+    """Until then nothing of the request is applied. The audit log names the right."""
+    file = tmp_path / "audit"
+
+    async def work():
+        async with connected(security=SecuritySettings(audit_file=str(file))) as (node, store):
+            machine, names = node.parts.machine, Administration(store)
+            await eventually(lambda: machine.members)
+            machine.new_cluster_format = 0  # as after an upgrade
+            with pytest.raises(Refused, match="raftkv finish-upgrade"):
+                await names.add("archive", backup=True)
+            assert (await names.list())["names"] == []
+            await store.propose(commands.format_6())
+            await store.propose(commands.name_add("archive", backup=True))
+            await store.propose(commands.name_remove("archive", backup=True))
+            assert [(each["name"], each["backup"]) for each in (await names.list())["names"]] == [("archive", False)]
+
+    run(work())
+    events = map(json.loads, file.read_text().splitlines())
+    assert [each["event"] for each in events if each.get("backup")] == ["name_add", "name_remove"]
