@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import os
 import random
 import re
 import socket
@@ -19,7 +20,6 @@ from unittest.mock import patch
 
 import pytest
 
-from raftkv_client import Client
 from raftkv_client.cli.cluster.newcomer import Newcomer
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.support.commands import said_here
@@ -231,8 +231,14 @@ def test_copies_that_keep_failing_are_reported(start: Start) -> None:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_the_log_grows_with_the_store_for_a_member_that_is_away(start: Start, engine: str) -> None:
+def test_the_log_grows_with_the_store_for_a_member_that_is_away(
+    start: Start, engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It misses more than the usual tail, and needs no copy. Once it is back, the log is cut to that tail."""
+    if engine == "pysyncobj":  # its tail of 10,000 entries takes minutes to write; the sidecar's ends at 64 MiB
+        code = "from raftkv_server.node.storage import log_retention\nlog_retention.TAIL_ENTRIES = 10\n"
+        (tmp_path / "sitecustomize.py").write_text(code)
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     leader, *others = (start(settings='[log]\nsegment_bytes = "16MiB"') for _ in range(3))
     for other in others:
         wait_for(partial(add, leader, other.node_id, other.raft, 20.0), "a new member", PATIENCE_S)
@@ -241,13 +247,7 @@ def test_the_log_grows_with_the_store_for_a_member_that_is_away(start: Start, en
     wait_for(lambda: agree(leader, away), "equal stores", PATIENCE_S)
     before = away.status()
     away.stop()
-    if engine == "sidecar":  # its tail ends at 64 MiB; the other's at 10,000 entries
-        fill(leader, 95)
-    else:
-        fill(leader, 20)  # ends the segment
-        with Client(f"http://127.0.0.1:{leader.port}", timeout=PATIENCE_S) as db:
-            for _ in range(10_500):
-                db.put("small", "x")
+    fill(leader, 95)
 
     def first_index() -> int:
         status = leader.status()
