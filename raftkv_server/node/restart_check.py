@@ -130,6 +130,7 @@ class RestartCheck:
         return sorted(self._unreached) if self._was_waiting and self._is_waiting() else []
 
     def findings(self) -> Iterator[Finding]:
+        yield from self.origin.findings(self._running)
         if self._gap is not None:
             yield self._gap
         if self._refusal:

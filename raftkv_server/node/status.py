@@ -130,6 +130,8 @@ class NodeStatus:
     def __post_init__(self) -> None:
         self.recent_syncs = RecentSyncs(lambda: self.engine.status().figures)
         self.warnings = self.restart_check.origin.warnings or self.warnings  # the supervisor also saw the file
+        self.told: dict[str, dict[str, Mapping[str, float]]] = {"transports": {}}
+        """The metrics that each transport, and each service, reported."""
         self.findings = Findings()
         self.findings.watch(self.space.file_findings)
         self.findings.watch(self.restart_check.findings)
@@ -279,5 +281,6 @@ class NodeStatus:
                 "tls": self.tls.metrics(),
                 "recent": self.recent_syncs.metrics(),
                 **{part: dict(metrics()) for part, metrics in self.metrics.items()},
+                **{kind: dict(figures) for kind, figures in self.told.items()},
             },
         }

@@ -99,8 +99,6 @@ class LocalStore(ReadingStore):
         self._pause_detector = pause_detector
         self._now_s = now_s
         self._leader_monitor = Monitor()
-        self._told: dict[str, dict[str, Mapping[str, float]]] = {"transports": {}}
-        """The metrics that each transport, and each service, reported."""
 
     def _shows_data(self) -> bool:
         """Storage that is not durable begins empty at each start."""
@@ -136,9 +134,7 @@ class LocalStore(ReadingStore):
         return self._admission.recall(command)
 
     async def status(self) -> dict[str, Any]:
-        status = self._status()
-        told = {kind: dict(figures) for kind, figures in self._told.items()}
-        return {**status, "figures": {**status["figures"], **told}}
+        return self._status()
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
         self._status.restart_check.ask()
@@ -164,7 +160,7 @@ class LocalStore(ReadingStore):
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         is_service = any(each.name == transport for each in self._status.config.extensions.get("service", ()))
-        self._told.setdefault("services" if is_service else "transports", {})[transport] = figures
+        self._status.told.setdefault("services" if is_service else "transports", {})[transport] = figures
 
     async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
         self._status.findings.tell(source, findings)

@@ -23,12 +23,15 @@ from raftkv_core.config.checks import check_machine, load_selected
 from raftkv_core.errors import ConfigError, InvalidRequest, RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_core.registry.files import FILES
+from raftkv_core.values import Finding
 from raftkv_server.process.addresses import missing_addresses
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.join_credentials import check_join_files
 
-__all__ = ["ORIGIN", "Origin", "Verdict", "audit_rules", "check_start", "fingerprint"]
+__all__ = ["BY_INIT", "ORIGIN", "Origin", "Verdict", "audit_rules", "check_start", "fingerprint"]
 
+BY_INIT: Final = "written by `raftkv init`"
+"""In the first line of such a configuration file."""
 ORIGIN: Final = "RAFTKV_ORIGIN"
 """Environment variable of the node: its `Origin`, as JSON."""
 
@@ -42,13 +45,25 @@ class Origin(msgspec.Struct, frozen=True):
     warnings: list[str] = []
     files_variable: str | None = None
     """The operator's value of the variable `FILES`, which the supervisor overwrites for its children."""
+    is_from_init: bool = False
 
     @classmethod
     def of(cls, config: Config, path: Path | None, warnings: list[str]) -> Origin:
         """Call this right after `load_config`."""
         file = str(path.absolute()) if path is not None and path.is_file() else ""
         file = "" if file.startswith(("/dev/fd/", "/dev/std", "/proc/")) else file
-        return cls(file, fingerprint(config, file), warnings, os.environ.get(FILES))
+        is_from_init = bool(file) and BY_INIT.encode() in Path(file).read_bytes().partition(b"\n")[0]
+        return cls(file, fingerprint(config, file), warnings, os.environ.get(FILES), is_from_init)
+
+    def findings(self, config: Config) -> Iterator[Finding]:
+        """`raftkv init` writes clusters for production, so theirs is the only lack of backups that is noted."""
+        if self.is_from_init and all(each.name != "backup" for each in config.extensions.get("service", ())):
+            remedy = (
+                "If all machines are lost, so is the data. Unless you back it up in another way, give it a target"
+            )
+            yield Finding(
+                "no_backups", "note", "no backups are set up", remedy, "raftkv init FOLDER --backup ADDRESS"
+            )
 
     @classmethod
     def inherited(cls, config: Config) -> Origin:

@@ -13,6 +13,7 @@ from tools.testing.needs import PLUGINS
 
 ELSEWHERE = {
     "docs/plugins.md": "tests/packaging/test_outside_plugin.py",
+    "docs/recovery.md": "tests/packaging/test_recovery_page.py",
     "docs/setup.md": "tests/packaging/test_setup_page.py",
 }
 """Pages that install things, and who follows them."""

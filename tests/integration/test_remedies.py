@@ -8,9 +8,13 @@ import os
 import re
 import shlex
 import shutil
+import ssl
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +24,13 @@ from raftkv_server.node.storage.backup import read_members
 from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
 from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
+from raftkv_testing.ports import free_http_port
 from tests.integration.test_doctor import PLANTED
 from tests.robustness.cluster import NAMES, Cluster
 from tests.support.certificates import Authority
 from tests.support.commands import run_here, said_here
 from tests.support.doctor import findings_of
+from tests.support.machines import PATIENT
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -279,6 +285,32 @@ def test_a_single_node(tmp_path: Path) -> None:
             authority.issue(tmp_path / "tls", hosts)
             assert findings_of(["spare_members"], *local, environ={})["spare_members"]["severity"] == "note"
             assert '"keys": 1' in said_here("doctor", "--json", *local).stdout
+
+
+def test_certificates_from_init_that_end_soon(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After the renewal, the same processes show the new ones, to clients and to each other."""
+    folder, hosts, port = tmp_path / "trial", [f"127.0.0.{number}" for number in (2, 3, 4)], free_http_port(1)
+    with monkeypatch.context() as patched:
+        patched.setattr("raftkv_server.cli.init.certificates.NODE_LIFETIME", timedelta(days=3))
+        said_here("init", folder, "--hosts", ",".join(hosts), "--consensus", engine, "--http-port", str(port))
+    admin = dict(re.findall(r"export (\w+)=(.*)", (folder / "admin.env").read_text()))
+
+    def processes() -> list[str]:
+        return [(folder / name / "data/run/node.pid").read_text() for name in NAMES]
+
+    with ExitStack() as stack:
+        for name in NAMES:
+            serve = [sys.executable, "-m", "raftkv_server.cli", "serve", folder / name / "raftkv.toml"]
+            stack.callback(stack.enter_context(subprocess.Popen(serve, env=os.environ | PATIENT)).terminate)
+        command = findings_of(["certificates"], environ=admin, with_notes=False)["certificates"]["command"]
+        assert run_here("put", "key", "kept", environ=admin).returncode == 0
+        before = processes()
+        assert said_here(*(folder if word == "FOLDER" else word for word in command.split()[1:])).returncode == 0
+        findings_of([], environ=admin, with_notes=False)
+        for name, host in zip(NAMES, hosts, strict=True):
+            shown = ssl.get_server_certificate((host, port))
+            assert shown.split() == (folder / name / "node.pem").read_text().split()
+        assert (processes(), run_here("get", "key", environ=admin).stdout.strip()) == (before, b"kept")
 
 
 @pytest.mark.sidecar

@@ -1,7 +1,6 @@
 """docs/setup.md, followed on empty machines in network namespaces: from `make dist` to a cluster for two teams.
 
-The wheel, pip, `install.sh`, the user and the nodes are real; `stand_ins.sh` plays ssh, scp and systemctl. To save
-time, the hosts share one /opt/raftkv, and find the wheel's dependencies installed.
+The wheel, pip, `install.sh`, the user and the nodes are real; tests/support/hosts.py plays the rest.
 """
 
 from __future__ import annotations
@@ -11,16 +10,13 @@ import shlex
 import shutil
 import ssl
 import sys
-import sysconfig
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterator
 from pathlib import Path
 
-import psutil
 import pytest
 
-from raftkv_testing.deployment import DEADLINE_S
-from tests.support.machines import PATIENT, Machine, empty_machines
+from tests.support.hosts import admin_and_hosts, admin_environ, on_host
+from tests.support.machines import Machine
 from tools.docs.check import ROOT
 from tools.docs.examples import Reader, blocks, commands
 from tools.go.programs import BUILT, find_go
@@ -34,15 +30,6 @@ pytestmark = [
     pytest.mark.timeout(1800),
     pytest.mark.needs("root", "packet_filters", "overlays", "etcdctl"),
 ]
-
-UNHURRIED = f"""raftkv() {{
-    [ "$1" = doctor ] || {{ command raftkv "$@"; return; }}
-    local end=$((SECONDS + {DEADLINE_S - 30:.0f}))
-    until command raftkv doctor >/dev/null 2>&1 || ((SECONDS > end)); do sleep 1; done
-    command raftkv doctor
-}}
-"""
-"""The reader gives new nodes time to start, as the page says."""
 
 
 def make_clone(folder: Path) -> None:
@@ -58,67 +45,23 @@ def make_clone(folder: Path) -> None:
     (folder / ".venv/.installed").touch()
 
 
-def prepare_hosts(folder: Path, machines: Mapping[str, Machine]) -> None:
-    for name in ("bin", "opt", "dependencies"):
-        (folder / name).mkdir()
-    for name in ("ssh", "scp", "systemctl"):
-        (folder / "bin" / name).symlink_to(Path(__file__).with_name("stand_ins.sh"))
-    for path in Path(sysconfig.get_path("purelib")).iterdir():
-        if "raftkv" not in path.name and not path.name.startswith("pip"):
-            (folder / "dependencies" / path.name).symlink_to(path)
-    environ = {
-        "PATH": f"{folder / 'bin'}:/usr/sbin:/usr/bin:/sbin:/bin",
-        "PYTHON": sys.executable,
-        "PYTHONPATH": folder / "dependencies",
-        "PIP_NO_INDEX": "1",
-        **PATIENT,
-    }
-    for host in HOSTS:
-        machine = machines[host]
-        machine.run(f"mkdir /opt/raftkv; mount --bind {shlex.quote(str(folder / 'opt'))} /opt/raftkv")
-        variables = [f"{name}={value}" for name, value in (environ | {"HOME": machine.home}).items()]
-        (folder / f"{host}.enter").write_text(f'exec {shlex.join([*machine.enter, "env", "-i", *variables])} "$@"')
-
-
-def stop_services(folder: Path) -> None:
-    services = []
-    for file in folder.glob("*/service.pid"):
-        with suppress(psutil.NoSuchProcess):
-            services.append(psutil.Process(int(file.read_text())))
-            services[-1].terminate()
-    _gone, alive = psutil.wait_procs(services, DEADLINE_S)
-    assert not alive
-
-
 @pytest.fixture(scope="module")
 def followed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Machine]]:
     """The machines after the page's last example; `admin` is the reader's."""
     folder = tmp_path_factory.mktemp("machines")
-    with empty_machines(folder, ["admin", *HOSTS]) as machines:
-        admin = machines["admin"]
+    with admin_and_hosts(folder, HOSTS) as machines:
+        admin, reaching = machines["admin"], admin_environ(folder)
         make_clone(admin.home)
-        prepare_hosts(folder, machines)
-        (folder / "bashrc").write_text(f"{UNHURRIED}unset BASH_ENV\n")
         environ = {
+            **reaching,
             "PATH": f"{folder / 'bin'}:{find_go(MODULE).path.parent}:{os.environ['PATH']}",  # the Go that built it
-            "MACHINES": str(folder),
-            "BASH_ENV": str(folder / "bashrc"),
             "XDG_CACHE_HOME": str(BUILT.parent),  # has the Go program
             **{"GOPROXY": "off", "PIP_NO_INDEX": "1"},
             **{f"ETCDCTL_{name}_TIMEOUT": "60s" for name in ("DIAL", "COMMAND")},
-            **PATIENT,
         }
-        try:
-            with Reader(admin.home, enter=admin.enter, environ=environ) as reader:
-                reader.follow(PAGE)
-            yield machines
-        finally:
-            stop_services(folder)
-
-
-def on_host(machine: Machine, script: str) -> str:
-    """Run commands as ssh would."""
-    return machine.run(f"sh {shlex.quote(f'{machine.home}.enter')} sh -ec {shlex.quote(script)}")
+        with Reader(admin.home, enter=admin.enter, environ=environ) as reader:
+            reader.follow(PAGE)
+        yield machines
 
 
 def test_ten_commands_are_enough() -> None:

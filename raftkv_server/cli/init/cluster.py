@@ -1,10 +1,12 @@
 """The folder that `raftkv init` writes, and what later runs read from it.
 
     D/cluster.toml            the choices of the first run
-    D/hosts/node1             a node's host. It stays when the node's folder is moved away, so no id is given twice
+    D/hosts/node1             a node's host; empty once it is removed. It stays, so that no id is given twice
     D/ca.pem, D/ca.key        the authority; the key of one's own stays where it is
     D/cluster.secret          copied to each node, like the admin's token
     D/admin.token, admin.env  for commands and clients
+    D/backup.key              reads the backups, and goes to no node
+    D/backup.env              credentials for the backups' target, copied to each node
 
 `machines.py` adds a folder for each node, or `kubernetes.py` the manifests.
 """
@@ -14,7 +16,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib.resources import files
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -26,19 +28,37 @@ from raftkv_core.config.cluster_secret import fresh_secret
 from raftkv_core.config.sources import File
 from raftkv_core.errors import ConfigError
 from raftkv_server.auth.tokens import make_token
+from raftkv_server.cli.backup_source import CREDENTIALS_VARIABLE, KEY_VARIABLE, SERVICE
 from raftkv_server.cli.config_text import toml_value
 from raftkv_server.cli.init.certificates import new_key
 from raftkv_server.cli.init.hosts import address
 from raftkv_server.cli.up.layout import HTTP_PORT, SECRET_FILE
+from raftkv_server.process.preflight import BY_INIT
 
-__all__ = ["CHAIN", "KEY", "ROOT", "ROOT_KEY", "Choices", "Cluster", "Files", "Ports", "template"]
+__all__ = [
+    "BACKUP_KEY",
+    "CHAIN",
+    "CHOICES",
+    "CREDENTIALS",
+    "KEY",
+    "ROOT",
+    "ROOT_KEY",
+    "Choices",
+    "Cluster",
+    "Files",
+    "Ports",
+    "template",
+]
 
 ROOT: Final = "ca.pem"
 ROOT_KEY: Final = "ca.key"
 CHAIN: Final = "node.pem"
 KEY: Final = "node.key"
+BACKUP_KEY: Final = "backup.key"
+CREDENTIALS: Final = "backup.env"
+_ENVIRONMENT: Final = "admin.env"
 _TOKEN: Final = "admin.token"  # noqa: S105 - the name of its file
-_CHOICES: Final = "cluster.toml"
+CHOICES: Final = "cluster.toml"
 _HOSTS: Final = "hosts"
 
 Files = dict[str, bytes]
@@ -65,6 +85,15 @@ class Choices(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=T
     ca_file: str = ""
     """One's own authority; empty for the cluster's."""
     ca_key_file: str = ""
+    backup: str = ""
+    """The address of the backups' target."""
+    backup_recipient: str = ""
+    """Their public key."""
+
+    @property
+    def backup_folder(self) -> str:
+        """The target if it is a folder; otherwise empty."""
+        return self.backup if self.backup.startswith("/") else ""
 
     @property
     def ports(self) -> Ports:
@@ -78,36 +107,46 @@ class Cluster:
     folder: Path
     choices: Choices
     hosts: dict[str, str]
-    """The host of every node that was ever made, by node id, oldest first."""
+    """The host of every node that was made and not removed, by node id, oldest first."""
     shared: Files
     """The files of which each node gets a copy."""
+    removed: list[str] = field(default_factory=list)
+    """The ids of the other nodes."""
 
     @classmethod
-    def new(cls, folder: Path, choices: Choices, hosts: Sequence[str], root: bytes) -> Cluster:
-        nodes = {f"node{number}": host for number, host in enumerate(hosts, 1)}
-        return cls(folder, choices, nodes, {ROOT: root, SECRET_FILE: fresh_secret(), _TOKEN: make_token() + b"\n"})
+    def new(cls, folder: Path, choices: Choices, root: bytes) -> Cluster:
+        """Return a cluster without nodes."""
+        return cls(folder, choices, {}, {ROOT: root, SECRET_FILE: fresh_secret(), _TOKEN: make_token() + b"\n"})
 
     @classmethod
     def read(cls, folder: Path) -> Cluster:
         """Raises ConfigError if `raftkv init` did not write the folder."""
-        if not (folder / _CHOICES).is_file():
+        if not (folder / CHOICES).is_file():
             raise ConfigError(
-                f"{folder} has no {_CHOICES}; name the folder that `raftkv init` wrote, or begin one with --hosts"
+                f"{folder} has no {CHOICES}; name the folder that `raftkv init` wrote, or begin one with --hosts"
             )
         try:
-            choices = msgspec.convert(File(folder / _CHOICES).table, Choices)
+            choices = msgspec.convert(File(folder / CHOICES).table, Choices)
         except msgspec.ValidationError as error:
-            raise ConfigError(f"{folder / _CHOICES}: {error}") from None
+            raise ConfigError(f"{folder / CHOICES}: {error}") from None
         found = [path for path in (folder / _HOSTS).iterdir() if re.fullmatch(r"node\d+", path.name)]
         hosts = {path.name: path.read_text().strip() for path in sorted(found, key=lambda path: _number(path.name))}
         shared = {name: (folder / name).read_bytes() for name in (ROOT, SECRET_FILE, _TOKEN)}
-        return cls(folder, choices, hosts, shared)
+        if choices.backup and not choices.backup_folder:
+            shared[CREDENTIALS] = (folder / CREDENTIALS).read_bytes() if (folder / CREDENTIALS).exists() else b""
+        cluster = cls(folder, choices, hosts, shared)
+        cluster.remove([node_id for node_id, host in hosts.items() if not host])
+        return cluster
 
     def add(self, host: str) -> str:
         """Give a host a new node id, and return it."""
-        node_id = f"node{max(map(_number, self.hosts), default=0) + 1}"
+        node_id = f"node{max(map(_number, [*self.hosts, *self.removed]), default=0) + 1}"
         self.hosts[node_id] = host
         return node_id
+
+    def remove(self, node_ids: Sequence[str]) -> None:
+        self.hosts = {node_id: host for node_id, host in self.hosts.items() if node_id not in node_ids}
+        self.removed += node_ids
 
     def key(self, name: str) -> bytes:
         """Return the key in a file, or a new one if the operator has deleted it."""
@@ -118,20 +157,22 @@ class Cluster:
         path = str(self.folder / name)
         return shlex.quote(f"./{path}" if re.match(r"-|[^/]*:", path) else path)
 
-    def record(self, *node_ids: str) -> Files:
-        return {f"{_HOSTS}/{node_id}": f"{self.hosts[node_id]}\n".encode() for node_id in node_ids}
+    def record_hosts(self) -> Files:
+        """Return the files that follow the hosts."""
+        hosts = {node_id: f"{host}\n" for node_id, host in self.hosts.items()} | dict.fromkeys(self.removed, "")
+        records = {f"{_HOSTS}/{node_id}": line.encode() for node_id, line in hosts.items()}
+        return records | self._admin_environment("URL|ENDPOINTS")
 
-    def own_files(self, reached_at: Sequence[str]) -> Files:
-        """Return the files that belong to no node. The last one marks the folder as complete."""
-        title = "Written by `raftkv init`, which reads it again for --add and --renew."
+    def record_choices(self, variables: str) -> Files:
+        """Return cluster.toml, which marks the folder as complete, and admin.env with these variables renewed."""
+        title = "Written by `raftkv init`, which reads it again in later runs."
         chosen = {key: value for key, value in msgspec.structs.asdict(self.choices).items() if value != ""}
-        return {
-            ".gitignore": b"# Everything here is secret, or of no use without the secrets.\n*\n",
-            **self.shared,
-            **self.record(*self.hosts),
-            "admin.env": self._admin_environment(reached_at).encode(errors="surrogateescape"),
-            _CHOICES: _toml(title, {"": chosen}).encode(),
-        }
+        return self._admin_environment(variables) | {CHOICES: _toml(title, {"": chosen}).encode()}
+
+    def own_files(self) -> Files:
+        """Return the files that belong to no node."""
+        ignored = b"# Everything here is secret, or of no use without the secrets.\n*\n"
+        return {".gitignore": ignored, **self.shared, **self.record_hosts(), **self.record_choices(".")}
 
     def write(self, contents: Files) -> None:
         """Write files and their folders, for their owner only."""
@@ -178,33 +219,66 @@ class Cluster:
         }
         if self.choices.etcd:
             tables["transport.etcd"] = {**listens("", ports.etcd), **guarded}
-        return _toml(
-            f"{node_id} at {host}, written by `raftkv init`. `raftkv config show` lists all options.", tables
-        )
+        title = f"{node_id} at {host}, {BY_INIT}. `raftkv config show` lists all options."
+        return self.with_backups(_toml(title, tables), at=at)
 
-    def _admin_environment(self, hosts: Sequence[str]) -> str:
+    def with_backups(self, configuration: str, *, at: str = "") -> str:
+        """Return a node's raftkv.toml with the tables for backups at its end, unless it has them or needs none."""
+        if not self.choices.backup or f"[service.{SERVICE}]" in configuration:
+            return configuration
+        if re.search(r"^\[?service\b", configuration, re.MULTILINE):
+            raise ConfigError(f"a node's file has services already; add {SERVICE!r} and its table there by hand")
+        credentials = {"credentials_file": at + CREDENTIALS} if CREDENTIALS in self.shared else {}
+        settings = {"target": self.choices.backup, "recipients": [self.choices.backup_recipient], **credentials}
+        return configuration + _tables({"service": {"use": [SERVICE]}, f"service.{SERVICE}": settings})
+
+    def _admin_environment(self, variables: str) -> Files:
+        """Set those variables of admin.env in which this pattern is found. The operator's other lines stay."""
+        values, path = self._variables(), self.folder / _ENVIRONMENT
+        if path.exists():
+            text = path.read_text("utf-8", "surrogateescape").removesuffix("\n") + "\n"
+            values = {name: value for name, value in values.items() if re.search(variables, name)}
+        else:
+            text = f"# Source this file to use {self.choices.name} as its admin.\n"
+        for name, value in values.items():
+            before, *after = re.split(rf"^export {name}=.*\n", text, flags=re.MULTILINE)
+            text = f"{before}export {name}={value}\n{''.join(after)}"
+        return {_ENVIRONMENT: text.encode(errors="surrogateescape")}
+
+    def _variables(self) -> dict[str, str]:
+        """Return the values of admin.env, quoted for a shell."""
         ports = self.choices.ports
-        root, token = (shlex.quote(str(self.folder.resolve() / name)) for name in (ROOT, _TOKEN))
+        hosts = ["localhost"] if self.choices.namespace else dict.fromkeys(self.hosts.values())
 
         def urls(port: int) -> str:
             return shlex.quote(",".join(f"https://{address(host, port)}" for host in hosts))
 
+        def path(name: str) -> str:
+            return shlex.quote(str(self.folder.resolve() / name))
+
         values = {
             "RAFTKV_URL": urls(ports.http),
             "RAFTKV_MANAGEMENT_URL": urls(ports.management),
-            "RAFTKV_CA_FILE": root,
-            "RAFTKV_TOKEN_FILE": token,
+            "RAFTKV_CA_FILE": path(ROOT),
+            "RAFTKV_TOKEN_FILE": path(_TOKEN),
         }
         if self.choices.etcd:
-            user = f'"admin:$(cat {token})"'
-            values |= {"ETCDCTL_ENDPOINTS": urls(ports.etcd), "ETCDCTL_CACERT": root, "ETCDCTL_USER": user}
-        lines = [f"export {name}={value}\n" for name, value in values.items()]
-        return f"# Source this file to use {self.choices.name} as its admin.\n{''.join(lines)}"
+            user = f'"admin:$(cat {path(_TOKEN)})"'
+            values |= {"ETCDCTL_ENDPOINTS": urls(ports.etcd), "ETCDCTL_CACERT": path(ROOT), "ETCDCTL_USER": user}
+        if self.choices.backup:
+            values |= {"RAFTKV_BACKUP_TARGET": shlex.quote(self.choices.backup), KEY_VARIABLE: path(BACKUP_KEY)}
+        if CREDENTIALS in self.shared:
+            values[CREDENTIALS_VARIABLE] = path(CREDENTIALS)
+        return values
 
 
 def _toml(title: str, tables: Mapping[str, Mapping[str, Any]]) -> str:
     """Return a file with only the given keys. The table "" is the top level."""
-    parts = [f"# {title}\n"]
+    return f"# {title}\n{_tables(tables)}"
+
+
+def _tables(tables: Mapping[str, Mapping[str, Any]]) -> str:
+    parts = []
     for name, table in tables.items():
         parts += [f"\n[{name}]\n" if name else "", *(f"{key} = {toml_value(each)}\n" for key, each in table.items())]
     return "".join(parts)

@@ -1,11 +1,8 @@
-"""`raftkv init`: checks its options, makes all files in memory, writes them, and prints the next steps."""
+"""`raftkv init`: checks its options, and runs the action that they ask for. Each action makes all files in memory,
+writes them, and prints the next steps."""
 
 from __future__ import annotations
 
-import re
-import shlex
-import sys
-from collections.abc import Sequence
 from importlib.metadata import version
 from pathlib import Path
 from typing import Annotated, Final
@@ -13,26 +10,34 @@ from typing import Annotated, Final
 import typer
 
 from raftkv_core.errors import ConfigError
+from raftkv_server.cli.backup import MinRevision, ShortRevisions
+from raftkv_server.cli.backup_source import At, CredentialsFile, Epoch, KeyFile
 from raftkv_server.cli.config_text import fresh_cluster_id
-from raftkv_server.cli.init.certificates import Authority, new_key
-from raftkv_server.cli.init.cluster import ROOT, ROOT_KEY, Choices, Cluster, Ports
+from raftkv_server.cli.init.begin import BackupOptions, begin_cluster, new_cluster, reopen_cluster
+from raftkv_server.cli.init.changes import add_node, remove_host, renew_certificates, set_backups
+from raftkv_server.cli.init.cluster import CHOICES, Choices, Cluster, Ports
 from raftkv_server.cli.init.hosts import parse_hosts
-from raftkv_server.cli.init.kubernetes import Kubernetes, check_names, pod_names
-from raftkv_server.cli.init.machines import Machines
-from raftkv_server.cli.lazy import installed_plugins, names_of
-from raftkv_server.cli.up.layout import HTTP_PORT, consensus_engines
+from raftkv_server.cli.init.kubernetes import WORKLOAD, check_names, check_workload, pod_names
+from raftkv_server.cli.lazy import names_of
+from raftkv_server.cli.up.layout import HTTP_PORT
 
 __all__ = ["init"]
 
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-_TLS_OPTIONS: Final = {"tls_certificate_file", "tls_key_file", "tls_authority_file"}
-_OPTIONS: Final = {
-    "hosts": {"consensus", "etcd", "http_port"},
-    "kubernetes": {"consensus", "etcd", "nodes", "namespace", "image"},
-    "add": set(),
-    "renew": set(),
+_NEEDS: Final = {
+    **dict.fromkeys(("at", "epoch", "min_revision", "short_revisions"), ("restore",)),
+    **dict.fromkeys(("key_file", "credentials_file"), ("restore", "backup")),
 }
-"""The things that `init` does, each with the options that apply to it besides those of the authority."""
+"""Options that need one of some others."""
+_TO_BEGIN: Final = {"consensus", "etcd", "ca", "ca_key", "backup", "restore", *_NEEDS}
+_OPTIONS: Final = {
+    "hosts": {*_TO_BEGIN, "http_port"},
+    "kubernetes": {*_TO_BEGIN, "nodes", "namespace", "image"},
+    "add": {"ca", "ca_key"},
+    "remove": set(),
+    "renew": {"ca", "ca_key"},
+    "backup": {"key_file", "credentials_file"},
+}
+"""The things that `init` does, each with the options that apply to it."""
 _PORT_MIN: Final = HTTP_PORT - min(Ports()) + 1024
 _PORT_MAX: Final = HTTP_PORT - max(Ports()) + 65_535
 
@@ -47,7 +52,31 @@ def init(
     add: Annotated[
         str, typer.Option(metavar="HOST", help="Write a new node, also to replace one. On Kubernetes, name the pod.")
     ] = "",
+    remove: Annotated[
+        str, typer.Option(metavar="HOST", help="Forget a host, or one node id, that is no member any more.")
+    ] = "",
     renew: Annotated[bool, typer.Option("--renew", help="Replace the certificates, for another year.")] = False,
+    backup: Annotated[
+        str | None,
+        typer.Option(
+            metavar="ADDRESS",
+            help="Back up to s3://BUCKET/PATH, gs://…, az://… or a shared folder. Also for an existing cluster.",
+        ),
+    ] = None,
+    restore: Annotated[
+        str | None,
+        typer.Option(
+            metavar="ADDRESS|FILE",
+            help="Begin with the data of a backup. An existing FOLDER keeps its authority, tokens and options, and "
+            "forgets its hosts.",
+        ),
+    ] = None,
+    at: At = None,
+    epoch: Epoch = None,
+    key_file: KeyFile = None,
+    credentials_file: CredentialsFile = None,
+    min_revision: MinRevision = None,
+    short_revisions: ShortRevisions = False,
     etcd: Annotated[bool, typer.Option("--etcd", help="Serve etcd's clients too.")] = False,
     consensus: Annotated[
         str, typer.Option(help="Consensus engine.", autocompletion=names_of("consensus"))
@@ -64,8 +93,7 @@ def init(
     nodes: Annotated[int, typer.Option(help="With --kubernetes: the number of pods.", min=1, max=9)] = 3,
     namespace: Annotated[str, typer.Option(help="With --kubernetes: the namespace of all objects.")] = "default",
     image: Annotated[
-        str,
-        typer.Option(help="With --kubernetes: the image, built from the Dockerfile. Default: raftkv:VERSION."),
+        str, typer.Option(help="With --kubernetes: the image, built from the Dockerfile. Default: raftkv:VERSION.")
     ] = "",
 ) -> None:
     """Write everything that the machines of a secure cluster need.
@@ -74,22 +102,23 @@ def init(
     systemd unit. This contacts no host, and prints the next steps. For a trial
     on this machine, use --hosts 127.0.0.2,127.0.0.3,127.0.0.4.
     """
-    action = _action(context)
+    sources = {name: context.get_parameter_source(name) for name in context.params}
+    given = {name for name, source in sources.items() if source is not None and source.name == "COMMANDLINE"}
+    action = _action(given - {"folder"})
     for path in (folder, *(file.resolve() for file in (ca, ca_key) if file)):
         if not str(path).isprintable():
             raise ConfigError(f"the path {str(path)!r} has letters that cannot be printed or saved; rename it")
     if renew:
-        return _renew(Cluster.read(folder), ca, ca_key)
+        return renew_certificates(Cluster.read(folder), ca, ca_key)
     if action == "add":
-        return _add(Cluster.read(folder), add, ca, ca_key)
-    name = folder.resolve().name
-    if kubernetes:
-        image = image or f"raftkv:{version('raftkv')}"
-        check_names(name, namespace, image)
-    if ca_key and not ca:
-        raise ConfigError("--ca-key needs --ca, the certificate of that key")
+        return add_node(Cluster.read(folder), add, ca, ca_key)
+    if action == "remove":
+        return remove_host(Cluster.read(folder), remove)
+    if action == "backup":
+        return set_backups(Cluster.read(folder), backup or "", key_file, credentials_file)
+
     choices = Choices(
-        name=name,
+        name=folder.resolve().name,
         id=fresh_cluster_id(),
         consensus=consensus,
         etcd=etcd,
@@ -98,151 +127,37 @@ def init(
         ca_file=str(ca.resolve()) if ca else "",
         ca_key_file=str(ca_key.resolve()) if ca_key else "",
     )
-    return _create(folder, choices, pod_names(name, nodes) if kubernetes else parse_hosts(hosts), image)
+    if restore is not None and (folder / CHOICES).exists():
+        cluster, authority, written = reopen_cluster(Cluster.read(folder), choices, given, ca, ca_key)
+        if kubernetes and (folder / WORKLOAD).exists():
+            nodes = nodes if "nodes" in given else len(set(cluster.hosts.values()))
+            check_workload(folder, cluster.choices, nodes, image)
+    else:
+        cluster, authority, written = new_cluster(folder, choices)
+    if kubernetes:
+        image = image or f"raftkv:{version('raftkv')}"
+        check_names(cluster.choices.name, cluster.choices.namespace, image)
+    places = pod_names(cluster.choices.name, nodes) if kubernetes else parse_hosts(hosts)
+    options = BackupOptions(backup, restore, at, epoch, key_file, credentials_file, min_revision, short_revisions)
+    return begin_cluster(cluster, authority, written, places, image=image, options=options)
 
 
-def _action(context: typer.Context) -> str:
+def _action(given: set[str]) -> str:
     """Return what the options ask for. Raises ConfigError unless that is one thing, to which all of them apply."""
-    sources = {name: context.get_parameter_source(name) for name in context.params}
-    given = {name for name, source in sources.items() if source is not None and source.name == "COMMANDLINE"}
-    if len(asked := given & _OPTIONS.keys()) != 1:
+    asked = (given & _OPTIONS.keys()) - {"backup"}
+    if not asked and "restore" not in given:
+        asked = given & {"backup"}
+    if len(asked) != 1:
         raise ConfigError(
-            "give one of --hosts and --kubernetes to begin a cluster, or one of --add and --renew for an existing one"
+            "give one of --hosts and --kubernetes to begin a cluster, also with --restore; or one of --add, "
+            "--remove, --renew and --backup for an existing one"
         )
     (action,) = asked
-    if stray := sorted(given - _OPTIONS[action] - {action, "folder", "ca", "ca_key"}):
-        belongs = " or ".join(f"--{other}" for other, options in _OPTIONS.items() if stray[0] in options)
-        raise ConfigError(f"--{stray[0].replace('_', '-')} goes with {belongs}, not with --{action}")
+    for name in sorted(given - {action}):
+        option = f"--{name.replace('_', '-')}"
+        if name in _NEEDS and given.isdisjoint(_NEEDS[name]):
+            raise ConfigError(f"{option} goes with {' or '.join(f'--{other}' for other in _NEEDS[name])}")
+        if name not in _OPTIONS[action]:
+            belongs = " or ".join(f"--{other}" for other, options in _OPTIONS.items() if name in options)
+            raise ConfigError(f"{option} goes with {belongs}, not with --{action}")
     return action
-
-
-def _create(folder: Path, choices: Choices, hosts: Sequence[str], image: str) -> None:
-    if not _NAME.fullmatch(choices.name):
-        raise ConfigError(
-            f"{choices.name!r} cannot name a cluster; choose a folder whose name has up to 64 letters, digits, "
-            "dots, dashes and underscores, and begins with a letter or digit"
-        )
-    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        raise ConfigError(
-            f"{folder} exists and is not an empty folder; nothing was changed. Choose another name, or use --add or "
-            "--renew if it holds a cluster"
-        )
-    _check_plugins(choices)
-    key = {} if choices.ca_file else {ROOT_KEY: new_key()}
-    authority = Authority.create(choices.name, key[ROOT_KEY]) if key else _load_authority(folder, choices, None, None)
-    cluster = Cluster.new(folder, choices, hosts, authority.root)
-    target = _target(cluster, authority, image)
-    cluster.write(key | target.create())
-    folder.chmod(0o700)
-    if len(hosts) < 3 or len(hosts) % 2 == 0:
-        spare, better = (len(hosts) - 1) // 2, max(3, len(hosts) + 1)
-        _warn(f"a cluster of {len(hosts)} survives the loss of {spare or 'no node'}; {better} would survive one more")
-    nodes = ", ".join(f"{node_id} on {host}" for node_id, host in cluster.hosts.items())
-    typer.echo(f"Wrote {folder}: {nodes}.")
-    typer.echo(f"Keep it safe: it gives full access to the cluster. {_validity(authority)}")
-    _print_steps([*target.create_steps(), _become_admin(cluster), "raftkv doctor"])
-
-
-def _add(cluster: Cluster, text: str, ca: Path | None, ca_key: Path | None) -> None:
-    authority = _load_authority(cluster.folder, cluster.choices, ca, ca_key)
-    cluster.shared[ROOT] = _trusted(cluster, authority)
-    target = _target(cluster, authority)
-    host = target.parse(text)
-    replaced = {where: node_id for node_id, where in cluster.hosts.items()}.get(host)
-    node_id = cluster.add(host)
-    cluster.write(target.add(node_id))
-    typer.echo(f"Wrote {node_id} on {host} to {cluster.folder}. {_validity(authority)}")
-    new = f"{node_id} {shlex.quote(target.raft_address(node_id))}"
-    add, replace = f"raftkv members add {new}", f"raftkv members replace {replaced or 'OLD'} {new}"
-    if replaced:
-        typer.echo(f"It takes the place of {replaced}, which must not run any more.")
-    admit = f"{replace}    # if {replaced} is no member: {add}" if replaced else f"{add}    # or: {replace}"
-    check = "raftkv doctor    # prints the new cluster.members for the first nodes"
-    _print_steps([*target.add_steps(node_id), _become_admin(cluster), admit, check])
-
-
-def _renew(cluster: Cluster, ca: Path | None, ca_key: Path | None) -> None:
-    authority, before = _load_authority(cluster.folder, cluster.choices, ca, ca_key), cluster.shared[ROOT]
-    if authority.ends_soon and not (ca or cluster.choices.ca_file):
-        authority = authority.extended()
-    cluster.shared[ROOT] = _trusted(cluster, authority)
-    target = _target(cluster, authority)
-    cluster.write(target.renew() | {ROOT: cluster.shared[ROOT]})
-    typer.echo(f"Renewed the certificates in {cluster.folder}; nodes need no restart. {_validity(authority)}")
-    if cluster.shared[ROOT] != before:
-        typer.echo(f"The authority's certificate is new too: give {cluster.folder / ROOT} to all clients.")
-    _print_steps([*target.renew_steps(), _become_admin(cluster), "raftkv doctor"])
-
-
-def _target(cluster: Cluster, authority: Authority, image: str = "") -> Machines | Kubernetes:
-    if not authority.is_known_to_go:
-        fault = "programs in Go cannot use the keys of this authority; they need RSA, Ed25519, P-256, P-384 or P-521"
-        if cluster.choices.consensus == "sidecar":
-            raise ConfigError(f"{fault}. The sidecar is one of them: choose another authority")
-        _warn(f"{fault}. So etcdctl and Kubernetes will not connect")
-    return Kubernetes(cluster, authority, image) if cluster.choices.namespace else Machines(cluster, authority)
-
-
-def _check_plugins(choices: Choices) -> None:
-    registry = installed_plugins()
-    for transport in ("http", "etcd") if choices.etcd else ("http",):
-        registry.transport(transport)
-    registry.consensus(choices.consensus)
-    secure = [
-        name
-        for name in consensus_engines(registry)
-        if {*registry.consensus(name).settings.__struct_fields__} >= _TLS_OPTIONS
-    ]
-    if choices.consensus not in secure:
-        raise ConfigError(
-            f"consensus {choices.consensus!r} does not replicate over TLS; installed engines that do: "
-            f"{', '.join(secure) or 'none'}"
-        )
-
-
-def _load_authority(folder: Path, choices: Choices, ca: Path | None, ca_key: Path | None) -> Authority:
-    """Read the authority from where the options say, else from where it was at the first run."""
-    if ca:
-        chain_file, key_file = ca, ca
-    elif choices.ca_file:
-        chain_file, key_file = Path(choices.ca_file), Path(choices.ca_key_file or choices.ca_file)
-    else:
-        chain_file, key_file = folder / ROOT, folder / ROOT_KEY
-    return Authority.load(chain_file, ca_key or key_file, _ask_passphrase)
-
-
-def _trusted(cluster: Cluster, authority: Authority) -> bytes:
-    """Return the roots for the nodes to trust. Raises ConfigError if the members do not know the authority."""
-    try:
-        roots = authority.updated_in(cluster.shared[ROOT])
-    except ValueError:
-        raise ConfigError(f"{cluster.folder / ROOT} is not in PEM format; copy it back from a node") from None
-    if roots is None:
-        raise ConfigError(
-            f"the members would refuse this authority's certificates, as its root is not in {cluster.folder / ROOT}. "
-            "To change the authority, first append the new root to that file and to its copy on every node"
-        )
-    return roots
-
-
-def _ask_passphrase() -> bytes:
-    if not sys.stdin.isatty():
-        raise ConfigError("the authority's key is encrypted; run this on a terminal, to type its passphrase")
-    return str(typer.prompt("Passphrase of the authority's key", hide_input=True, err=True)).encode()
-
-
-def _validity(authority: Authority) -> str:
-    reason = ", when the authority expires" if authority.ends_soon else ""
-    return f"Certificates last until {authority.issues_until:%Y-%m-%d}{reason}."
-
-
-def _become_admin(cluster: Cluster) -> str:
-    return f"source {cluster.argument('admin.env')}"
-
-
-def _warn(text: str) -> None:
-    typer.echo(f"warning: {text}", err=True)
-
-
-def _print_steps(steps: Sequence[str]) -> None:
-    typer.echo("\nNext:\n" + "\n".join(f"  {step}" for step in steps))

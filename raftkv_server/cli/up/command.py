@@ -20,19 +20,28 @@ import typer
 
 from raftkv_core import __version__
 from raftkv_core.config.checks import check_machine
-from raftkv_core.errors import DataDirectoryError
+from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry
+from raftkv_server.cli.backup_source import At, BackupSource, CredentialsFile, Epoch, KeyFile
 from raftkv_server.cli.errors import report
 from raftkv_server.cli.lazy import installed_plugins, names_of
 from raftkv_server.cli.up import ports
-from raftkv_server.cli.up.layout import HTTP_PORT, ClusterOptions, Node, consensus_engines, lay_out, wipe
+from raftkv_server.cli.up.layout import (
+    HTTP_PORT,
+    ClusterOptions,
+    Node,
+    check_conflict,
+    consensus_engines,
+    lay_out,
+    wipe,
+)
 from raftkv_server.cli.up.member import LocalMember
 from raftkv_server.cli.up.metrics import compare
 from raftkv_server.cli.up.view import Plain, Row, Table, open_view
 from raftkv_server.process.datadir import DirectoryLock, Layout
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
 from raftkv_server.process.python_build import this_python
-from raftkv_server.process.signals import Signals
+from raftkv_server.process.signals import Signals, exiting_on_sigterm
 from raftkv_server.process.temporary import temporary_places
 
 __all__ = ["app", "example_commands", "introduction"]
@@ -98,9 +107,17 @@ def up(
         bool, typer.Option("--fresh", help="First remove the nodes and data of an earlier run.")
     ] = False,
     restore: Annotated[
-        Path | None,
-        typer.Option(metavar="FILE", help="Start a new cluster with the data of a backup.", show_default=False),
+        str | None,
+        typer.Option(
+            metavar="ADDRESS|FILE",
+            help="Start a new cluster with the data of a backup. Nothing is ever written to ADDRESS.",
+            show_default=False,
+        ),
     ] = None,
+    at: At = None,
+    epoch: Epoch = None,
+    key_file: KeyFile = None,
+    credentials_file: CredentialsFile = None,
     restart: Annotated[
         bool | None,
         typer.Option(
@@ -121,20 +138,27 @@ def up(
     wanted = ClusterOptions(
         nodes, storage, consensus, http_port, management_port, restored=restore is not None, etcd_port=etcd_port
     )
+    if restore is None and (at, epoch, key_file, credentials_file) != (None,) * 4:
+        raise ConfigError("--at, --epoch, --key-file and --credentials-file go with --restore")
+    source = None if restore is None else BackupSource.parse(restore, at, epoch, key_file, credentials_file)
+    if (
+        source
+        and source.address
+        and (names := sorted(name for name in os.environ if name.startswith("RAFTKV_SERVICE__BACKUP")))
+    ):
+        raise ConfigError(f"a look at old data must make no backups; unset {', '.join(names)}")
     if not any(data_dir.glob("node*")):
         _dry_run(wanted, registry, data_dir)
     with ExitStack() as held:
         held.enter_context(closing(DirectoryLock.acquire(Layout(data_dir))))
         if fresh:
             _dry_run(wanted, registry, data_dir)
-            if restore is not None:
-                from raftkv_server.node.storage.backup import check_backup  # noqa: PLC0415  (slow to import, and seldom needed)
-
-                check_backup(restore)
-            wipe(data_dir)
-        laid_out = lay_out(data_dir, wanted, registry, os.environ)
-        if restore is not None:
-            _fill(laid_out, restore, registry, data_dir)
+        if source is not None:
+            laid_out = _restore(source, wanted, registry, data_dir, fresh=fresh)
+        else:
+            if fresh:
+                wipe(data_dir)
+            laid_out = lay_out(data_dir, wanted, registry, os.environ)
         again = len(laid_out) > 1 if restart is None else restart
         members = [held.enter_context(closing(LocalMember(node, registry, restart=again))) for node in laid_out]
         ports.check(laid_out, registry)
@@ -142,6 +166,24 @@ def up(
         has_console = console is not None and console.status == "ok"
         status = _run(members, introduction(members, wanted, data_dir, registry), has_console=has_console)
     raise typer.Exit(status)
+
+
+def _restore(
+    source: BackupSource, wanted: ClusterOptions, registry: Registry, data_dir: Path, *, fresh: bool
+) -> list[Node]:
+    """Create a cluster with the data of a backup. An earlier one is removed only when the backup is here."""
+    from raftkv_server.node.storage.backup import check_backup  # noqa: PLC0415  (slow to import, and seldom needed)
+
+    if not fresh:
+        check_conflict(data_dir, wanted)
+    with exiting_on_sigterm(), TemporaryDirectory(prefix="restore-", dir=data_dir) as scratch:
+        backup = source.fetch(Path(scratch))
+        check_backup(backup)
+        if fresh:
+            wipe(data_dir)
+        laid_out = lay_out(data_dir, wanted, registry, os.environ)
+        _fill(laid_out, backup, registry, data_dir)
+    return laid_out
 
 
 def _fill(nodes: Sequence[Node], backup: Path, registry: Registry, data_dir: Path) -> None:

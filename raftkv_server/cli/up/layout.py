@@ -33,7 +33,16 @@ from raftkv_core.registry import Registry
 from raftkv_server.cli.config_text import fresh_cluster_id, render
 from raftkv_server.process.datadir import DirectoryLock, Layout
 
-__all__ = ["HTTP_PORT", "SECRET_FILE", "ClusterOptions", "Node", "consensus_engines", "lay_out", "wipe"]
+__all__ = [
+    "HTTP_PORT",
+    "SECRET_FILE",
+    "ClusterOptions",
+    "Node",
+    "check_conflict",
+    "consensus_engines",
+    "lay_out",
+    "wipe",
+]
 
 HTTP_PORT: Final = 8080
 _RAFT: Final = NodeSettings().raft_bind
@@ -107,18 +116,24 @@ def consensus_engines(registry: Registry) -> list[str]:
 
 def lay_out(root: Path, wanted: ClusterOptions, registry: Registry, environ: Mapping[str, str]) -> list[Node]:
     """Return the nodes of the cluster in `root`, creating it if necessary. The caller holds the lock of `root`."""
+    if check_conflict(root, wanted):
+        wipe(root)
     directories = _node_directories(root)
-    conflict = _conflict(directories, wanted) if directories else ""
-    if conflict and not any(Layout(directory / _DATA).holds_data() for directory in directories):
-        wipe(root)  # it has never run, so its choices can still change
-        directories = []
-    elif conflict:
-        raise ConfigError(conflict)
     if directories:
         _move_ports(directories, wanted, registry)
     else:
         directories = _begin(root, wanted, registry)
     return [_load(directory, registry, environ) for directory in directories]
+
+
+def check_conflict(root: Path, wanted: ClusterOptions) -> bool:
+    """Raise ConfigError if `root` holds another cluster than the wanted one. Return True instead if that has never
+    run, so that its choices can still change."""
+    directories = _node_directories(root)
+    conflict = _conflict(directories, wanted) if directories else ""
+    if conflict and any(Layout(directory / _DATA).holds_data() for directory in directories):
+        raise ConfigError(conflict)
+    return bool(conflict)
 
 
 def wipe(root: Path) -> None:

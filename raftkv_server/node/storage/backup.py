@@ -95,7 +95,8 @@ def read_backup(source: Path) -> Backup:
 
 
 def read_members(source: Path) -> list[str]:
-    """Return the ids of all members that the backup's cluster has had. Raises OSError or StreamInvalid."""
+    """Return the ids of the members of the backup's cluster; before release 0.1.4, also of its former ones. Raises
+    OSError or StreamInvalid."""
     return [key.decode() for key in keys_of_table(snapshot_in(source), "members")]
 
 
@@ -133,8 +134,8 @@ def restore(
     or StorageTooSmall before any key is written) the directory is as it was before.
     """
     layout = Layout(config.node.data_dir)
-    was_empty = not layout.holds_data()
-    if not was_empty and not layout.unrestored_file.exists():
+    was_empty, was_marked = not layout.holds_data(), layout.unrestored_file.exists()
+    if not (was_empty or was_marked):
         raise _holds_data(layout)
     check_backup(source, min_revision, short=short)
     with DataDirectory.open(config, restoring=was_empty) as data:  # if killed from here on, it begins no cluster
@@ -143,6 +144,8 @@ def restore(
         except BaseException:
             if was_empty:
                 data.forget()
+                if was_marked:
+                    data.mark_unrestored()
             raise
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 
 from raftkv_core.config import load_config
+from raftkv_core.interfaces.consensus import Member
 from raftkv_core.registry import Registry
 from raftkv_server.node import restart_check
 from raftkv_server.node.runtime import NodeRuntime
@@ -125,3 +127,21 @@ def test_unchanged_files_cost_no_process(on_a_node: Any, tmp_path: Path, monkeyp
             (tmp_path / "away").rename(tmp_path / path)
 
     on_a_node(test)
+
+
+@pytest.mark.parametrize(
+    ("text", "checks"),
+    [
+        ("", []),
+        ("# node1, written by `raftkv init`.\n", ["no_backups"]),
+        ('cluster.members = { node1 = "127.0.0.1:8088" }\n', ["bootstrap"]),
+    ],
+)
+def test_notes_on_a_file_of_a_grown_cluster(tmp_path: Path, logger: Any, text: str, checks: list[str]) -> None:
+    """Only `raftkv init` expects backups. A node that lists only itself asks nobody before a bootstrap."""
+    (file := tmp_path / "raftkv.toml").write_text(text + COMMON)
+    config = load_config(file, registry=(registry := Registry.discover())).config
+    engine: Any = SimpleNamespace(members=lambda: [Member("node1", ""), Member("node2", "")])
+    check = restart_check.RestartCheck(config, registry, engine, context_for=pytest.fail, is_new=bool, logger=logger)
+    check.origin = Origin.of(config, file, [])
+    assert [(each.check, each.severity) for each in check.findings()] == [(name, "note") for name in checks]

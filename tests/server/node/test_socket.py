@@ -119,6 +119,8 @@ def test_a_transport_shows_its_figures_in_the_status(run: Run, connected: Any) -
             figures = (await store.status())["figures"]
             assert figures["transports"] == {"lines": {"requests_total": 2}, "other": {"connections": 3}}
             assert figures["proposer"]
+            for_other_members = node.parts.status.examined()["figures"]
+            assert for_other_members["transports"] == figures["transports"]
 
     run(work())
 

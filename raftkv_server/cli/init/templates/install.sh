@@ -7,6 +7,8 @@
 # The program goes to /opt/raftkv, this folder's files to /etc/raftkv, the data to /var/lib/raftkv/NODE, and the audit
 # log to /var/log/raftkv.
 # An installed node keeps its options and secrets. Without a wheel, it gets only its certificates, and needs no restart.
+# With --backup instead, it also gets the settings for backups if it has none, and this folder's credentials for them.
+# A node from `raftkv init --restore` first restores restore.backup, which must lie beside this folder.
 set -eu
 
 fail() {
@@ -41,6 +43,37 @@ choose_wheel() {
 for x86_64, for aarch64, and for the machine that it runs on"
 }
 
+# Lets the node reach the target of its backups.
+put_backup_files() {
+    [ ! -e "$here/backup.env" ] || put backup.env <"$here/backup.env"
+    rm -f /etc/systemd/system/raftkv.service.d/backup.conf
+    [ ! -e "$here/backup.conf" ] || install -D -m 644 -t /etc/systemd/system/raftkv.service.d "$here/backup.conf"
+}
+
+# Fills the data directory of the configuration $1, unless an interrupted run has done that.
+restore() {
+    data=/var/lib/raftkv/$node backup=$here/../restore.backup
+    if [ ! -e "$data/unrestored" ] && grep -qs "$(ids "$1" | head -n 1)" "$data/identity.json"; then
+        return
+    fi
+    read -r checksum options <"$here/restore"
+    [ -f "$backup" ] || fail "$node begins with a backup, so it was not started; copy restore.backup beside $here.
+If $node has run before and lost its disk, it must not begin again: replace it, with \`raftkv init FOLDER --add HOST\`"
+    [ "$(sha256sum <"$backup")" = "$checksum  -" ] ||
+        fail "$backup is not the file that \`raftkv init\` wrote for $node, which was not started; copy it again"
+    # shellcheck disable=SC2086 # several words, or none
+    /opt/raftkv/bin/raftkv restore "$backup" --config "$1" $options >/dev/null ||
+        fail "$node was not restored, and not started; remove the cause, and run this again"
+    # It is not encrypted, and must not be restored twice. In the folder of `raftkv init`, other nodes need it.
+    [ -e "$here/../cluster.toml" ] || rm -f "$backup" || true
+    echo "$node has the data of the backup"
+}
+
+adds_backups=
+if [ "$*" = --backup ]; then
+    adds_backups=yes
+    shift
+fi
 here=$(dirname "$0")
 config=/etc/raftkv/raftkv.toml
 node=$(ids "$here/raftkv.toml" | tail -n 1)
@@ -71,6 +104,17 @@ install -d -o raftkv -g raftkv -m 700 /etc/raftkv
 for name in ca.pem node.key node.pem; do
     put $name <"$here/$name"
 done
+if [ -e $config ] && [ -n "$adds_backups" ]; then
+    put_backup_files
+    if ! grep -q '^\[service\.backup\]' $config; then
+        { cat $config && echo && sed -n '/^\[service\]/,$p' "$here/raftkv.toml"; } | put next.toml
+        /opt/raftkv/bin/raftkv config check /etc/raftkv/next.toml >/dev/null ||
+            fail "$config was not changed; add [service] and [service.backup] of $here/raftkv.toml by hand"
+        mv /etc/raftkv/next.toml $config
+    fi
+    echo "$node makes backups after: systemctl daemon-reload && systemctl restart raftkv"
+    exit
+fi
 if [ -e $config ] && [ $# = 0 ]; then
     # This starts nothing: a node may have been stopped on purpose, or removed.
     /opt/raftkv/bin/raftkv config check $config
@@ -81,11 +125,15 @@ if [ ! -e $config ]; then
     for name in cluster.secret admin.token; do
         put $name <"$here/$name"
     done
+    put_backup_files
     install -m 644 "$here/raftkv.service" /etc/systemd/system/raftkv.service
     install -d -o raftkv -g raftkv -m 700 /var/lib/raftkv /var/log/raftkv
     [ ! -d /etc/logrotate.d ] || install -m 644 "$here/raftkv.logrotate" /etc/logrotate.d/raftkv
     sed -e "s|^data_dir = \"data\"|data_dir = \"/var/lib/raftkv/$node\"|" \
-        -e 's|^audit_file = "audit.jsonl"|audit_file = "/var/log/raftkv/audit.jsonl"|' "$here/raftkv.toml" | put raftkv.toml
+        -e 's|^audit_file = "audit.jsonl"|audit_file = "/var/log/raftkv/audit.jsonl"|' "$here/raftkv.toml" | put next.toml
+    # Without its configuration the node cannot start, and with it this part never runs again.
+    [ ! -e "$here/restore" ] || restore /etc/raftkv/next.toml
+    mv /etc/raftkv/next.toml $config
 fi
 /opt/raftkv/bin/raftkv config check $config
 systemctl enable --quiet --now raftkv

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace
@@ -92,17 +93,35 @@ def test_the_admins_environment_works_from_any_folder(cluster: Path) -> None:
 
 
 def test_an_added_node_waits_under_a_new_id(cluster: Path, tmp_path: Path) -> None:
-    """No file changes, and no id is given twice, even if its folder was moved away."""
+    """Only admin.env changes, and no id is given twice, even if its folder was moved away."""
     before = contents(cluster)
     grown = said_here("init", cluster, "--add", "KV4.example.org")
     assert "raftkv members add node4 kv4.example.org:8088" in grown.stdout
-    assert before.items() < contents(cluster).items()
+    assert b"[2001:db8::3]:6000,https://kv4.example.org:6000" in contents(cluster)["admin.env"]
+    assert {name for name, _content in before.items() - contents(cluster).items()} == {"admin.env"}
     added = configuration(cluster / "node4")
     assert (added.node.bootstrap, added.cluster.members, added.node.join_addr) == (False, {}, "")
     assert (added.cluster.id, len(added.transports)) == (configuration(cluster / "node1").cluster.id, 2)
     assert (cluster / "node4/cluster.secret").read_bytes() == before["node1/cluster.secret"]
     (cluster / "node4").rename(tmp_path / "away")
     assert "raftkv members replace node4 node5 " in said_here("init", cluster, "--add", "kv4.example.org").stdout
+
+
+def test_a_removed_host_is_forgotten(cluster: Path) -> None:
+    """It leaves admin.env, where the operator's lines stay, and gets no certificate. Its id is not given again."""
+    environment = cluster / "admin.env"
+    environment.write_text(re.sub("_TOKEN_FILE=.*", "_TOKEN_FILE=mine\n# my note", environment.read_text()))
+    before = contents(cluster)
+    said = said_here("init", cluster, "--remove", "2001:DB8::3").stdout
+    assert "raftkv members remove node3" in said
+    expected = re.sub(r",https://\[2001:db8::3\]:\d+", "", before["admin.env"].decode())
+    assert environment.read_text().replace("'", "") == expected.replace("'", "")
+    assert "node3" not in said_here("init", cluster, "--renew").stdout
+    assert "raftkv members replace node2 node4 " in said_here("init", cluster, "--add", "10.0.0.2").stdout
+    assert "systemctl" not in said_here("init", cluster, "--remove", "node2").stdout, "node4 runs there"
+    assert "https://kv1.example.org:8080,https://10.0.0.2:8080\n" in environment.read_text()
+    assert said_here("init", cluster, "--remove", "node1").returncode == 0
+    assert "the last host" in said_here("init", cluster, "--remove", "10.0.0.2").stderr
 
 
 def test_renewal_replaces_only_certificates(cluster: Path, tmp_path: Path) -> None:
@@ -125,6 +144,7 @@ def test_a_refusal_changes_nothing(cluster: Path) -> None:
         ((cluster, "--add", ""), "is empty"),
         ((cluster, "--add", "kv4", "--etcd"), "--etcd goes with --hosts or --kubernetes, not with --add"),
         ((cluster, "--add", "kv4", "--renew"), "give one of"),
+        ((cluster, "--remove", "kv4"), "has no host or node 'kv4'; it has node1 on kv1.example.org"),
         ((new,), "give one of"),
         ((new, "--renew"), "has no cluster.toml"),
         ((new, "--hosts", HOSTS, "--consensus", "solo"), "does not replicate over TLS"),

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import subprocess
 import sys
 from base64 import b64decode
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,9 @@ from tests.support.apiserver import Apiserver, real_etcd
 from tests.support.commands import said_here
 from tests.support.containers import Image
 from tests.support.machines import PATIENT, Machine, empty_machines
+from tools.docs.check import ROOT
 
+BACKUP = ROOT / "tests/released/format-5/backup"
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.sidecar, pytest.mark.lmdb]
 
 
@@ -56,6 +59,25 @@ def test_a_pod_is_replaced_under_a_new_id(cluster: Path) -> None:
     assert changed(second, third) == {"Secret/kv-tls"}
     assert changed(second["Secret/kv-tls"]["data"], third["Secret/kv-tls"]["data"]) == {"node.pem"}
     assert "`replicas: 4`" in said_here("init", cluster, "--add", "kv-3").stdout
+    assert "only lose its last pod" in said_here("init", cluster, "--remove", "kv-2").stderr
+    assert "`replicas: 3`" in said_here("init", cluster, "--remove", "kv-3").stdout
+
+
+def restore_steps(cluster: Path) -> list[str]:
+    """Return the printed commands that depend on each other."""
+    done = said_here("init", cluster, "--kubernetes", "--restore", BACKUP, "--short-revisions")
+    assert done.returncode == 0, done.stderr
+    return re.findall(r"^  (kubectl .*) &&$", done.stdout, re.MULTILINE)
+
+
+def test_a_restore_keeps_the_workload(cluster: Path) -> None:
+    """It may have edits, so options that it does not fit are refused. The pods get new ids and directories."""
+    before = objects(cluster)
+    refused = said_here("init", cluster, "--kubernetes", "--restore", BACKUP, "--nodes", "5")
+    assert "lacks `replicas: 5`" in refused.stderr
+    assert sum(" exec -i kv-" in step for step in restore_steps(cluster)) == 3
+    assert changed(before, after := objects(cluster)) == {"ConfigMap/kv-nodes", "Secret/kv-tls"}
+    assert 'data_dir = "/data/node6"' in after["ConfigMap/kv-nodes"]["data"]["kv-2.toml"]
 
 
 @pytest.mark.long
@@ -92,6 +114,18 @@ def test_a_real_apiserver_accepts_them(cluster: Path, tmp_path: Path) -> None:
         refused = server.kubectl(*apply, "-", "--dry-run=server", stdin=json.dumps(pod), check=False)
         assert "violates PodSecurity" in refused.stderr
 
+        def container() -> dict[str, Any]:
+            stored = json.loads(server.kubectl("get", "statefulset/kv", "--namespace=on", "--output=json").stdout)
+            return dict(stored["spec"]["template"]["spec"]["containers"][0])
+
+        serving, (stop, wait, *_rest) = container(), restore_steps(cluster)
+        server.kubectl(*shlex.split(stop)[1:], "--dry-run=server")  # no controller would end it
+        server.kubectl(*shlex.split(wait)[1:], "--validate=strict", "--warnings-as-errors")
+        kept = {name: value for name, value in serving.items() if not name.endswith("Probe")}
+        assert container() == kept | {"command": ["sleep"], "args": ["infinity"]}
+        server.kubectl(*apply, cluster / "kubernetes")
+        assert container() == serving
+
 
 def mounted(manifests: dict[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the files of the pods' projected volume."""
@@ -103,8 +137,9 @@ def mounted(manifests: dict[str, Any]) -> Iterator[tuple[str, str]]:
             yield from manifests[f"ConfigMap/{source['configMap']['name']}"]["data"].items()
 
 
-def start_pod(manifests: dict[str, Any], pod: str, machine: Machine) -> subprocess.Popen[bytes]:
-    """Run the container's command with the image's and the pod's variables and files. Its volume is `home`."""
+def start_pod(manifests: dict[str, Any], pod: str, machine: Machine, steps: Sequence[str]) -> subprocess.Popen[bytes]:
+    """Run the container's command with the image's and the pod's variables and files. Its volume is `home`. First
+    run what the `steps` would in this pod."""
     (container,) = manifests["StatefulSet/kv"]["spec"]["template"]["spec"]["containers"]
     mounts = {each["name"]: each["mountPath"] for each in container["volumeMounts"]}
     for name, content in mounted(manifests):
@@ -112,25 +147,33 @@ def start_pod(manifests: dict[str, Any], pod: str, machine: Machine) -> subproce
         machine.run(f"mkdir -p {mounts['files']}; cat >{mounts['files']}/{name}", moved)
     environ = {name: value for name, value in Image().environment.items() if name != "PATH"} | PATIENT
     environ |= {each["name"]: each.get("value", pod) for each in container["env"]}
+    enter = [*machine.enter, *(f"{name}={value}" for name, value in environ.items())]
+    for step in steps:
+        if inside := step.partition(f" exec -i {pod} -- ")[2].replace(f"{mounts['data']}/", f"{machine.home}/"):
+            subprocess.run(
+                [*enter, f"PATH={Path(sys.executable).parent}:/usr/bin:/bin", "sh", "-c", inside], check=True
+            )
     command = [
         sys.executable,
         "-m",
         "raftkv_server.cli",
         *(word.replace("$(POD)", pod) for word in container["args"]),
     ]
-    return subprocess.Popen([*machine.enter, *(f"{name}={value}" for name, value in environ.items()), *command])
+    return subprocess.Popen([*enter, *command])
 
 
 @pytest.mark.long
 @pytest.mark.needs("root", "packet_filters", "overlays")
-def test_the_pods_files_make_a_cluster(cluster: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_restored", [False, True], ids=["empty", "restored"])
+def test_the_pods_files_make_a_cluster(cluster: Path, tmp_path: Path, *, is_restored: bool) -> None:
     """Without a kubelet: under their names in DNS the nodes find each other, and serve the admin at localhost."""
+    steps = restore_steps(cluster) if is_restored else []
     manifests = objects(cluster)
     spec = manifests["StatefulSet/kv"]["spec"]
     names = [f"kv-{number}.{spec['serviceName']}.on.svc" for number in range(spec["replicas"])]
     with empty_machines(tmp_path / "pods", names) as machines, ExitStack() as stack:
         for name, machine in machines.items():
-            process = start_pod(manifests, name.partition(".")[0], machine)
+            process = start_pod(manifests, name.partition(".")[0], machine, steps)
             stack.callback(process.wait, DEADLINE_S)
             stack.callback(process.terminate)
         raftkv = f". {shlex.quote(str(cluster / 'admin.env'))}; {shlex.quote(sys.executable)} -m raftkv_server.cli"
@@ -138,6 +181,7 @@ def test_the_pods_files_make_a_cluster(cluster: Path, tmp_path: Path) -> None:
         wait_for(lambda: "revision" in first.run(f"{raftkv} put a b || true"), "a write")
         status = json.loads(first.run(f"{raftkv} status --json"))
         assert (status["consensus"], status["warnings"]) == ("sidecar", [])
+        assert (10**13 < status["revision"] < 10**14) == is_restored
         assert [each["address"] for each in json.loads(first.run(f"{raftkv} members --json"))] == [
             f"{name}:8088" for name in names
         ]

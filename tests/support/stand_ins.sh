@@ -1,5 +1,5 @@
 #!/bin/sh
-# Stands in for ssh, scp and systemctl on the machines of test_setup_page.py, and is linked under these names.
+# Stands in for ssh, scp and systemctl on the machines of hosts.py, and is linked under these names.
 # $MACHINES/HOST is root's home on a host, and $MACHINES/HOST.enter runs a command there.
 set -eu
 
@@ -38,7 +38,11 @@ case "${0##*/} $*" in
         done
         ;;
     "systemctl is-active --quiet raftkv") is_active ;;
-    "systemctl enable --quiet --now raftkv") is_active || start ;;
+    "systemctl stop raftkv")
+        ! is_active || kill "$(cat "$HOME/service.pid")"
+        while is_active; do sleep 0.1; done
+        ;;
+    "systemctl enable --quiet --now raftkv" | "systemctl start raftkv") is_active || start ;;
     *)
         echo "no stand-in for: $0 $*" >&2
         exit 99

@@ -1,0 +1,129 @@
+"""The backup that `--restore` names for `raftkv init` and `raftkv up`: a file, or the address of a target.
+
+Only the plugin `backup` knows addresses and keys. The server imports no plugin, so its functions are loaded by name.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from importlib import import_module
+from pathlib import Path
+from typing import Annotated, Any, Final, Protocol, cast
+
+import typer
+
+from raftkv_core.errors import ConfigError
+
+__all__ = [
+    "CREDENTIALS_VARIABLE",
+    "KEY_VARIABLE",
+    "SERVICE",
+    "At",
+    "BackupSource",
+    "CredentialsFile",
+    "Epoch",
+    "KeyFile",
+    "backup_plugin",
+]
+
+SERVICE: Final = "backup"
+KEY_VARIABLE: Final = "RAFTKV_BACKUP_KEY_FILE"
+CREDENTIALS_VARIABLE: Final = "RAFTKV_BACKUP_CREDENTIALS_FILE"
+
+At = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TIME",
+        help='With --restore ADDRESS: the moment, such as 14:02 or "yesterday 18:00". Default: the newest.',
+    ),
+]
+Epoch = Annotated[
+    str | None, typer.Option(metavar="ID", help="With --restore ADDRESS: which cluster, if the address has several.")
+]
+KeyFile = Annotated[Path | None, typer.Option(help="The private key of the backups at ADDRESS.")]
+CredentialsFile = Annotated[Path | None, typer.Option(help="File with lines NAME=VALUE that give access to ADDRESS.")]
+
+
+class BackupPlugin(Protocol):
+    """What these commands use of `raftkv_backup.api`."""
+
+    def make_key(self) -> tuple[str, str]: ...
+
+    def public_key(self, key_file: Path) -> str: ...
+
+    def check_address(self, address: str) -> str: ...
+
+    def credentials_template(self, address: str) -> str: ...
+
+    def ask_epoch(self, epochs: Sequence[Any]) -> Any: ...
+
+    def fetch(
+        self,
+        address: str,
+        file: Path,
+        *,
+        key_file: Path,
+        credentials_file: Path | None,
+        at: str | None,
+        epoch: str | None,
+        choose: Callable[[Sequence[Any]], Any],
+    ) -> object: ...
+
+
+def backup_plugin() -> BackupPlugin:
+    return cast(BackupPlugin, import_module("raftkv_backup.api"))
+
+
+@dataclass(frozen=True)
+class BackupSource:
+    """A backup that has not been read yet. `address` is empty for a file."""
+
+    file: Path | None = None
+    address: str = ""
+    at: str | None = None
+    epoch: str | None = None
+    key_file: Path | None = None
+    credentials_file: Path | None = None
+
+    @classmethod
+    def parse(
+        cls, text: str, at: str | None, epoch: str | None, key_file: Path | None, credentials_file: Path | None
+    ) -> BackupSource:
+        """Check the options. The environment stands in for the two files. Raises ConfigError."""
+        if "://" not in text and not (text and Path(text).is_dir()):
+            if not Path(text).is_file():
+                raise ConfigError(f"--restore {text!r} is neither a backup file, nor a folder or address of backups")
+            if at is not None or epoch is not None:
+                raise ConfigError(f"--at and --epoch go with an address; the file {text!r} holds a single moment")
+            return cls(Path(text))
+        address = backup_plugin().check_address(text)
+        if (key_file := key_file or _path_in(KEY_VARIABLE)) is None:
+            raise ConfigError(
+                f"the backups at {address} are encrypted; pass --key-file with their key, which `raftkv init "
+                "--backup` wrote as backup.key"
+            )
+        return cls(None, address, at, epoch, key_file, credentials_file or _path_in(CREDENTIALS_VARIABLE))
+
+    def fetch(self, folder: Path) -> Path:
+        """Return a backup file: the given one, or a new one in `folder`. Raises RaftkvError or OSError."""
+        if self.file is not None:
+            return self.file
+        assert self.key_file is not None
+        plugin, file = backup_plugin(), folder / "fetched.backup"
+        fetched = plugin.fetch(
+            self.address,
+            file,
+            key_file=self.key_file,
+            credentials_file=self.credentials_file,
+            at=self.at,
+            epoch=self.epoch,
+            choose=plugin.ask_epoch,
+        )
+        typer.echo(f"Fetched {fetched}")
+        return file
+
+
+def _path_in(variable: str) -> Path | None:
+    return Path(name) if (name := os.environ.get(variable)) else None

@@ -1,0 +1,81 @@
+"""`raftkv init --restore`: the one backup file with which all nodes of a new cluster begin."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from raftkv_client.cli.progress_bar import progress_bar
+from raftkv_core._util.files import saving
+from raftkv_core.config import load_config
+from raftkv_server.cli.backup_source import BackupSource
+from raftkv_server.cli.lazy import installed_plugins
+from raftkv_server.fsm.snapshots.snapshot import read_rows
+from raftkv_server.node.storage.backup import check_backup, read_backup, read_members, restore, snapshot_in
+from raftkv_server.node.storage.snapshot_file import chunks_of
+
+__all__ = ["BACKUP", "Restore"]
+
+BACKUP: Final = "restore.backup"
+
+
+@dataclass(frozen=True)
+class Restore:
+    """A checked backup in the cluster's folder, and the options with which every node restores it."""
+
+    file: Path
+    min_revision: int | None
+    short: bool
+
+    @classmethod
+    def prepare(cls, source: BackupSource, folder: Path, min_revision: int | None, *, short: bool) -> Restore:
+        """Put the backup into `folder`. After an error, that is as it was. Raises RaftkvError or OSError."""
+        is_new = not folder.exists()
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        try:
+            with TemporaryDirectory(prefix="restore-", dir=folder) as scratch:
+                file = source.fetch(Path(scratch))
+                check_backup(file, min_revision, short=short)
+                if source.address:
+                    file.replace(folder / BACKUP)
+                else:
+                    deque(read_rows(snapshot_in(file)), maxlen=0)  # damage shows here, and not on each host
+                    with file.open("rb") as given, saving(folder / BACKUP) as copy:
+                        shutil.copyfileobj(given, copy)
+        except BaseException:
+            if is_new:
+                with suppress(OSError):
+                    folder.rmdir()
+            raise
+        return cls(folder / BACKUP, min_revision, short)
+
+    @property
+    def options(self) -> list[str]:
+        """Those of `raftkv restore`."""
+        above = [] if self.min_revision is None else [f"--min-revision={self.min_revision}"]
+        return [*above, *["--short-revisions"] * self.short]
+
+    def cluster_id(self) -> str:
+        return read_backup(self.file).header.cluster_id.hex()
+
+    def members(self) -> list[str]:
+        return read_members(self.file)
+
+    def checksum(self) -> str:
+        digest = hashlib.sha256()
+        for chunk in chunks_of(self.file):
+            digest.update(chunk)
+        return digest.hexdigest()
+
+    def fill(self, config_file: Path) -> None:
+        """Restore a node on this machine."""
+        registry = installed_plugins()
+        config = load_config(config_file, environ={}, options={}, registry=registry).config
+        with progress_bar(f"restoring {config.node.id}") as progress:
+            restore(config, registry, self.file, progress, min_revision=self.min_revision, short=self.short)

@@ -1,0 +1,35 @@
+"""What all actions of `raftkv init` share: the maker of a cluster's files, and the lines that they print."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import typer
+
+from raftkv_server.cli.init.certificates import Authority
+from raftkv_server.cli.init.cluster import Cluster
+from raftkv_server.cli.init.kubernetes import Kubernetes
+from raftkv_server.cli.init.machines import Machines
+
+__all__ = ["become_admin", "print_steps", "target_of", "validity", "warn"]
+
+
+def target_of(cluster: Cluster, image: str = "") -> Machines | Kubernetes:
+    return Kubernetes(cluster, image) if cluster.choices.namespace else Machines(cluster)
+
+
+def validity(authority: Authority) -> str:
+    reason = ", when the authority expires" if authority.ends_soon else ""
+    return f"Certificates last until {authority.issues_until:%Y-%m-%d}{reason}."
+
+
+def become_admin(cluster: Cluster) -> str:
+    return f"source {cluster.argument('admin.env')}"
+
+
+def warn(text: str) -> None:
+    typer.echo(f"warning: {text}", err=True)
+
+
+def print_steps(steps: Sequence[str]) -> None:
+    typer.echo("\nNext:\n" + "\n".join(f"  {step}" for step in steps))

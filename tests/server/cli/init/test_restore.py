@@ -1,0 +1,172 @@
+"""`raftkv init --restore` and `--backup`: the files that they write, and what they refuse. The recipes on real
+machines are in tests/packaging/test_recovery_page.py."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+from base64 import b64decode
+from pathlib import Path
+
+import pytest
+
+from raftkv_core import commands
+from raftkv_testing.ports import free_http_port
+from tests.server.cli.init.test_init import configuration, contents
+from tests.server.cli.init.test_kubernetes import objects
+from tests.server.fsm.harness import Node, Storages
+from tests.support.commands import run_here, said_here
+from tools.docs.check import ROOT
+
+pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.backup]
+
+BACKUP = ROOT / "tests/released/format-5/backup"
+HOSTS = "kv1,kv2,kv3"
+
+
+def init(*words: str | Path) -> subprocess.CompletedProcess[str]:
+    done = said_here("init", *words)
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+def variable(folder: Path, name: str) -> str:
+    return subprocess.check_output(
+        ["sh", "-ec", f'. "$1"; printf %s "${name}"', "sh", folder / "admin.env"], text=True
+    )
+
+
+def test_the_old_folder_keeps_what_clients_have(tmp_path: Path) -> None:
+    """Also after a move. The nodes get new ids and one file; later nodes get no backup."""
+    init(tmp_path / "c", "--hosts", HOSTS, "--http-port", "9080", "--backup", "/mnt/backups")
+    (tmp_path / "moved").mkdir()
+    before = contents(folder := (tmp_path / "c").rename(tmp_path / "moved/c"))
+    done = init(folder, "--restore", BACKUP, "--hosts", "new1,kv2,new3", "--min-revision", "77")
+    assert "without node1, node2, node3" in done.stderr
+    assert "of another cluster" in done.stderr
+    assert f"scp -r {folder}/node4 {folder}/restore.backup " in done.stdout
+    init(folder, "--add", "new4")
+    after = contents(folder)
+    assert {name for name in before if before[name] != after[name]} == {
+        "admin.env",
+        *(f"hosts/node{n}" for n in "123"),
+    }
+    assert after["restore.backup"] == BACKUP.read_bytes()
+    mark = f"{hashlib.sha256(BACKUP.read_bytes()).hexdigest()} --min-revision=77\n".encode()
+    assert [after.get(f"node{number}/restore") for number in "4567"] == [mark, mark, mark, None]
+    assert after["node4/admin.token"] == before["admin.token"]
+    new = configuration(folder / "node4")
+    assert new.cluster.members == {"node4": "new1:9088", "node5": "kv2:9088", "node6": "new3:9088"}
+    assert (new.node.bootstrap, new.extensions) == (True, configuration(folder / "node1").extensions)
+    assert variable(folder, "RAFTKV_URL") == ",".join(
+        f"https://{host}:9080" for host in ("new1", "kv2", "new3", "new4")
+    )
+    assert variable(folder, "RAFTKV_CA_FILE") == str(folder / "ca.pem")
+
+
+def test_a_smaller_cluster_gets_a_warning(tmp_path: Path) -> None:
+    """The backup names its members. A trial is restored where it lies."""
+    with Node(Storages("memory", tmp_path)) as node:
+        node.begin()
+        node.do(commands.put(b"key", b"value"), *(commands.report(f"node{n}", [1], low_space=False) for n in "125"))
+        (tmp_path / "backup").write_bytes(node.stream())
+    done = init(tmp_path / "c", "--restore", tmp_path / "backup", "--hosts", "127.0.0.2")
+    assert "had 3 members (node1, node2, node5), but the restored one will have only 1" in done.stderr
+    data = tmp_path / "c/node1/data"
+    assert ((data / "identity.json").exists(), (data / "unrestored").exists()) == (True, False)
+
+
+def test_a_folder_that_was_not_restored_stays_marked(tmp_path: Path) -> None:
+    """Also after a failed restore. With that mark, a node that runs where it lies begins no empty cluster."""
+    init(tmp_path / "c", "--restore", BACKUP, "--hosts", HOSTS)
+    (tmp_path / "damaged").write_bytes(BACKUP.read_bytes()[:-1] + b"?")
+    assert said_here("restore", tmp_path / "damaged", "--config", tmp_path / "c/node1/raftkv.toml").returncode
+    assert (tmp_path / "c/node1/data/unrestored").exists()
+
+
+@pytest.mark.long
+def test_a_refusal_changes_nothing(tmp_path: Path) -> None:
+    """Neither in an old folder nor by leaving a new one."""
+    old, new, damaged, empty = (tmp_path / name for name in ("old", "new", "damaged", "empty"))
+    init(old, "--hosts", HOSTS, "--backup", "/mnt/backups")
+    init(tmp_path / "other", "--hosts", HOSTS, "--backup", "/mnt/backups")
+    damaged.write_bytes(BACKUP.read_bytes()[:-1] + b"?")
+    empty.mkdir()
+    key, before = old / "backup.key", contents(tmp_path)
+    for words, cause in [
+        ((old, "--hosts", HOSTS, "--restore", damaged), "damaged"),
+        ((new, "--hosts", HOSTS, "--restore", damaged), "damaged"),
+        ((new, "--hosts", HOSTS, "--restore", ""), "neither a backup file"),
+        ((new, "--hosts", HOSTS, "--restore", empty), "pass --key-file"),
+        ((new, "--hosts", HOSTS, "--restore", empty, "--key-file", key), "no backups"),
+        ((new, "--hosts", HOSTS, "--restore", BACKUP, "--at", "14:02"), "holds a single moment"),
+        (
+            (new, "--hosts", HOSTS, "--restore", BACKUP, "--short-revisions", "--min-revision", "9" * 15),
+            "below 10^14",
+        ),
+        ((new, "--hosts", HOSTS, "--min-revision", "1"), "--min-revision goes with --restore"),
+        ((new, "--hosts", HOSTS, "--backup", "s3://user:hush@bucket"), "credentials file"),
+        ((new, "--hosts", HOSTS, "--backup", "s3://bucket", "--credentials-file", key), "holds a private key"),
+        ((new, "--hosts", HOSTS, "--backup", ""), "must be a folder"),
+        ((old, "--restore", BACKUP), "give one of --hosts"),
+        ((old, "--add", "kv4", "--restore", BACKUP), "not with --add"),
+        ((old, "--backup", "/mnt/elsewhere"), "backs up to /mnt/backups already"),
+        ((old, "--backup", "/mnt/backups", "--key-file", tmp_path / "other/backup.key"), "has another key"),
+    ]:
+        done = said_here("init", *words)
+        assert (done.returncode != 0, done.stdout, "hush" in done.stderr) == (True, "", False), done
+        assert cause in done.stderr
+    assert contents(tmp_path) == before
+    assert not new.exists()
+
+
+@pytest.mark.parametrize("place", [("--hosts", HOSTS), ("--kubernetes",)], ids=["machines", "kubernetes"])
+def test_nodes_get_the_credentials_and_never_the_private_key(tmp_path: Path, place: tuple[str, ...]) -> None:
+    """The same whether backups come with the cluster or later. Nothing here contacts the bucket."""
+    folder, address = tmp_path / "kv", "s3://bucket/prod"
+    init(folder, *place)
+    said = init(folder, "--backup", address).stdout
+    assert f"Only {folder}/backup.key can read them" in said
+    assert f"fill in {folder}/backup.env and run: raftkv init {folder} --backup {address}" in said
+    key = (folder / "backup.key").read_bytes()
+    (folder / "backup.env").write_text("AWS_SECRET_ACCESS_KEY=hush\n")
+    assert "fill in" not in init(folder, "--backup", address).stdout
+    init(folder, "--add", "kv-3")
+    files = contents(folder)
+    if place == ("--kubernetes",):
+        manifests = objects(folder)
+        files |= {name: b64decode(text) for name, text in manifests["Secret/kv-credentials"]["data"].items()}
+        texts, copies = list(manifests["ConfigMap/kv-nodes"]["data"].values()), [files["backup.env"]]
+        assert all('credentials_file = "/etc/raftkv/backup.env"' in text for text in texts)
+    else:
+        texts, copies = ([files[f"node{n}/{name}"] for n in "1234"] for name in ("raftkv.toml", "backup.env"))
+        (service,) = configuration(folder / "node1").extensions["service"]
+        assert (service.settings["target"], service.settings["recipients"][0].encode() in key) == (address, True)
+    assert [str(text).count("[service.backup]") for text in texts] == [1, 1, 1, 1]
+    assert set(copies) == {b"AWS_SECRET_ACCESS_KEY=hush\n"}
+    assert {name: content for name, content in files.items() if b"AGE-SECRET" in content} == {"backup.key": key}
+    names = ("TARGET", "KEY_FILE", "CREDENTIALS_FILE")
+    assert [variable(folder, f"RAFTKV_BACKUP_{name}") for name in names] == [
+        *(address, str(folder / "backup.key"), str(folder / "backup.env"))
+    ]
+
+
+def test_the_unit_may_write_to_a_folder_with_any_name(tmp_path: Path) -> None:
+    """systemd would split it at the space, and expand the percent sign."""
+    init(tmp_path / "c", "--hosts", HOSTS, "--backup", '/mnt/50% "a\\b"')
+    assert 'ReadWritePaths="-/mnt/50%% \\"a\\\\b\\""\n' in (tmp_path / "c/node2/backup.conf").read_text()
+    assert configuration(tmp_path / "c/node2").extensions["service"][0].settings["target"] == '/mnt/50% "a\\b"'
+
+
+def test_up_keeps_its_cluster_until_the_backup_is_there(tmp_path: Path) -> None:
+    """And it refuses to run with settings that would upload."""
+    init(tmp_path / "c", "--hosts", HOSTS, "--backup", tmp_path)
+    (kept := tmp_path / "data/node1/raftkv.toml").parent.mkdir(parents=True)
+    kept.touch()
+    (empty := tmp_path / "empty").mkdir()
+    words = ["up", "--fresh", "--nodes=1", f"--data-dir={tmp_path}/data", f"--http-port={free_http_port(1)}"]
+    environ = {"RAFTKV_BACKUP_KEY_FILE": str(tmp_path / "c/backup.key")}
+    assert b"no backups" in run_here(*words, f"--restore={empty}", environ=environ).stderr
+    environ["RAFTKV_SERVICE__BACKUP__TARGET"] = str(empty)
+    assert b"must make no backups" in run_here(*words, f"--restore={empty}", environ=environ).stderr
+    assert sorted(path.name for path in (tmp_path / "data").iterdir()) == ["lock", "node1"]
