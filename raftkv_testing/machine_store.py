@@ -17,6 +17,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -55,6 +56,8 @@ from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.fsm.storage.usage import read_usage
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.recall import recall
+from raftkv_server.rates.ledger import Ledger
+from raftkv_server.rates.waivers import Waivers
 from raftkv_server.reads.leader import Monitor
 
 __all__ = ["MachineStore"]
@@ -128,6 +131,9 @@ class MachineStore:
         )
         self.names = self._users.names
         self.names_unconfirmed = self._users.unconfirmed
+        self._ledger = ledger = Ledger(self._machine, boottime)
+        self.tell_use, self.draw, self.count_watches = ledger.tell_use, ledger.draw, ledger.count_watches
+        self.waive = Waivers(self._machine, boottime, partial(recall, self._machine), lambda _command: False).waive
         self.closed = False
         self.apply(commands.genesis(_CLUSTER, _EPOCH, DEFAULTS))
 
@@ -501,7 +507,7 @@ class MachineStore:
         }
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
-        return {"node1": await self.status()}
+        return {"node1": {**await self.status(), "usage": self._ledger.usage()}}
 
     async def members(self) -> Sequence[MemberStatus]:
         await self._enter("members")

@@ -23,7 +23,7 @@ from raftkv_client import errors as client
 from raftkv_client.cli.failures import reported
 from raftkv_client.client import Client
 from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
-from raftkv_client.connections.nodes import DEFAULT_URL
+from raftkv_client.connections.nodes import CERTIFICATE_FILE, DEFAULT_URL
 from raftkv_client.connections.wire import NotSent, Request, Response, document
 from raftkv_client.steps.bulk import in_parts
 from raftkv_client.transactions import Operation
@@ -54,7 +54,12 @@ TIMEOUT_S: Final = 10.0
 SETTLE_S: Final = 1.0
 
 Timeout = Annotated[
-    float, typer.Option("--timeout", help="Seconds to keep retrying while the nodes are unavailable.", min=0.001)
+    float,
+    typer.Option(
+        "--timeout",
+        help="Seconds to keep retrying while the nodes are unavailable; if changed, also over a rate limit.",
+        min=0.001,
+    ),
 ]
 Config = Annotated[
     Path | None,
@@ -145,6 +150,7 @@ class CliClient(Client):
             super().__init__(url, token_file=tokens, ca_file=authorities, timeout=timeout)
         except (OSError, ValueError) as error:
             raise client.InvalidRequest(str(error)) from error
+        self._operations.nodes.is_patient = timeout == TIMEOUT_S
         self._example, self._token_file = example, tokens
         given = {"url": url, "token_file": tokens, "ca_file": authorities}
         self.options = [
@@ -237,7 +243,12 @@ class CliClient(Client):
     def transfer(
         self, transfer: Transfer, target: str, headers: Mapping[str, str], read: Callable[[Response], T]
     ) -> T:
-        """Send or receive a body of any length. The command's timeout applies to each silence of the node."""
+        """Send or receive a body of any length. The command's timeout applies to each silence of the node,
+        unless the caller has limits: the node is silent while it waits for them."""
+        if self._token_file or os.environ.get(CERTIFICATE_FILE):
+            with suppress(client.RequestError, ValueError):
+                if "limits" in document(self.ask_once("GET", "/v1/whoami")):
+                    transfer.silence_s = ATTEMPT_MAX_S
         call = Call(transfer.request(target, headers), read, timeout=None, waits=self._operations.timeout)
         with closing(transfer):
             return transfer.run(attempts(self._operations.nodes, call, self._operations.timeout))

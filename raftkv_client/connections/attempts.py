@@ -7,6 +7,7 @@ an OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So 
 - If a node is slow to accept a connection, the others are tried too, and the first to accept gets the request.
 - A request that was certainly not applied is sent again if the server says that it may succeed.
 - So is one that may have been applied: it is idempotent, by nature or by its sequence number (`idempotency.py`).
+- A caller over its rate stays with its node, and waits as long as that says.
 - The call's timeout ends all of that, and the last failure is raised.
 
 An abandoned write may still arrive, from the buffers of a hung node, and would undo the next write. So the next write
@@ -39,6 +40,8 @@ ATTEMPT_MAX_S: Final = 1_000_000.0
 """Sockets accept timeouts of at most some weeks, but callers may pass more."""
 PAUSE_S: Final = 0.05
 PAUSE_MAX_S: Final = 1.0
+RATE_PAUSE_MAX_S: Final = 5.0
+"""An admin may raise the limit meanwhile."""
 REFUSED_S: Final = 2.0
 """A call without its own `timeout` fails after this long if it has tried all nodes, and none has ever answered.
 Most often the address is wrong, or no node runs.
@@ -46,6 +49,8 @@ Most often the address is wrong, or no node runs.
 FIRST_WRITE_RETRY_S: Final = 300.0
 """How long the first write under a client id may be retried. The store forgets ids after ten minutes, unless
 configured otherwise, and would then apply the write twice."""
+
+_FULL: Final = ("overloaded", "dedupe_full", "too_many_leases", "too_many_watches")
 
 clock: Final[Callable[[], float]] = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 """A clock in seconds. It keeps running while the machine is suspended, if the system supports that."""
@@ -60,6 +65,7 @@ class Call(Generic[T]):
 
     __slots__ = (
         "absent",
+        "is_patient",
         "is_sequenced",
         "only_reads",
         "read",
@@ -82,6 +88,7 @@ class Call(Generic[T]):
         waits: float = 0.0,
         with_wait: Callable[[float], Request] | None = None,
         only_reads: bool = False,
+        is_patient: bool = False,
     ) -> None:
         """`timeout`: seconds; None: the client's.
 
@@ -90,6 +97,8 @@ class Call(Generic[T]):
         waits: seconds that the request asks the node to wait for an event.
         with_wait: makes the request for a retry, which waits only for the rest of that time.
         only_reads: the request changes nothing, although it is no GET.
+        is_patient: waiting for the caller's rate does not count towards the timeout. That suits a part of something
+            larger, whose earlier parts may have left a debt of any length.
         """
         self.request = request
         self.read = read
@@ -99,6 +108,7 @@ class Call(Generic[T]):
         self.waits = waits
         self.with_wait = with_wait
         self.only_reads = only_reads or request.method == "GET"
+        self.is_patient = is_patient
         self.tried = 0
         self.sent = 0.0
         """When the last attempt began, by the clock passed to `attempts`."""
@@ -118,6 +128,7 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
     error: RequestError | None = None
     sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
     rivals = nodes.rivals
+    refusals = 0
     try:
         while True:
             node = nodes.current
@@ -161,9 +172,16 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
             if error.outcome == "unknown" and call.only_reads:  # a proxy's page; a read changes nothing
                 error = Unavailable(str(error), code=error.code, retryable=error.retryable)
             is_unknown = is_unknown or error.outcome == "unknown"
-            if error.retryable:
-                nodes.leave(node)
-            pause = _pause(*divmod(call.tried, len(nodes.all)), error)
+            if error.code == "rate_limited":
+                call.tried -= 1  # nothing has failed
+                refusals += 1
+                pause = min(error.details.get("retry_after_s", 1), RATE_PAUSE_MAX_S) + _pause(refusals - 2, 0, error)
+                if call.is_patient or nodes.is_patient:
+                    until += clock() - call.sent + pause
+            else:
+                if error.retryable:
+                    nodes.leave(node)
+                pause = _pause(*divmod(call.tried, len(nodes.all)), error)
             last = until
             if sequence and sequence.number == 1 and is_unknown:
                 last = min(until, began + FIRST_WRITE_RETRY_S)
@@ -247,7 +265,7 @@ def _pause(rounds: int, others: int, error: RequestError) -> float:
     failed together do not retry together."""
     if others:
         return 0.0
-    longest = PAUSE_MAX_S if error.code in ("overloaded", "dedupe_full") else PAUSE_S * 2 ** min(rounds, 10)
+    longest = PAUSE_MAX_S if error.code in _FULL else PAUSE_S * 2.0 ** min(rounds, 10)
     return min(longest, PAUSE_MAX_S) * (0.5 + os.urandom(1)[0] / 512)
 
 

@@ -81,6 +81,8 @@ class Nodes:
         self.current = self.all[0]
         self.rivals = Rivals(self.all)
         self.sequence_numbers = SequenceNumbers()
+        self.is_patient = False
+        """Whether every call is, as in `Call`."""
         self._read_token()
 
     def __str__(self) -> str:

@@ -40,6 +40,8 @@ class Transfer(BlockingPool):
         self._parts = parts
         self._sink = sink
         self.has_begun = False
+        self.silence_s = 0.0
+        """If not 0, this replaces the timeout for each part."""
 
     def request(self, target: str, headers: Mapping[str, str]) -> Request:
         """Make a POST if there are parts to send, else a GET."""
@@ -74,7 +76,7 @@ class Transfer(BlockingPool):
         until: float,  # noqa: ARG002
     ) -> None:
         """Send all parts and read the answer. `timeout` applies to each part."""
-        connection.limit(timeout)
+        connection.limit(self.silence_s or timeout)
         connection.send(data)
         if self._parts is not None:
             self._send(connection, self._parts)

@@ -43,8 +43,16 @@ class Pages:
     """The entries of a range, all as of one revision."""
 
     def __init__(
-        self, operations: Operations, options: Mapping[str, object], *, limit: int | None, timeout: float | None
+        self,
+        operations: Operations,
+        options: Mapping[str, object],
+        *,
+        limit: int | None,
+        timeout: float | None,
+        is_patient: bool = False,
     ) -> None:
+        """`is_patient` is for the first page, as in `Call`. The others always are."""
+        self._is_patient = is_patient
         self._operations = operations
         self._options = options
         self._left = limit
@@ -67,11 +75,11 @@ class Pages:
         if self._target is None or (self._left == 0 and self.has_begun):
             return None
         target = self._target or f"/v1/kv{query(**self._options, limit=min(self._left or PAGE, PAGE))}"
-        call = Call(Request("GET", target), self._read_page, timeout=self._timeout)
+        call = Call(Request("GET", target), self._read_page, timeout=self._timeout, is_patient=self._is_patient)
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
         entries = [entry_of(row) for row in page["rows"]][: self._left]
         self.revision, self.has_begun = page["revision"], True
-        self._target = page.get("next")
+        self._target, self._is_patient = page.get("next"), True
         if self._left is not None:
             self._left -= len(entries)
         return entries

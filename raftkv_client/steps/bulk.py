@@ -58,8 +58,8 @@ def delete_range(
     options = {**bounds(prefix, start, end), "keys_only": "true"}
     removed, after = 0, None
     while True:
-        page = yield from Pages(operations, {**options, "after": after}, limit=PAGE, timeout=timeout).next_batch()
-        if not page:
+        pages = Pages(operations, {**options, "after": after}, limit=PAGE, timeout=timeout, is_patient=bool(after))
+        if not (page := (yield from pages.next_batch())):
             return removed
         deletions = (transactions.delete(entry.key) for entry in page)
         removed += sum((yield from batch(operations, deletions, timeout=timeout)))
@@ -93,7 +93,7 @@ def _execute(
     revision, maximum = 0, PART
     while waiting:
         try:
-            done = yield from operations.txn(then=waiting[:maximum], timeout=timeout)
+            done = yield from operations.txn(then=waiting[:maximum], timeout=timeout, is_patient=timeout is None)
         except InvalidRequest as error:
             if error.code not in TOO_LARGE or min(maximum, len(waiting)) == 1:
                 raise

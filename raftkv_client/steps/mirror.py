@@ -125,7 +125,7 @@ class Follower(Generic[V]):
         asked_at = clock()
         draft = Draft(self.state.snapshot, self._decode)
         gone = set(draft.stored)
-        pages = Pages(self._operations, self._bounds, limit=None, timeout=None)
+        pages = Pages(self._operations, self._bounds, limit=None, timeout=None, is_patient=self._must_list)
         while (entries := (yield from pages.next_batch())) is not None:
             for entry in entries:
                 name = self._name(entry.key)
@@ -183,10 +183,14 @@ class Follower(Generic[V]):
         return self._ask(f"/v1/changes{options}", wait or 0.0)
 
     def _ask(self, target: str, wait: float) -> Steps[_Page]:
-        call = Call(Request("GET", target), _read_page, timeout=wait + ANSWER_S, waits=wait)
+        unchanged = _Page(self.state.snapshot.revision, "", [])
+        call = Call(Request("GET", target), _read_page, timeout=wait + ANSWER_S, waits=wait, is_patient=True)
+        call.absent = {"too_many_watches": unchanged}
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
         if call.tried > 1 and not self._must_list:
             raise _Diverged
+        if page is unchanged:  # without a watch, the view still learns of changes once in each interval
+            yield Pause(wait)
         return page
 
     def _publish(self, state: State) -> None:

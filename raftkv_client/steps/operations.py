@@ -142,12 +142,14 @@ class Operations:
         otherwise: Iterable[Operation] = (),
         *,
         timeout: float | None = None,
+        is_patient: bool = False,
     ) -> Steps[Transacted]:
         headers = {"content-type": "application/json"}
         transaction = {"compare": list(when), "then": list(then), "else": list(otherwise)}
         request = Request("POST", "/v1/txn", headers, dumps(transaction).encode())
         only_reads = transactions.only_reads(transaction)
         call = Call(request, transactions.decode, timeout=timeout, is_sequenced=not only_reads, only_reads=only_reads)
+        call.is_patient = is_patient
         return attempts(self.nodes, call, self.timeout)
 
     def keep_alive(self, lease: str | Leased, *, timeout: float | None = None) -> Steps[bool]:

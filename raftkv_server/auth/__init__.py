@@ -13,6 +13,7 @@ from raftkv_server.auth.administration import Administration
 from raftkv_server.auth.callers import Forbidden, Unauthorized
 from raftkv_server.auth.limited import LimitedStore
 from raftkv_server.auth.token_files import TokenFile
+from raftkv_server.rates.allowance import RateLimited
 
 __all__ = [
     "Access",
@@ -20,6 +21,7 @@ __all__ = [
     "Authenticator",
     "Forbidden",
     "LimitedStore",
+    "RateLimited",
     "TokenFile",
     "Unauthorized",
     "subject_of",

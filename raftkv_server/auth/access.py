@@ -22,6 +22,7 @@ from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.auth.tokens import TOKEN_PREFIX
 from raftkv_server.auth.user_cache import UserCache
 from raftkv_server.locks import Claims
+from raftkv_server.rates.meter import Meter
 
 __all__ = ["Access", "Authenticator", "subject_of"]
 
@@ -57,6 +58,7 @@ class Access:
         self._sign_ins = SignIns(store, sign_ins)
         self._files = _token_files_of_node() if sign_ins else []
         self._users = UserCache(store)
+        self._meter = Meter(store)
         self._claims: dict[bytes, Claims] = {}
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -75,12 +77,13 @@ class Access:
         for task in tasks:
             with suppress(asyncio.CancelledError):
                 await task
+        await self._meter.close()
         await self._users.reported()
 
     def door(self, *, token_file: str = "", names: bool = False) -> Authenticator:
         """Make the authenticator of one listener. It is open to everybody unless it has a `token_file`, or `names` is
         set. Raises ConfigError for an unusable file."""
-        limit = partial(LimitedStore, self._store, self._users, self._claims)
+        limit = partial(LimitedStore, self._store, self._users, self._claims, meter=self._meter)
         file = TokenFile(Path(token_file), may_be_empty=names) if token_file else None
         self._files += [file] if file else []
         label = config.security.audit_admin_name if (config := own_config()) else ""
@@ -122,16 +125,16 @@ class Authenticator:
 
     def enter(self, token: bytes = b"", subject: str = "", address: str = "") -> LimitedStore:
         """Return the caller's store. A token takes precedence over the certificate's `subject`. The audit log records
-        the client's `address`.
+        the client's `address`, and `raftkv top` shows it for callers without a name.
 
         Raises Unauthorized, or Unavailable while this node cannot confirm its users.
         """
         if self._everybody is not None:
-            return self._everybody
+            return self._everybody.at(address)
         credential = token or subject
         store = self._callers.get(credential)
         if store is not None and boottime() <= store.trust.until:
-            return store
+            return store if store.name else store.at(address)
         try:
             if store is None:
                 store = self._limit(partial(self._caller, token, subject))
@@ -144,7 +147,7 @@ class Authenticator:
         if len(self._callers) >= CACHED_CALLERS_MAX:
             self._callers.clear()
         self._callers[credential] = store
-        return store
+        return store if store.name else store.at(address)
 
     def _caller(self, token: bytes, subject: str) -> Caller:
         file = self._file

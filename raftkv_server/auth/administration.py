@@ -1,10 +1,10 @@
-"""Adds, lists and removes users, for `raftkv token` and the transports' management requests."""
+"""Adds, lists, limits and removes users, for `raftkv token` and the transports' management requests."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Any, Final, cast, get_args
 
@@ -92,6 +92,15 @@ class Administration:
         )
         return {"name": name, "unconfirmed": await self._change(command, REMOVE_TIMEOUT_S)}
 
+    async def limit(self, name: str, limits: Mapping[str, int | None]) -> dict[str, Any]:
+        """Set some limits of a user, or lift them with None: `writes`, `write_bytes` and `reads` for each second,
+        `watches` and `leases`. The result has all its limits, and whether it is an admin, to whom none applies."""
+        command = commands.name_limit(name, limits)
+        known = (await self._users()).get(name) or User(0)  # first, as nothing may fail after the change
+        unconfirmed = await self._change(command, ADD_TIMEOUT_S)
+        stored = {kind: most for kind, most in {**dict(known.limit_rows), **limits}.items() if most is not None}
+        return {"name": name, "limits": stored, "admin": known.admin, "unconfirmed": unconfirmed}
+
     async def _change(self, command: bytes, wait_s: float) -> list[str]:
         number = raise_for_status(await self._propose(command)).payload
         try:
@@ -145,6 +154,7 @@ class Administration:
                 "backup": known.backup,
                 "subject": known.subject,
                 "tokens": [*map(_describe, known.tokens)],
+                **({"limits": dict(known.limit_rows)} if known.limit_rows else {}),
             }
             for name, known in (await self._users()).items()
         ]

@@ -65,6 +65,7 @@ class Caller:
         "audit_name",
         "head",
         "is_admin",
+        "limits",
         "may_back_up",
         "name",
         "readable",
@@ -91,6 +92,7 @@ class Caller:
         self.name = name
         self.audit_name = sender = name or label
         self.is_admin = known.admin
+        self.limits = known.limits
         self.sees_metrics = known.admin or known.metrics
         self.may_back_up = known.admin or known.backup
         write = ("*",) if known.admin else known.write
@@ -106,7 +108,8 @@ class Caller:
     def describe(self) -> dict[str, Any]:
         """Implement `LimitedStore.whoami`."""
         rules = {"read": [*self._known.read], "write": [*self._known.write]}
-        return {"name": self.name, **self.flags(), **rules, "expires": self._expires_s or None}
+        limits = {"limits": self.limits} if self.limits else {}
+        return {"name": self.name, **self.flags(), **rules, "expires": self._expires_s or None, **limits}
 
     def rule_that_allows(self, right: Right, key: bytes) -> str:
         """Return a rule that lets the caller read or write the key; "" if there is none."""

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, Literal, TypeVar, cast
 
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.errors import RequestError, Unavailable
@@ -36,18 +36,25 @@ from raftkv_server.auth.required_rights import check_command, key_of_put
 from raftkv_server.auth.user_cache import UserCache
 from raftkv_server.fsm.keys.query import only_reads
 from raftkv_server.locks import Claims
+from raftkv_server.rates.messages import Use
+from raftkv_server.rates.meter import Meter
+from raftkv_server.rates.metered_store import begin_request
+from raftkv_server.rates.top import top_of
 
 __all__ = ["LimitedStore"]
 
 NEW_RIGHTS_TIMEOUT_S: Final = 1.0
 """How long to wait for the new rights to reach this process, after apply refused a command under the old ones."""
 POLL_INTERVAL_S: Final = 0.005
+ADDRESSES_MAX: Final = 1_000
+ADDRESSES_KEEP_S: Final = 60.0
+"""Callers without a name are told apart by so many addresses. Further ones count together, until room is made."""
 
 ResultT = TypeVar("ResultT")
 
 _FORBIDDEN: Final = int(Status.FORBIDDEN)
 _UNCHECKED: Final = ("get", "get_many", "range", "query", "lease", "leases", "changes", "watch", "propose")
-"""The methods that an open listener takes from the plain store."""
+"""The methods that an open listener does not check."""
 
 
 class _CheckedSnapshot:
@@ -69,7 +76,7 @@ class _CheckedSnapshot:
 
 
 class LimitedStore:
-    """A `Store` that raises Forbidden for anything beyond the caller's rights.
+    """A `Store` that raises Forbidden for anything beyond the caller's rights, and Overloaded beyond its limits.
 
     It is safe to keep: every method raises Unauthorized once the credential is withdrawn, and Unavailable while the
     node cannot confirm its users. Reads are checked again before they return.
@@ -77,16 +84,29 @@ class LimitedStore:
 
     @renamed_arguments(follower="users")
     def __init__(
-        self, store: Store, users: UserCache, claims: dict[bytes, Claims], find: Callable[[], Caller]
+        self,
+        store: Store,
+        users: UserCache,
+        claims: dict[bytes, Claims],
+        find: Callable[[], Caller],
+        *,
+        meter: Meter | None = None,
+        address: str = "",
     ) -> None:
-        """`claims` are shared by all callers of the process. `find` looks the caller up, or raises."""
+        """`claims` and `meter` are shared by all callers of the process. `find` looks the caller up, or raises."""
+        self._meter = meter or Meter(store)
+        self._address = address
+        self._by_address: dict[str, LimitedStore] = {}
+        self._addresses_until = 0.0
+        self.common = self
+        """The store of this credential, whatever the address. Callers with the same one may share a watch."""
         self._store = store
         self._users = users
         self._claims = claims
         self._find = find
         self.refresh_caller()
         if self.trust.until == inf and not self.name:
-            vars(self).update({method: getattr(store, method) for method in _UNCHECKED})
+            vars(self).update({method: getattr(self._metered, method) for method in _UNCHECKED}, follow=store.watch)
 
     def refresh_caller(self) -> None:
         """Read the caller's rights again. Raises Unauthorized or Unavailable."""
@@ -94,9 +114,28 @@ class LimitedStore:
         self.trust = caller.trust
         self.name = caller.name
         """The caller's name; "" for token files and open listeners."""
+        self._metered = self._meter.of(caller.name, self._address)
+        self._metered.set_limits(caller.limits)
+        self.is_limited = bool(caller.limits)
 
     look_up = refresh_caller
     """Its name in 0.1.2."""
+
+    def at(self, address: str) -> LimitedStore:
+        """Return the store of a caller without a name at this address."""
+        try:
+            return self._by_address[address]
+        except KeyError:
+            pass
+        if len(self._by_address) >= ADDRESSES_MAX and boottime() > self._addresses_until:
+            self._by_address.clear()
+        if not address or len(self._by_address) >= ADDRESSES_MAX:
+            return self
+        if not self._by_address:
+            self._addresses_until = boottime() + ADDRESSES_KEEP_S
+        store = LimitedStore(self._store, self._users, self._claims, self._find, meter=self._meter, address=address)
+        store.common, self._by_address[address] = self, store
+        return store
 
     def _current(self) -> Caller:
         if boottime() > self.trust.until:
@@ -140,31 +179,57 @@ class LimitedStore:
             self._claims[kind] = Claims(self._store, kind)
         return self._claims[kind].of_caller(self, self._guard)
 
+    # ---------------------------------------------------------------- limits
+
+    def begin_request(self) -> None:
+        """Say that the next calls of this task, and of those that it starts, serve one request. Only its first read
+        and its first write can then be over a rate; the others leave a debt. Otherwise each call may be refused."""
+        if self.is_limited:
+            begin_request()
+
+    async def wait_for_rate(self, what: Literal["reads", "writes"]) -> None:
+        """Wait until the caller is within its rate, and begin a request that is not refused for it. A stream calls
+        this before each step."""
+        self._current()
+        await self._metered.wait_for_rate(what, self._current)
+
+    async def open_watch(self) -> Callable[[], None]:
+        """Count a watch that `follow` serves, or raise Overloaded. Call the result once, when the watch has ended."""
+        self._current()
+        return await self._metered.open_watch()
+
+    async def top(self) -> dict[str, Any]:
+        """Return what each caller uses on all members, as in `/v1/top`. Only an admin sees the others."""
+        self._current()
+        statuses = await self._meter.statuses()
+        caller = self._current()
+        return top_of(statuses, None if caller.is_admin else Use(caller.name, "", limits=caller.limits))
+
     # ---------------------------------------------------------------- reads
 
     async def get(self, key: bytes, **options: Any) -> tuple[Record | None, ReadInfo]:
         self.require("read", key)
-        found = await self._store.get(key, **options)
+        found = await self._metered.get(key, **options)
         self.require("read", key)
         return found
 
     async def get_many(self, keys: Sequence[bytes], **options: Any) -> tuple[list[Record | None], ReadInfo]:
         for key in keys:
             self.require("read", key)
-        found = await self._store.get_many(keys, **options)
+        found = await self._metered.get_many(keys, **options)
         for key in keys:
             self.require("read", key)
         return found
 
     async def range(self, start: bytes, end: bytes | None, **options: Any) -> Range:
         with self._guard("read", start, end):
-            return await self._store.range(start, end, **options)
+            return await self._metered.range(start, end, **options)
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         caller = self._current()
         self._check_query(caller, command)
         try:
-            return await self._store.query(command, timeout_s=timeout_s)
+            return await self._metered.query(command, timeout_s=timeout_s)
         finally:  # errors may reveal data too
             if (now := self._current()).head != caller.head:
                 self._check_query(now, command)
@@ -182,16 +247,16 @@ class LimitedStore:
         self, after: int, *, start: bytes = b"", end: bytes | None = None, **options: Any
     ) -> ChangesPage:
         with self._guard("read", start, end):
-            return await self._store.changes(after, start=start, end=end, **options)
+            return await self._metered.changes(after, start=start, end=end, **options)
 
     async def history(self, key: bytes, **options: Any) -> History:
         with self._guard("read", key, key + b"\x00"):
-            return await self._store.history(key, **options)
+            return await self._metered.history(key, **options)
 
     async def quotas(self, **options: Any) -> list[Quota]:
         """Without the right `metrics`, return only the quotas of which the caller may read every key."""
         self._current()
-        found = await self._store.quotas(**options)
+        found = await self._metered.scan(b"", partial(self._store.quotas, **options), lambda _found: 1)
         caller = self._current()
         if caller.is_admin or caller.sees_metrics:
             return found
@@ -199,23 +264,33 @@ class LimitedStore:
 
     async def usage(self, prefix: bytes, **options: Any) -> Usage:
         with self._guard("read", prefix, above_prefix(prefix)):
-            return await self._store.usage(prefix, **options)
+            read = partial(self._store.usage, prefix, **options)
+            return await self._metered.scan(prefix, read, lambda page: sum(keys for _folder, keys, _size in page[0]))
 
     async def revision_at(self, time_ms: int, **options: Any) -> int:
         """Needs no right, like the revision in the status."""
         self._current()
-        return await self._store.revision_at(time_ms, **options)
+        return await self._metered.scan(b"", partial(self._store.revision_at, time_ms, **options), lambda _found: 1)
 
     async def history_room(self, revision: int, **options: Any) -> tuple[int, int]:
         """Needs no right, like the used space in the status."""
         self._current()
         return await self._store.history_room(revision, **options)
 
-    async def watch(
+    def watch(
         self, after: int, *, start: bytes = b"", end: bytes | None = None, **options: Any
     ) -> AsyncIterator[ChangesPage]:
+        return self._guarded(self._metered.watch, after, start=start, end=end, **options)
+
+    def follow(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:
+        """Like `watch`, but not counted as one: for a transport that counts with `open_watch`."""
+        return self._guarded(self._store.watch, after, **options)
+
+    async def _guarded(
+        self, watch: Callable[..., Any], after: int, *, start: bytes = b"", end: bytes | None = None, **options: Any
+    ) -> AsyncIterator[ChangesPage]:
         guard = self._guard("read", start, end)
-        pages = cast(AsyncGenerator[ChangesPage, None], self._store.watch(after, start=start, end=end, **options))
+        pages = cast(AsyncGenerator[ChangesPage, None], watch(after, start=start, end=end, **options))
         async with aclosing(pages):
             while True:
                 with guard:
@@ -237,7 +312,7 @@ class LimitedStore:
 
     async def lease(self, lease: int, **options: Any) -> tuple[Lease | None, ReadInfo]:
         """Return one of the caller's leases, with those of its keys that the caller may read."""
-        found, info = await self._store.lease(lease, **self._own(options))
+        found, info = await self._metered.lease(lease, **self._own(options))
         caller = self._current()
         if found is not None:
             return found._replace(keys=[key for key in found.keys if key in caller.readable]), info
@@ -246,7 +321,7 @@ class LimitedStore:
         return None, info
 
     async def leases(self, first: int = 1, **options: Any) -> tuple[list[Lease], ReadInfo]:
-        found = await self._store.leases(first, **self._own(options))
+        found = await self._metered.leases(first, **self._own(options))
         self._current()
         return found
 
@@ -271,7 +346,7 @@ class LimitedStore:
                 except Forbidden as error:
                     raise self._refusal(error) from None
             try:
-                outcome = await self._store.propose(caller.head + command, timeout_s=timeout_s)
+                outcome = await self._metered.propose(command, timeout_s=timeout_s, head=caller.head)
             except Forbidden as error:  # the rules of a write check
                 raise self._refusal(error) from None
             if outcome.status < _FORBIDDEN:
@@ -319,11 +394,12 @@ class LimitedStore:
         listeners, which name ports that ask for no token. Findings may name files and keys, so their alert gets
         only check and severity."""
         caller = self._current()
+        status.pop("usage", None)  # that is for `top`
         if caller.is_admin:
             return status
         hidden = {"digest": "", "warnings": [], "exposed_listeners": []}
         if not caller.sees_metrics:
-            return {**status, **hidden, "figures": {}, "findings": []}
+            return {**status, **hidden, "figures": {}, "findings": [], "limited_names": []}
         unnamed = {"remedy": "Only an admin may see more; use an admin's token", "command": "raftkv doctor"}
         findings = [
             {**each, **unnamed, "summary": f"the check `{each['check']}` has a finding"}

@@ -55,6 +55,7 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
         findings.add_metric(labels, count)
     yield findings
     yield from _members(status.get("members", ()))
+    yield from _limited_names(status.get("limited_names", ()))
     for path, number in _numbers(status):
         kind = (
             CounterMetricFamily if path.endswith("_total") else GaugeMetricFamily
@@ -95,6 +96,26 @@ def _members(members: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
                 family.add_metric([str(member["node_id"])], float(member[field]))
         if family.samples:
             yield family
+
+
+def _limited_names(names: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
+    """Yield metrics on the names with a limit. An admin chose those, so their number is bounded."""
+    from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily  # noqa: PLC0415
+
+    if not names:
+        return
+    limits = GaugeMetricFamily("raftkv_name_limit", "A limit of a name", labels=["name", "kind"])
+    for each in names:
+        for kind, most in each["limits"].items():
+            limits.add_metric([each["name"], kind], most)
+    yield limits
+    for field in [field for field in names[0] if field not in ("name", "limits")]:
+        family = (CounterMetricFamily if field.endswith("_total") else GaugeMetricFamily)(
+            f"raftkv_name_{field}", f"{field} of a name with a limit", labels=["name"]
+        )
+        for each in names:
+            family.add_metric([each["name"]], each[field])
+        yield family
 
 
 def _numbers(value: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, float]]:

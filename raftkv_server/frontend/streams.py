@@ -245,6 +245,7 @@ class StreamTransport(InProcessTransport):
             if (shown := self.token(request)) is not None:
                 client.token = shown
             self._admit(client)
+            client.store.begin_request()
             answer = await self.answer(request)
             if isinstance(answer, bytes):
                 await client.send(answer)

@@ -49,6 +49,7 @@ from raftkv_server.process.children import PARENT_PID, die_with_parent, follow_s
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.observability import configure_logging, keep_logging
 from raftkv_server.process.temporary import temporary_places
+from raftkv_server.rates.messages import Use, Waiver
 from raftkv_server.reads.leader import Monitor
 from raftkv_server.reads.scheduler import ReadScheduler, copy_error
 from raftkv_server.reads.store import ReadingStore
@@ -240,6 +241,18 @@ class WorkerStore:
 
     async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
         await self._call(calls.TellFindingsCall(source, list(findings)))
+
+    async def tell_use(self, worker: int, uses: list[Use]) -> None:
+        await self._call(calls.TellUseCall(worker, uses))
+
+    async def draw(self, name: str, kind: str, rate: int, owed: int) -> tuple[int, float]:
+        return await self._call(calls.DrawCall(name, kind, rate, owed))
+
+    async def count_watches(self, worker: int, name: str, watches: int) -> int:
+        return await self._call(calls.CountWatchesCall(worker, name, watches))
+
+    async def waive(self, command: bytes) -> Waiver:
+        return await self._call(calls.WaiveCall(command))
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
         return await self._call(calls.NamesCall(known, follower), USERS_TIMEOUT_S)

@@ -20,6 +20,7 @@ from raftkv_core.interfaces.consensus import Level, Member, MemberStatus
 from raftkv_core.interfaces.transport import Range, ReadInfo, Store, Usage
 from raftkv_core.values import ChangesPage, Finding, History, Lease, NamesNews, Outcome, Quota, Record
 from raftkv_server.ipc.frames import UNDECODABLE
+from raftkv_server.rates.messages import Accountant, Use, Waiver
 
 ResultT = TypeVar("ResultT")
 
@@ -156,6 +157,32 @@ class TellFindingsCall(MethodCall[None]):
     findings: list[Finding]
 
 
+class TellUseCall(MethodCall[None]):
+    method = "tell_use"
+    worker: int
+    uses: list[Use]
+
+
+class DrawCall(MethodCall[tuple[int, float]]):
+    method = "draw"
+    name: str
+    kind: str
+    rate: int
+    owed: int
+
+
+class CountWatchesCall(MethodCall[int]):
+    method = "count_watches"
+    worker: int
+    name: str
+    watches: int
+
+
+class WaiveCall(MethodCall[Waiver]):
+    method = "waive"
+    command: bytes
+
+
 class AdvertiseCall(MethodCall[None]):
     method = "advertise"
     transport: str
@@ -233,7 +260,7 @@ def _result_decoder(method: str) -> msgspec.msgpack.Decoder[Any]:
     return msgspec.msgpack.Decoder(result)
 
 
-class RowStore(Store, Protocol):
+class RowStore(Store, Accountant, Protocol):
     """A store that can also read many keys at once, outcomes by their idempotency keys, and increments."""
 
     async def get_rows(

@@ -77,7 +77,7 @@ class Claims:
         """Return all claims on a name, oldest first. Raises Refused if a key among them is not a claim."""
         prefix = prefix_of(self._kind, name)
         with self._guard("read", prefix, end_of(prefix)):
-            claims, _revision = await self._read(prefix)
+            claims, _revision = await self._read(prefix, store=self._store)
         return claims
 
     async def claim(
@@ -105,7 +105,7 @@ class Claims:
         guard = self._guard("write", prefix, end_of(prefix))
         with guard:
             if not wait_s:
-                claims, _revision = await self._read(prefix)
+                claims, _revision = await self._read(prefix, store=self._store)
                 _check_places(who, claims)
                 if _blocking_claims(who, claims) and lease not in [claim.lease for claim in claims]:
                     raise _held(name, holding(claims))
@@ -140,7 +140,7 @@ class Claims:
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
         with self._guard("read", prefix, end_of(prefix)), self._changes.of(prefix, token) as waiter:
-            claims, revision = await self._read(prefix)
+            claims, revision = await self._read(prefix, store=self._store)
             while _first_token(claims) == token:
                 since = self._changes.watch_from(revision)
                 if since <= revision and not await self._wait_until(until, waiter.changes(revision)):
@@ -215,11 +215,17 @@ class Claims:
         return claim._replace(who=who)
 
     async def _read(
-        self, prefix: bytes, *, level: Level = "linearizable", min_revision: int | None = None
+        self,
+        prefix: bytes,
+        *,
+        level: Level = "linearizable",
+        min_revision: int | None = None,
+        store: Store | None = None,
     ) -> tuple[list[Claim], int]:
-        """Read the claims on a name. Callers share reads, so a separate guard checks each caller's right."""
+        """Read the claims on a name. Callers share reads, so a separate guard checks each caller's right. The first
+        read of a request goes through the caller's own `store`, which charges it."""
         bytes_max = CLAIMS_MAX * (len(prefix) + LEASE_DIGITS_MAX + CLAIM_BYTES_MAX)
-        found = await self._whole_store.range(
+        found = await (store or self._whole_store).range(
             prefix, end_of(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MAX, bytes_max=bytes_max
         )
         return claims_in(prefix, found), found.info.revision

@@ -27,6 +27,7 @@ Read it in this order:
     reads/                 `barrier`, then the watch registry and the node's lag
     join, status, survey   joining a cluster; status and readiness; the other members' statuses
     catch_up               how far a member that is behind has come
+    history_reach          how far back in time the history reaches, and who used it up
     findings               what an operator must act on
     quotas                 counting new quotas; the warning for full ones
     restart_check          whether the node would come back after a restart

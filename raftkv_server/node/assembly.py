@@ -47,6 +47,7 @@ from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.catch_up import CatchUpMonitor
 from raftkv_server.node.environment import SystemClock, SystemNetwork, one_thread
 from raftkv_server.node.faults import Blame, Fatal
+from raftkv_server.node.history_reach import HistoryReach
 from raftkv_server.node.machine import BeginSnapshot, NodeMachine
 from raftkv_server.node.quotas import QuotaMonitor
 from raftkv_server.node.reads.barrier import ReadBarrier
@@ -84,6 +85,8 @@ from raftkv_server.node.writes.size_gate import SizeGate
 from raftkv_server.node.writes.timekeeper import Timekeeper
 from raftkv_server.node.writes.token_expiry import TokenExpirer
 from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.rates.ledger import Ledger
+from raftkv_server.rates.waivers import Waivers
 from raftkv_server.reads.leader import LeaderTimer
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.tls.monitor import TlsMonitor
@@ -416,6 +419,14 @@ class Assembly:
             lag_monitor=self.lag_monitor,
             incoming=self.incoming,
             catch_up=self.catch_up,
+            history=HistoryReach(
+                machine,
+                self.storage,
+                leads=lambda: self.timekeeper.leads,
+                members=self._member_ids,
+                now_s=self.env.now_s,
+            ),
+            ledger=Ledger(machine, self.env.clock.boottime),
             tls=TlsMonitor(config, self.env.registry, self.env.now_s),
             restart_check=RestartCheck(
                 config,
@@ -446,6 +457,7 @@ class Assembly:
             advertiser=self.advertiser,
             backup=self._begin_backup,
             users=self.users,
+            waivers=Waivers(machine, self.env.clock.boottime, self.admission.recall, self.proposer.is_waiting),
             audit=self.audit,
             pause_detector=self.pause_detector,
             now_s=self.env.now_s,

@@ -30,6 +30,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.times import TIMES_FORM
 from raftkv_server.node.catch_up import CatchUpMonitor
 from raftkv_server.node.findings import Findings
+from raftkv_server.node.history_reach import HistoryReach
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.storage.digest_check import DigestCheck
@@ -38,6 +39,7 @@ from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.storage.sync_times import RecentSyncs
 from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
+from raftkv_server.rates.ledger import Ledger
 from raftkv_server.tls.monitor import TlsMonitor
 
 __all__ = ["NodeStatus", "exposed_listeners", "needs_named_admin", "write_checks"]
@@ -119,6 +121,8 @@ class NodeStatus:
     lag_monitor: LagMonitor
     incoming: IncomingCopy
     catch_up: CatchUpMonitor
+    history: HistoryReach
+    ledger: Ledger
     tls: TlsMonitor
     restart_check: RestartCheck
     needs_named_admin: Callable[[], bool]
@@ -134,7 +138,7 @@ class NodeStatus:
         """The metrics that each transport, and each service, reported."""
         self.findings = Findings()
         self.findings.watch(self.space.file_findings)
-        self.findings.watch(self.restart_check.findings)
+        self.findings.watch(self.history.findings, self.restart_check.findings)
         self.findings.watch(self.catch_up.findings, self._copy_findings)
         self._began = time.monotonic()
         self._commit = installed_commit()
@@ -215,7 +219,7 @@ class NodeStatus:
     def examined(self) -> dict[str, Any]:
         """Return the status for a look at the whole cluster, and begin a check for a restart if one is due."""
         self.restart_check.ask()
-        return self()
+        return {**self(), "usage": self.ledger.usage()}
 
     def __call__(self) -> dict[str, Any]:
         machine, status, config = self.machine, self.engine.status(), self.config
@@ -236,6 +240,7 @@ class NodeStatus:
             "behind_s": self.lag_monitor.behind_s,
             "revision": machine.revision,
             "compacted_revision": machine.compacted,
+            "history": self.history.status(),
             "format": machine.state.form,
             "format_max": max(FORMATS_REPORTED),
             "sizes": {**largest(machine.state.sizes), "held": self._held_sizes()},

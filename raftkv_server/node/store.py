@@ -24,6 +24,7 @@ from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
 from raftkv_server.node.writes.batches import FutureSink
+from raftkv_server.rates.waivers import Waivers
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.leader import Monitor
 from raftkv_server.reads.revision_notifier import RevisionNotifier
@@ -75,6 +76,7 @@ class LocalStore(ReadingStore):
         pause_detector: PauseDetector,
         now_s: Callable[[], float],
         users: UserPublisher,
+        waivers: Waivers,
         audit: AuditLog,
         timeout_s: float,
     ) -> None:
@@ -95,6 +97,9 @@ class LocalStore(ReadingStore):
         self._backup = backup
         self.names = users.names
         self.names_unconfirmed = users.unconfirmed
+        ledger = status.ledger
+        self.tell_use, self.draw, self.count_watches = ledger.tell_use, ledger.draw, ledger.count_watches
+        self.waive = waivers.waive
         self._audit = audit
         self._pause_detector = pause_detector
         self._now_s = now_s
@@ -134,11 +139,14 @@ class LocalStore(ReadingStore):
         return self._admission.recall(command)
 
     async def status(self) -> dict[str, Any]:
-        return self._status()
+        return {**self._status(), "limited_names": self._status.ledger.limited_names()}
+
+    async def _status_with_usage(self) -> dict[str, Any]:
+        return {**await self.status(), "usage": self._status.ledger.usage()}
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
         self._status.restart_check.ask()
-        return await ask_members(self._engine, self._status.config.node.id, self.status)
+        return await ask_members(self._engine, self._status.config.node.id, self._status_with_usage)
 
     async def raise_floor(self, revision: int) -> int:
         return self._watched.raise_floor(revision)

@@ -29,6 +29,7 @@ from raftkv_server.process import socketdir
 from raftkv_server.process.children import PARENT_PID
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.launch import RESOLVED
+from raftkv_server.rates.messages import Accountant
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.machine_store import MachineStore
 from raftkv_testing.transport.node import StandInNode
@@ -154,8 +155,12 @@ class OnlyStore:
     """A store with only the methods of the protocol. It records every use of another attribute."""
 
     _METHODS: Final = frozenset(
-        name for name in dir(Store) if callable(getattr(Store, name)) and not name.startswith("_")
+        name
+        for protocol in (Store, Accountant)
+        for name in dir(protocol)
+        if callable(getattr(protocol, name)) and not name.startswith("_")
     )
+    """`raftkv_server.auth` uses those of `Accountant` for the transport."""
 
     def __init__(self, store: MachineStore, misused: list[str]) -> None:
         self.__store = store

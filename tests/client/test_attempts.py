@@ -293,3 +293,21 @@ def test_a_retry_waits_only_for_the_rest_of_the_time() -> None:
     assert execute([NO_LEADER, DONE], call=call) == (204, ["a", "b"])
     assert waits == [5, pytest.approx(4.99)]
     assert call.request.target == "/4.99"
+
+
+def limited(retry_after_s: float) -> Response:
+    made = answer(429, "rate_limited", retryable=True)
+    made.body[:] = json.dumps({**json.loads(made.body), "retry_after_s": retry_after_s}).encode()
+    return made
+
+
+def test_a_caller_over_its_rate_waits_at_its_node() -> None:
+    """Going round the nodes would multiply its rate. Only a patient call waits beyond its timeout."""
+    call = Call(Request("PUT", "/"), lambda got: got.status, timeout=10)
+    assert (execute([limited(2)] * 3 + [DONE], call=call), call.tried) == ((204, ["a"] * 4), 1)
+    with pytest.raises(Unavailable, match="rate_limited"):
+        execute([limited(2)] * 9 + [DONE])
+    with pytest.raises(OutcomeUnknown, match="an earlier attempt"):
+        execute([SILENT, limited(2)])
+    patient = Call(Request("PUT", "/"), lambda got: got.status, timeout=10, is_patient=True)
+    assert execute([limited(60)] * 9 + [DONE], call=patient)[0] == 204

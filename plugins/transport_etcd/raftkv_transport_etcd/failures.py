@@ -36,6 +36,7 @@ class GrpcStatus(IntEnum):
 
 
 _TOO_LARGE: Final = GrpcStatus.INVALID_ARGUMENT, "etcdserver: request is too large"
+_TOO_MANY: Final = GrpcStatus.RESOURCE_EXHAUSTED, "etcdserver: too many requests"
 _NEVER_SENT: Final = GrpcStatus.UNAVAILABLE, "there is no connection available"
 """After this error, and after none of etcd's own, Go's client sends a write to the next member."""
 
@@ -47,6 +48,8 @@ _BY_CODE: Final = {
     "txn_too_large": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: too many operations in txn request"),
     "duplicate_key": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"),
     "bad_sort": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: invalid sort option"),
+    "rate_limited": _TOO_MANY,
+    "too_many_leases": _TOO_MANY,
     "value_too_large": _TOO_LARGE,
     "command_too_large": _TOO_LARGE,
     "compacted": (GrpcStatus.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"),
@@ -74,7 +77,7 @@ _BY_CODE: Final = {
 }
 _BY_KIND: Final[dict[type[Exception], tuple[GrpcStatus, str]]] = {
     errors.InvalidRequest: (GrpcStatus.INVALID_ARGUMENT, ""),
-    errors.Overloaded: (GrpcStatus.RESOURCE_EXHAUSTED, "etcdserver: too many requests"),
+    errors.Overloaded: _TOO_MANY,
     errors.NoSpace: (GrpcStatus.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
     errors.Unavailable: (GrpcStatus.UNAVAILABLE, ""),
     errors.NotApplied: (GrpcStatus.UNAVAILABLE, ""),

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from http import HTTPStatus
+from math import ceil
 from typing import Final
 
 import msgspec
 
 from raftkv_core import errors
 from raftkv_core.errors import RequestError, RequestOutcome
-from raftkv_server.auth import Forbidden
+from raftkv_server.auth import Forbidden, RateLimited
 from raftkv_server.locks import Held
 
 __all__ = ["CONTENT_TYPE", "Problem", "from_error", "title_of"]
@@ -39,7 +40,7 @@ class Problem(Exception):
         outcome: RequestOutcome = "not_applied",
         retryable: bool = False,
         headers: Mapping[str, str] | None = None,
-        members: Mapping[str, int | str] | None = None,
+        members: Mapping[str, float | str] | None = None,
     ) -> None:
         """`members`: additional fields of the document."""
         super().__init__(detail)
@@ -129,4 +130,7 @@ def from_error(error: RequestError) -> Problem:
     problem = Problem(status, error.code, str(error), outcome=error.outcome, retryable=error.retryable)
     if isinstance(error, Forbidden):
         problem.members = {"name": error.name, "right": error.right, "rule": error.rule}
+    elif isinstance(error, RateLimited):
+        problem.members = {"retry_after_s": round(error.retry_after_s, 3)}
+        problem.headers["retry-after"] = str(ceil(error.retry_after_s))
     return problem

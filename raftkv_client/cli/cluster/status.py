@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -15,6 +15,8 @@ from raftkv_client.cli.progress_bar import copy_text, duration
 from raftkv_client.health import report, size
 
 __all__ = ["status"]
+
+_UNITS: Final = (("days", 86_400), ("h", 3_600), ("min", 60))
 
 
 @client_command
@@ -61,7 +63,7 @@ def _facts(own: Mapping[str, Any]) -> list[tuple[str, str]]:
         ("cluster", f"{own.get('cluster_name')} {own.get('cluster_id')}"),
         ("leader", f"{own.get('leader') or 'none'} in term {own.get('term')}"),
         ("node", f"{own.get('node_id')}, {own.get('role')}, {state}"),
-        ("revision", f"{own.get('revision')} (history from {own.get('compacted_revision')})"),
+        ("revision", f"{own.get('revision')} (history from {own.get('compacted_revision')}{_reach(own)})"),
         ("applied index", str(own.get("applied_index"))),
         ("digest", str(own.get("digest"))),
         ("storage", str(own.get("storage"))),
@@ -82,6 +84,15 @@ def _backups(backups: Mapping[str, Any] | None) -> list[tuple[str, str]]:
     changes = f"changes of the last {duration(max(1, unsaved_s))} are not uploaded" if unsaved_s else "up to date"
     full = "no full backup yet" if full_age_s is None else f"the last full backup is {duration(full_age_s)} old"
     return [("backups", f"{changes}; {full}")]
+
+
+def _reach(own: Mapping[str, Any]) -> str:
+    """How far back the history reaches; nothing if the node is older, or no change has a time."""
+    reach_s = own.get("history", {}).get("reach_s")
+    if reach_s is None:
+        return ""
+    unit, unit_s = next((each for each in _UNITS if reach_s >= 2 * each[1]), ("s", 1))
+    return f", {reach_s // unit_s} {unit} back"
 
 
 def _row(member: Mapping[str, Any], is_away: bool) -> list[str]:

@@ -1,4 +1,4 @@
-"""`raftkv token`: names, their rights and their tokens.
+"""`raftkv token`: names, their rights, limits and tokens.
 
 Each command asks the management listener of any node. With --config it uses the socket of a node on this machine
 instead, which needs no token; that is how the first admin gets one. Only the server can do that, so it passes
@@ -19,6 +19,7 @@ from urllib.parse import urlencode
 import typer
 
 from raftkv_client.cli.asking import MOVED_URL, Config, Connect, Json, document, management_command
+from raftkv_client.cli.cluster.limits import describe_limits, parse_limits
 from raftkv_client.cli.cluster.rules import team_rules, warning_for
 from raftkv_client.cli.past import parse_duration
 from raftkv_client.cli.printing import print_result, print_table, printable
@@ -124,6 +125,8 @@ def list_names(connect: Connect, context: typer.Context, *, config: Config = Non
 def _row(known: dict[str, Any]) -> tuple[str, str, str]:
     rights = [right for right in ("admin", "metrics", "backup") if known.get(right)]
     rights += [f"{right} {shlex.quote(rule)}" for right in ("write", "read") for rule in known[right]]
+    if limits := known.get("limits"):
+        rights.append(f"at most {describe_limits(limits)}")
     tokens = [*map(_describe_token, known["tokens"])]
     if known["subject"]:
         tokens.append(f"certificate of {shlex.quote(known['subject'])}")
@@ -181,6 +184,42 @@ def remove(
             f"the change is stored, but not confirmed by {', '.join(late)}; they may allow the old access until they "
             "catch up. Check them with `raftkv members`"
         )
+
+
+def _limit(flag: str, text: str, example: str) -> Any:
+    return typer.Option(flag, help=f"{text}, such as {example}; or none.", metavar="LIMIT", show_default=False)
+
+
+@app.command()
+@management_command
+def limit(
+    connect: Connect,
+    context: typer.Context,
+    name: Name,
+    *,
+    writes: Annotated[str | None, _limit("--writes", "Puts, deletes and other writes", "200/s")] = None,
+    write_bytes: Annotated[str | None, _limit("--write-bytes", "Their keys and values", "100KiB/s")] = None,
+    reads: Annotated[str | None, _limit("--reads", "Rows that reads examine", "2000/s")] = None,
+    watches: Annotated[str | None, _limit("--watches", "Watches at a time", "1000")] = None,
+    leases: Annotated[str | None, _limit("--leases", "Leases, claims and keys with a time to live", "1000")] = None,
+    config: Config = None,
+    as_json: Json = False,
+) -> None:
+    """Limit what a name may use. Limits that are not given stay as they are.
+
+    Each node counts rates and watches for itself; leases count for the cluster. Admins are never limited.
+    """
+    changes = parse_limits(writes=writes, write_bytes=write_bytes, reads=reads, watches=watches, leases=leases)
+    if config:
+        done = _local(context)(config, lambda users: users.limit(name, changes))
+    else:
+        done = _ask(connect, "PATCH", f"/v1/limits/{quoted(name)}", json.dumps(changes).encode())
+    limits = describe_limits(done["limits"])
+    print_result(done, f"{name} may use {limits}" if limits else f"{name} has no limits", as_json=as_json)
+    if done["admin"] and limits:
+        typer.echo(f"warning: {name} is an admin, and admins are never limited", err=True)
+    if late := done["unconfirmed"]:
+        typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it holds there once they catch up", err=True)
 
 
 @app.command()

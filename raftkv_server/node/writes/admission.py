@@ -56,6 +56,7 @@ _CLIENTS: Final = frozenset(
         Op.NAME_ADD_UNTIL,
         Op.NAME_ADD_BACKUP,
         Op.NAME_REMOVE,
+        Op.NAME_LIMIT,
         Op.NAME_REMOVE_BACKUP,
         Op.FORMAT_5,
         Op.FORMAT_6,

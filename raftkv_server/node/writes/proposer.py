@@ -168,6 +168,10 @@ class Proposer:
             "entry_s_max": round(self._entry_s_max, 6),
         }
 
+    def is_waiting(self, command: bytes) -> bool:
+        """Return whether this very command is queued or in flight."""
+        return any(command in each.commands for each in (*self._queue, *self._costly, *self._proposals.values()))
+
     # ---------------------------------------------------------------- in
 
     def add(self, batch: Batch, *, always: bool = False) -> None:

@@ -98,6 +98,7 @@ class UnaryRoute(BaseRoute):
                 self._leader.require_leader()
             if method.answer is not None and (method.answer_anonymous is None or self._is_authenticated(exchange)):
                 store, request = self.admit(exchange), codec.request(exchange, method.request)
+                store.begin_request()
                 if needs_leader and self.waits:
                     with self._leader.guard():
                         response = await method.answer(store, request)
@@ -143,7 +144,9 @@ class ServerStreamRoute(BaseRoute):
             if exchange.head.needs_leader:
                 self._leader.require_leader()
             if method.serve is not None:
-                responses = method.serve(self.admit(exchange), codec.request(exchange, method.request))
+                store = self.admit(exchange)
+                store.begin_request()
+                responses = method.serve(store, codec.request(exchange, method.request))
             else:
                 assert method.serve_anonymous is not None
                 responses = method.serve_anonymous(codec.request(exchange, method.request))

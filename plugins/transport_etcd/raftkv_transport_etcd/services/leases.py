@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from typing import Final
 
 from raftkv_core import commands
@@ -10,6 +12,7 @@ from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import LEASE_TTL_MS_MAX
 from raftkv_core.values import raise_for_status
+from raftkv_server.auth import LimitedStore, RateLimited
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.rpc_types import Call
@@ -21,6 +24,8 @@ TTL_S_MIN: Final = 2
 TTL_S_REFUSED: Final = 9_000_000_000
 """etcd refuses more. Below it, a time beyond the store's limit is shortened, and the response says so."""
 PAGE_LEASES: Final = 2_000
+WAITING_MAX: Final = 500
+"""Keep-alives of one stream that wait for their caller's rate. With the next ones, they fit into a command."""
 ID_MAX: Final = (1 << 63) - 1
 
 
@@ -41,12 +46,25 @@ class Leases:
         outcome = raise_for_status(await store.propose(commands.lease_revoke(request.ID)))
         return pb.LeaseRevokeResponse(header=self._node.header(outcome.revision))
 
-    async def keep_alive(self, store: Store, call: Call[pb.LeaseKeepAliveRequest]) -> None:
-        """Renew all leases that are waiting with one command: Go's client sends all of its own on one stream."""
-        while requests := await call.receive():
+    async def keep_alive(self, store: LimitedStore, call: Call[pb.LeaseKeepAliveRequest]) -> None:
+        """Renew all leases that are waiting with one command: Go's client sends all of its own on one stream.
+
+        Over the caller's rate, they wait and go with later ones, which may be free. An error would end the stream
+        before those are read."""
+        requests: list[pb.LeaseKeepAliveRequest] = []
+        while requests := requests or await call.receive():
             ttls_ms: dict[int, int] = {}
             if leases := [*{request.ID for request in requests if request.ID > 0}]:
-                outcome = raise_for_status(await store.propose(commands.lease_keepalive(leases)))
+                store.begin_request()
+                try:
+                    outcome = raise_for_status(await store.propose(commands.lease_keepalive(leases)))
+                except RateLimited as refusal:
+                    if len(requests) > WAITING_MAX:
+                        raise
+                    await asyncio.sleep(refusal.retry_after_s)
+                    with suppress(asyncio.TimeoutError):
+                        requests += await asyncio.wait_for(call.receive(), refusal.retry_after_s)
+                    continue
                 revision, ttls_ms = outcome.revision, dict(zip(leases, outcome.payload, strict=True))
             else:
                 revision = await self._node.local_revision()
@@ -54,6 +72,7 @@ class Leases:
             for request in requests:
                 ttl_s = _whole_seconds(ttls_ms.get(request.ID, 0))
                 call.send(pb.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s).SerializeToString())
+            requests = []
             await call.drained()
 
     async def time_to_live(self, store: Store, request: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:

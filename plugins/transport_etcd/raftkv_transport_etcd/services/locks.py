@@ -154,12 +154,12 @@ async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], 
     return dict(found.rows), found.info.revision
 
 
-async def _until_deleted(store: Store, key: bytes, after: int) -> None:
+async def _until_deleted(store: LimitedStore, key: bytes, after: int) -> None:
     """Wait for the end of one claim, so that a release wakes only the next waiter. Also returns after some seconds
     without a change, for the waiter to see whether its own claim has ended."""
     start, end = span_of(key, b"")
     with suppress(Compacted):
-        async for page in store.watch(after, start=start, end=end, is_patient=False):
+        async for page in store.follow(after, start=start, end=end, is_patient=False):
             if not page.changes or any(change.record is None for change in page.changes):
                 return
 

@@ -15,8 +15,8 @@ from time import monotonic
 from typing import Final
 
 from raftkv_core.errors import Compacted
-from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import ChangesPage
+from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.requests import KeyRange, Pacer
 from raftkv_transport_etcd.generated.etcd_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv_transport_etcd.services.events import EventOptions, Events
@@ -118,9 +118,9 @@ class WatchGroups:
         self._node = node
         self._progress_s = progress_s
         self._events = Events()
-        self._groups: dict[tuple[Store, KeyRange], _Group] = {}
+        self._groups: dict[tuple[LimitedStore, KeyRange], _Group] = {}
 
-    async def join(self, store: Store, watch: Watch, revision: int) -> None:
+    async def join(self, store: LimitedStore, watch: Watch, revision: int) -> None:
         """Deliver changes as they happen. Returns when the watch must read by itself; raises the store's errors.
 
         `revision` is a recent one of this node. A watch that starts beyond it gets a group of its own, which the
@@ -195,11 +195,11 @@ class WatchGroups:
                 part = page.changes[: bisect_right(page.changes, revision, key=_revision_of)]
                 await self.deliver(ChangesPage(part, revision), [watch], pacer)
 
-    async def _run_group(self, store: Store, span: KeyRange, group: _Group, *, is_ahead: bool) -> None:
+    async def _run_group(self, store: LimitedStore, span: KeyRange, group: _Group, *, is_ahead: bool) -> None:
         (start, end), pacer = span, Pacer()
         future = group.revision if is_ahead else -1
         try:
-            pages = store.watch(group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s)
+            pages = store.follow(group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s)
             async for page in pages:
                 if not group.watches:  # before Python 3.12, a store that waits with a timeout may miss a cancellation
                     return
@@ -212,7 +212,7 @@ class WatchGroups:
             for watch in group.watches:  # after a compaction, a watch that is further ahead may go on
                 watch.leave(None if isinstance(error, Compacted) else error)
 
-    def _dissolve(self, store: Store, span: KeyRange, group: _Group) -> None:
+    def _dissolve(self, store: LimitedStore, span: KeyRange, group: _Group) -> None:
         if self._groups.get((store, span)) is group:
             del self._groups[store, span]
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
-from raftkv_core.errors import Compacted
+from raftkv_core.errors import Compacted, Overloaded
 from raftkv_server.auth import Forbidden, LimitedStore
-from raftkv_server.frontend.requests import Pacer
+from raftkv_server.frontend.requests import KeyRange, Pacer
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
@@ -25,6 +26,7 @@ REQUEST_COST: Final = 100
 """The work of beginning or ending a watch, in the units of `Pacer`."""
 
 _DENIED: Final = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+_TOO_MANY: Final = "etcdserver: too many requests"
 
 
 class Watches:
@@ -48,6 +50,8 @@ class _Stream:
         self._call = call
         self._watches: dict[int, Watch] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._closers: dict[int, Callable[[], None]] = {}
+        """For each watch, what takes it off its caller's count."""
         self._progress = Progress(store, shared.groups, call, self._watches.values(), self._send_progress)
         self._pacer = Pacer()
         self._next_id = 0
@@ -89,23 +93,37 @@ class _Stream:
 
     async def _create(self, request: pb.WatchCreateRequest) -> None:
         first = request.start_revision
+        await self._store.wait_for_rate("reads")
         revision = await (self._node.local_revision() if first > 0 else self._node.revision())
-        async with self._progress.holding:
-            self._begin(request, revision)
-
-    def _begin(self, request: pb.WatchCreateRequest, revision: int) -> None:
         span = span_of(request.key or b"\0", request.range_end)
-        if reason := self._refusal(request, *span):
-            self._send(
-                revision, pb.WatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason)
-            )
+        try:
+            close = await self._store.open_watch()
+        except Overloaded:
+            self._refuse(revision, _TOO_MANY)
             return
+        watch_id = None
+        try:
+            async with self._progress.holding:
+                if reason := self._refusal(request, *span):
+                    self._refuse(revision, reason)
+                else:
+                    watch_id = self._begin(request, span, revision)
+                    self._closers[watch_id] = close
+        finally:
+            if watch_id is None:
+                close()
+
+    def _refuse(self, revision: int, reason: str) -> None:
+        self._send(revision, pb.WatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason))
+
+    def _begin(self, request: pb.WatchCreateRequest, span: KeyRange, revision: int) -> int:
         watch_id = request.watch_id or self._free_id()
         watch = Watch(self._call, watch_id, request, span, revision=revision, moved=self._progress.moved)
         self._send(revision, pb.WatchResponse(watch_id=watch_id, created=True))
         self._watches[watch_id] = watch
         self._tasks[watch_id] = asyncio.ensure_future(self._run(watch_id, watch, revision))
         self._shared.metrics["watches"] += 1
+        return watch_id
 
     def _refusal(self, request: pb.WatchCreateRequest, start: bytes, end: bytes | None) -> str:
         watch_id = request.watch_id
@@ -145,7 +163,7 @@ class _Stream:
             while True:
                 while await self._read(watch) and watch.after < revision:  # noqa: ASYNC110 - no polling
                     await asyncio.sleep(0)  # reading may never have had to wait
-                await self._shared.groups.join(self._store, watch, revision)
+                await self._shared.groups.join(self._store.common, watch, revision)
                 revision = await self._node.local_revision()
         except Compacted as error:
             self._forget(watch_id)
@@ -166,6 +184,7 @@ class _Stream:
         that starts exactly at the compacted revision."""
         async with self._reading:
             await self._call.drained()
+            await self._store.wait_for_rate("reads")
             after, (start, end) = watch.after, watch.span
             page = await self._store.changes(after, start=start, end=end, from_compacted=True, is_early=True)
             if page.revision > after:
@@ -174,6 +193,7 @@ class _Stream:
 
     def _forget(self, watch_id: int) -> asyncio.Task[None]:
         self._shared.metrics["watches"] -= 1
+        self._closers.pop(watch_id)()
         self._watches.pop(watch_id).is_ended = True
         self._progress.moved.set()
         return self._tasks.pop(watch_id)

@@ -53,7 +53,7 @@ class AccessControl:
         if changes and (b"origin" in fields or b"sec-fetch-site" in fields):
             self._check_site(fields)
         if self._open_store is not None:
-            return self._open_store
+            return self._open_store.at(scope[ADDRESS])
         if right == "open":
             return None
         header = fields.get(b"authorization", b"")
@@ -62,6 +62,8 @@ class AccessControl:
             store = self._authenticator.enter(token, "", scope[ADDRESS])
         else:  # a header that we cannot read must not fall back on the certificate
             store = self._without_token("" if b"authorization" in fields else scope[SUBJECT], scope[ADDRESS])
+        if store.is_limited:
+            store.begin_request()
         if right in ("admin", "metrics", "backup"):
             store.require(right)
         return store

@@ -198,7 +198,8 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
     ((422,), "`idempotency_mismatch`: the idempotency key was used for another request"),
     (
         (429,),
-        "`overloaded` (a queue is full, or long reads use all the capacity), `dedupe_full`: retry after "
+        "`overloaded` (a queue is full, or long reads use all the capacity), `dedupe_full`; `rate_limited`, "
+        "`too_many_watches`, `too_many_leases`: the caller is at [a limit](limits.md#rates). Retry after "
         "`Retry-After`",
     ),
     ((500,), "`internal_error`, `storage_failed`: see the node's log"),

@@ -13,7 +13,7 @@ from falcon.asgi import Response
 
 from raftkv_core import commands
 from raftkv_core.errors import InvalidRequest, RequestError
-from raftkv_server.auth import Forbidden, Unauthorized
+from raftkv_server.auth import Forbidden, RateLimited, Unauthorized
 from raftkv_transport_http_falcon.api.description import Operation, text
 from raftkv_transport_http_falcon.api.messages.answers import MSGPACK, TEXT
 from raftkv_transport_http_falcon.api.messages.documents import decode_msgpack
@@ -52,7 +52,7 @@ class InsertResource(Resource):
         resp.content_type = TEXT
         try:
             outcome = await req.store.propose(_command(req.body()))
-        except (Unauthorized, Forbidden):
+        except (Unauthorized, Forbidden, RateLimited):
             raise
         except (RequestError, Problem):
             resp.data = b"error"

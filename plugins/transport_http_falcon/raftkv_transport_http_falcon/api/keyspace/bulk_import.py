@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import re
 from codecs import BOM_UTF8
+from collections import Counter
 from collections.abc import AsyncIterator
 from itertools import chain
 from typing import Any, Final
@@ -32,7 +33,7 @@ from raftkv_transport_http_falcon.api.messages import schemas
 from raftkv_transport_http_falcon.api.messages.answers import CONTENT_TYPE, NDJSON, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.messages.documents import decode_json
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.service import Resource, Service
 from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY, StreamedBody
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
@@ -44,6 +45,8 @@ _BYTES: Final = 256 << 10
 """Size of the lines at which a transaction is sent."""
 _IMPORTS_MAX: Final = 8
 """Concurrent imports in one worker; each takes a few MiB."""
+_LIMITED_IMPORTS_MAX: Final = 2
+"""The same for each name with limits. Its imports may wait for long, so they must not take the places of others."""
 _ETCD_ORDER: Final = ("key", "create_revision", "mod_revision", "version")
 """The first fields of etcd's rows. Ours have the same names, but the value comes second."""
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/]+={0,2}")
@@ -58,7 +61,9 @@ class _Leased:
 class ImportResource(Resource):
     """POST: import. Each worker has one instance, which counts its running imports."""
 
-    _running = 0
+    def __init__(self, service: Service) -> None:
+        super().__init__(service)
+        self._running: Counter[str] = Counter()
 
     @writes(
         "import an export's lines",
@@ -79,17 +84,17 @@ class ImportResource(Resource):
         if only_changes not in (None, b"true"):
             raise Problem(400, "bad_parameter", "Raftkv-Only-Changes must be true, or be left out")
         timeout_s = req.timeout_s
-        if self._running >= _IMPORTS_MAX:
-            raise Problem(
-                429, "overloaded", f"{_IMPORTS_MAX} imports are already running here; try again", retryable=True
-            )
-        self._running += 1
+        name, most = (req.store.name, _LIMITED_IMPORTS_MAX) if req.store.is_limited else ("", _IMPORTS_MAX)
+        if self._running[name] >= most:
+            raise Problem(429, "overloaded", f"{most} imports are already running here; try again", retryable=True)
+        self._running[name] += 1
         try:
             load = _Import(req.store, timeout_s, only_changes=bool(only_changes))
             await load.run(_puts(req.scope[STREAMED_BODY], self._service.settings.body_bytes_max))
         finally:
-            self._running -= 1
+            self._running -= Counter([name])
         if not load.written:
+            await req.store.wait_for_rate("reads")
             load.revision = (await req.store.get_many([]))[1].revision
         resp.set_header("raftkv-revision", str(load.revision))
         others = {name: count for name, count in (("skipped", load.skipped), ("unchanged", load.unchanged)) if count}
@@ -156,8 +161,10 @@ class _Import:
             puts = [put for _line, put in part]
             try:
                 if self._only_changes:
+                    await self._store.wait_for_rate("reads")
                     puts = await self._changes(puts)
                 if puts:
+                    await self._store.wait_for_rate("writes")
                     outcome = await self._store.propose(commands.txn([], puts), timeout_s=self._timeout_s)
                     self.revision = raise_for_status(outcome).revision
             except RequestError as error:

@@ -64,7 +64,11 @@ class ExportResource(Resource):
         resp.set_headers(read_headers(first.info))
         resp.content_type = NDJSON
         req.scope[FINITE] = True
-        following = partial(read, limit=_PAGE_ROWS, **options)
+
+        async def following(start: bytes, end: bytes | None) -> Range:
+            await req.store.wait_for_rate("reads")
+            return await read(start, end, limit=_PAGE_ROWS, **options)
+
         resp.stream = _lines(first, following, end, revision=options["revision"])
 
 

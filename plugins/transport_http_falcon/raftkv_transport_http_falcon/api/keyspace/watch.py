@@ -71,6 +71,8 @@ class WatchResource(Resource):
         store = req.store
         if after is None:
             after = await _current_revision(req.store, start, end)
+        if store.is_limited:  # the watch itself begins after the status is sent
+            (await store.open_watch())()
         # Read the first page now, while an error can still become a status.
         first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT, is_early=True)
         if first.revision <= after:

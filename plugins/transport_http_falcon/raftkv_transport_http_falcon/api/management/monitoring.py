@@ -27,6 +27,7 @@ __all__ = [
     "MetricsResource",
     "ReadyResource",
     "StatusResource",
+    "TopResource",
     "VersionResource",
 ]
 
@@ -71,6 +72,17 @@ class ClusterResource(Resource):
         if settings.management_bind and req.store.whoami()["admin"]:
             found["management_url"] = f"http{'s' * bool(settings.tls_cert_file)}://{settings.management_bind}"
         respond(req, resp, {**found, "statuses": statuses} if with_statuses else found)
+
+
+class TopResource(Resource):
+    """GET `/v1/top`: what each caller uses, over all members."""
+
+    @reports("[who uses what](limits.md#who-uses-what)", document(schemas.Top), right="any")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        req.query()
+        respond(req, resp, await req.store.top())
+
+    on_head = on_get
 
 
 class LiveResource(Resource):

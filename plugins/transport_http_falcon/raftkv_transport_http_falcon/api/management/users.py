@@ -1,4 +1,4 @@
-"""`/v1/names` and `/v1/can`: manage users, their rights and their tokens, for `raftkv token`.
+"""`/v1/names`, `/v1/limits` and `/v1/can`: manage users, their rights, limits and tokens, for `raftkv token`.
 `/v1/whoami` tells any caller its own."""
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftkv_transport_http_falcon.api.messages.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = ["CanResource", "UserResource", "UsersResource", "WhoamiResource"]
+__all__ = ["CanResource", "LimitsResource", "UserResource", "UsersResource", "WhoamiResource"]
 
 _FLAGS: Final = ("admin", "metrics", "backup", "subject")
 
@@ -58,6 +58,24 @@ class UserResource(Resource):
     async def on_delete(self, req: Request, resp: Response, caller: bytes) -> None:
         wants_msgpack(req)  # raises 406 before anything is removed
         respond(req, resp, await Administration(req.store).remove(_text(caller), **_parts(req)))
+
+
+class LimitsResource(Resource):
+    """PATCH: change a user's limits. The clients' listener has it too, for the console."""
+
+    @writes(
+        "[set or lift a name's limits](limits.md#rates)",
+        document(schemas.Limited),
+        body={JSON: schemas.LimitChanges, MSGPACK: None},
+        right="admin",
+    )
+    async def on_patch(self, req: Request, resp: Response, caller: bytes) -> None:
+        req.query()
+        wants_msgpack(req)  # raises 406 before anything is changed
+        changes = await read_document(req)
+        if not isinstance(changes, dict):
+            raise Problem(400, "malformed_body", 'the body must name limits, as in {"writes": 200, "leases": null}')
+        respond(req, resp, await Administration(req.store).limit(_text(caller), changes))
 
 
 class CanResource(Resource):

@@ -427,11 +427,78 @@ class Token(Struct, kw_only=True):
     expires: Number | UnsetType = UNSET
 
 
+Limits = dict[Literal["writes", "write_bytes", "reads", "watches", "leases"], Number]
+Rate = Annotated[int, Meta(ge=1, le=1 << 40)]
+Count = Annotated[int, Meta(ge=0, le=1 << 40)]
+
+
+class LimitChanges(Struct, kw_only=True, forbid_unknown_fields=True):
+    """One or more limits of a name; `null` lifts one. The first three are for each second."""
+
+    writes: Rate | UnsetType | None = UNSET
+    write_bytes: Rate | UnsetType | None = UNSET
+    reads: Rate | UnsetType | None = UNSET
+    watches: Count | UnsetType | None = UNSET
+    leases: Count | UnsetType | None = UNSET
+
+
+class Limited(Struct, kw_only=True):
+    """All limits of a name. None applies to an `admin`. Members in `unconfirmed` may not enforce them yet."""
+
+    name: str
+    limits: Limits
+    admin: bool
+    unconfirmed: list[str]
+
+
+class Traffic(Struct, kw_only=True):
+    """Rates for each second."""
+
+    writes: float
+    write_bytes: float
+    reads: float
+
+
+class CallerTraffic(Traffic, kw_only=True):
+    """A name, or an address without one. The row with neither sums the callers that did not fit."""
+
+    name: str
+    address: str
+    refusals: float
+    watches: Number
+    leases: Number
+    limits: Limits
+
+
+class PrefixTraffic(Traffic, kw_only=True):
+    """The keys in up to two levels of folders, as estimated from samples; "" stands for all others."""
+
+    prefix: str
+
+
+class Missing(Struct, kw_only=True):
+    """A member whose callers are not counted."""
+
+    node_id: str
+    reason: str
+
+
+class Top(Struct, kw_only=True):
+    """The use of the last `window_s` on all `members`, busiest first. Only an admin sees other callers."""
+
+    window_s: Number
+    members: list[str]
+    missing: list[Missing]
+    callers: list[CallerTraffic]
+    prefixes: list[PrefixTraffic]
+
+
 class Name(Rights, kw_only=True):
     """A name with its rights and tokens."""
 
     name: str
     tokens: list[Token]
+    limits: Limits | UnsetType = UNSET
 
 
 class Names(Struct, kw_only=True):
@@ -461,6 +528,7 @@ class Caller(Struct, kw_only=True):
     read: list[str]
     write: list[str]
     expires: Number | None
+    limits: Limits | UnsetType = UNSET
 
 
 class Allowed(Struct, kw_only=True):

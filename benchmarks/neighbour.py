@@ -1,0 +1,122 @@
+"""Measure what one name's flood does to another's puts, with and without limits: `python -m benchmarks.neighbour`.
+
+`blue` puts 256 bytes every 5 ms, each timed from when it was due. `red` floods from six processes of wrk, which never
+wait for `Retry-After`: small puts, large values, lists, watches, claims and keep-alives. Quiet and limited rounds
+take turns, so that other load on the machine meets both alike. The flood without limits comes last, as its backlog
+would spoil later rounds. The exit status is 1 if the limited flood more than doubles blue's 99th percentile.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import secrets
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from benchmarks.peers import HERE, need, raftkv
+from raftkv_client import AsyncClient, Client
+from raftkv_client.cli.asking import CliClient, document
+from raftkv_server.process.python_build import this_python
+
+LIMITS: Final = ("--writes=200/s", "--write-bytes=100KiB/s", "--reads=2000/s", "--watches=100", "--leases=100")
+FLOODS: Final = {"puts": 32, "large": 4, "lists": 8, "watches": 150, "claims": 8, "keep-alives": 8}
+"""The connections of each."""
+LISTED_KEYS: Final = 5_000
+PUTS_PER_S: Final = 200
+WARM_S: Final = 1.5
+"""Time for a flood to connect, and to use up the second that it has saved."""
+RATIO_MAX: Final = 2.0
+
+
+@contextmanager
+def flood(url: str, token: str, lease: str) -> Iterator[None]:
+    with ExitStack() as stack:
+        for kind, connections in FLOODS.items():
+            argv = ["wrk", "-t1", f"-c{connections}", "-d1h", "-s", str(HERE / "wrk" / "flood.lua"), url]
+            wrk = stack.enter_context(subprocess.Popen([*argv, "--", kind, token, lease], stdout=subprocess.DEVNULL))
+            stack.callback(wrk.terminate)
+        time.sleep(WARM_S)
+        yield
+
+
+async def put_steadily(url: str, token: str, seconds: float) -> list[float]:
+    """Return the milliseconds of each put. A slow one does not hold back the next, so a stall counts in full."""
+
+    async def put(number: int, due: float) -> float:
+        await db.put(f"blue/{number % 1_000}", bytes(256))
+        return 1_000 * (time.monotonic() - due)
+
+    async with AsyncClient(url, token=token) as db:
+        await asyncio.gather(*(db.put("blue/warm", b"") for _ in range(8)))
+        began, puts = time.monotonic(), []
+        for number in range(round(seconds * PUTS_PER_S)):
+            due = began + number / PUTS_PER_S
+            await asyncio.sleep(due - time.monotonic())
+            puts.append(asyncio.ensure_future(put(number, due)))
+        return await asyncio.gather(*puts)
+
+
+def percentile(times: list[float], part: float) -> float:
+    return sorted(times)[int(part * len(times))]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--seconds", type=float, default=5, help="duration of each measurement")
+    arguments = parser.parse_args()
+    print(this_python(), flush=True)
+    need("wrk")
+    times: dict[str, list[float]] = {"quiet": [], "flood with limits": [], "flood without limits": []}
+    got: dict[str, Any] = {}
+    with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
+        admin = Path(name) / "admin"
+        admin.write_text(secrets.token_hex())
+        settings = {"RAFTKV_TRANSPORT__HTTP__TOKEN_FILE": str(admin)}
+        (url, *_others), _process = stack.enter_context(
+            raftkv(Path(name), "lmdb", arguments.nodes, settings=settings)
+        )
+        config = str(min(Path(name).rglob("raftkv.toml")))
+
+        def token(*words: str) -> str:
+            argv = [sys.executable, "-m", "raftkv_server.cli", "token", *words, "--config", config]
+            return subprocess.run(argv, check=True, capture_output=True, text=True).stdout.strip()
+
+        def measure(what: str) -> None:
+            times[what] += asyncio.run(put_steadily(url, blue, arguments.seconds))
+            with CliClient(url, admin, None) as db:
+                callers = db.ask("GET", "/v1/top", read=document)["callers"]
+            got[what] = next((each for each in callers if each["name"] == "red"), None)
+
+        red, blue = token("add", "red", "--team", "red"), token("add", "blue", "--team", "blue")
+        db = stack.enter_context(Client(url, token=red))
+        db.put_many({f"red/listed/{number}": bytes(100) for number in range(LISTED_KEYS)})
+        lease = stack.enter_context(db.lease(600)).lease
+        token("limit", "red", *LIMITS)
+        for _ in range(arguments.rounds):
+            measure("quiet")
+            with flood(url, red, lease):
+                measure("flood with limits")
+        token("limit", "red", *(f"{each.partition('=')[0]}=none" for each in LIMITS))
+        with flood(url, red, lease):
+            measure("flood without limits")
+    quiet = percentile(times["quiet"], 0.99)
+    for what, each in times.items():
+        p99 = percentile(each, 0.99)
+        print(f"{what}: blue's p50 {percentile(each, 0.5):.1f} ms, p99 {p99:.1f} ms ({p99 / quiet:.2f} of quiet)")
+        if what != "quiet":
+            kinds = ("writes", "write_bytes", "reads", "refusals", "watches", "leases")
+            print("  red, by `raftkv top`:", ", ".join(f"{got[what][kind]:,.0f} {kind}" for kind in kinds))
+    sys.exit(percentile(times["flood with limits"], 0.99) > RATIO_MAX * quiet)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,63 @@
+"""A name's limits on etcd's port."""
+
+import pytest
+
+from plugins.transport_etcd.tests.clients import Failed
+from raftkv_server.auth import Administration
+
+TOO_MANY = "8: etcdserver: too many requests"
+
+
+@pytest.fixture
+def server(serve):
+    return serve(access="names")
+
+
+def limited(server, **limits):
+    names, run = Administration(server.store), server.host.loop.run
+    token = run(names.add("red", write=["red/*"]))["token"]
+    run(names.limit("red", limits))
+    return server.grpc(token=token)
+
+
+def test_a_name_in_debt_is_refused_but_keeps_and_releases_its_locks(server):
+    """A keep-alive that is not free does not end the stream, which carries the others too."""
+    red = limited(server, write_bytes=1_000)
+    lease = red("Lease/LeaseGrant", TTL=600).ID
+    lock = red("Lock/Lock", name=b"red/lock", lease=lease).key
+    leader = red("Election/Campaign", name=b"red/election", lease=lease).leader
+    red("KV/Put", key=b"red/a", value=bytes(500_000))
+    with pytest.raises(Failed, match=TOO_MANY):
+        red("KV/Put", key=b"red/a")
+    alive = red.stream("Lease/LeaseKeepAlive").send(ID=77).send(ID=lease)
+    assert [next(alive).TTL, next(alive).TTL] == [0, 600]
+    red("Lock/Unlock", key=lock)
+    red("Election/Resign", leader=leader)
+    red("Lease/LeaseRevoke", ID=lease)
+    assert red("KV/Range", key=b"red/", range_end=b"red0", keys_only=True).count == 1
+
+
+def test_a_range_of_many_pages_passes_as_a_whole(server):
+    """The next read then pays for it."""
+    red = limited(server, reads=1)
+    server.put(*(b"red/%d" % number for number in range(300)))
+    assert len(red("KV/Range", key=b"red/", range_end=b"red0").kvs) == 300
+    with pytest.raises(Failed, match=TOO_MANY):
+        red("KV/Range", key=b"red/1")
+
+
+def test_each_watch_and_lease_counts(server):
+    """Watches of one range count singly, and a cancelled or refused one makes room."""
+    red = limited(server, watches=2, leases=1)
+    red("Lease/LeaseGrant", TTL=600)
+    with pytest.raises(Failed, match=TOO_MANY):
+        red("Lease/LeaseGrant", TTL=600)
+    stream = red.stream("Watch/Watch")
+
+    def create(key=b"red/a"):
+        return next(stream.send(create_request={"key": key})).cancel_reason
+
+    assert "permission denied" in create(b"blue/a")
+    assert [create(), create(), create()] == ["", "", "etcdserver: too many requests"]
+    assert next(stream.send(cancel_request={"watch_id": 0})).canceled
+    assert create() == ""

@@ -1,0 +1,43 @@
+"""The limits of a name, as people type and read them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from raftkv_client.cli.sizes import parse_size
+from raftkv_client.errors import InvalidRequest
+from raftkv_client.health import size
+
+__all__ = ["describe_limits", "parse_limits"]
+
+
+def parse_limits(**given: str | None) -> dict[str, int | None]:
+    """Return the limits that were given, with None for `none`. Raises InvalidRequest."""
+    limits = {kind: _parse(kind, text) for kind, text in given.items() if text is not None}
+    if not limits:
+        raise InvalidRequest("give a limit, such as --writes 200/s; `raftkv token list` shows those that are set")
+    return limits
+
+
+def _parse(kind: str, text: str) -> int | None:
+    if text == "none":
+        return None
+    is_rate = kind not in ("watches", "leases")
+    number = text.removesuffix("/s") if is_rate else text
+    if kind == "write_bytes" and "/" not in number:
+        return parse_size(number)
+    if not re.fullmatch(r"[0-9]{1,13}", number):
+        wanted = "a whole number for each second, such as 200/s" if is_rate else "a whole number, such as 1000"
+        raise InvalidRequest(f"--{kind.replace('_', '-')} takes {wanted}, or none; got {text!r}")
+    return int(number)
+
+
+def describe_limits(limits: Mapping[str, int]) -> str:
+    """Return `200 writes/s, 100 KiB/s written, 1,000 watches`; "" without limits."""
+    return ", ".join(
+        f"{size(most)}/s written"
+        if kind == "write_bytes"
+        else f"{most:,} {kind}{'/s' * (kind in ('writes', 'reads'))}"
+        for kind, most in limits.items()
+    )

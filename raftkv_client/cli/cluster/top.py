@@ -1,0 +1,97 @@
+"""`raftkv top`: what each caller uses, over the whole cluster."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Annotated, Any, Final
+
+import typer
+
+from raftkv_client.cli.asking import CliClient, Connect, Json, client_command, document
+from raftkv_client.cli.printing import print_table, printable
+from raftkv_client.errors import Unavailable
+from raftkv_client.health import size
+
+__all__ = ["top"]
+
+INTERVAL_S: Final = 1.0
+_CLEAR: Final = "\x1b[H\x1b[2J"
+_RATES: Final = ("writes/s", "written/s", "reads/s")
+
+
+@client_command
+def top(
+    connect: Connect,
+    *,
+    once: Annotated[bool, typer.Option("--once", help="Print once, as without a terminal.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Show what each caller uses in the whole cluster, and the busiest prefixes, live until Ctrl-C.
+
+    A figure after a slash is the name's limit. Only admins see other callers.
+    """
+    with connect() as db:
+        found = _ask(db)
+        if as_json:
+            typer.echo(json.dumps(found, indent=2))
+        elif once or not sys.stdout.isatty():
+            _show(found, sys.maxsize)
+        else:
+            with suppress(KeyboardInterrupt):
+                _show_live(db, found)
+
+
+def _ask(db: CliClient) -> Any:
+    return db.ask("GET", "/v1/top", read=document)
+
+
+def _show_live(db: CliClient, found: Any) -> None:
+    failure = ""
+    while True:
+        typer.echo(_CLEAR, nl=False)
+        _show(found, shutil.get_terminal_size().lines - 7 - len(found["missing"]))
+        typer.echo(failure, nl=False)
+        time.sleep(INTERVAL_S)
+        try:
+            found, failure = _ask(db), ""
+        except Unavailable as error:
+            failure = printable(f"these figures are old: {error}")
+
+
+def _show(found: Mapping[str, Any], rows_max: int) -> None:
+    typer.echo(printable(f"the last {found['window_s']} s on {', '.join(found['members'])}"))
+    for each in found["missing"]:
+        typer.echo(printable(f"{each['node_id']} is missing: {each['reason']}"))
+    prefixes = found["prefixes"][: max(1, rows_max // 3)]
+    callers = found["callers"][: max(1, rows_max - len(prefixes))]
+    typer.echo()
+    if callers:
+        print_table([*map(_caller_row, callers)], ("caller", *_RATES, "watches", "leases", "refused/s"))
+    else:
+        typer.echo("no requests")
+    if prefixes:
+        typer.echo()
+        print_table([[each["prefix"] or "(others)", *_rates(each)] for each in prefixes], ("prefix", *_RATES))
+
+
+def _caller_row(caller: Mapping[str, Any]) -> list[str]:
+    counts = [_figure(caller, kind) for kind in ("watches", "leases", "refusals")]
+    return [caller["name"] or caller["address"] or "(others)", *_rates(caller), *counts]
+
+
+def _rates(row: Mapping[str, Any]) -> list[str]:
+    return [_figure(row, kind) for kind in ("writes", "write_bytes", "reads")]
+
+
+def _figure(row: Mapping[str, Any], kind: str) -> str:
+    numbers = [each for each in (row[kind], row.get("limits", {}).get(kind)) if each is not None]
+    return " / ".join(size(each) if kind == "write_bytes" else _number(each) for each in numbers)
+
+
+def _number(number: float) -> str:
+    return f"{number:,.0f}" if number >= 10 else f"{number:g}"

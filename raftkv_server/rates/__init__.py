@@ -1,0 +1,12 @@
+"""Limits the rates of users, and counts what each caller uses, for `raftkv top`. DESIGN.md has the reasons.
+
+    in each worker                                      in the node
+    metered_store   counts and charges one caller
+    costs, tally    what a command costs; the counts
+    allowance       a user's credit        ─ draws ─►   ledger    each user's rates and watches, over all workers
+                                           ─ asks ──►   waivers   what passes although the rate is used up
+    meter           all callers            ─ tells ─►   ledger    the last seconds of each caller
+    top             adds up the members    ◄─ status ─
+
+`messages` has what passes between the two sides.
+"""

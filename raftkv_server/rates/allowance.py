@@ -1,0 +1,97 @@
+"""The credit of one limited user in one worker. It comes from the node's ledger, a little at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final
+
+from raftkv_core.errors import Overloaded, RequestError, Unavailable
+from raftkv_server.rates.messages import COUNTS, Accountant
+
+__all__ = ["Allowance", "RateLimited"]
+
+SCANS_MAX: Final = 4
+"""Reads of ranges that run at once. Their cost is known only afterwards, so all of them might pass on one credit."""
+QUICK_REFUSALS_PER_S: Final = 50
+HOLD_S: Final = 0.5
+"""How late further refusals come. It is below a second, so that the caller loses none of its rate."""
+RETRY_INTERVAL_S: Final = 0.1
+
+_UNITS: Final = {"writes": "writes", "write_bytes": "written bytes", "reads": "reads"}
+
+
+class RateLimited(Overloaded):
+    """The caller has used up one of its rates."""
+
+    code = "rate_limited"
+    retry_after_s = 1.0
+    """The time until it has some again."""
+
+
+class Allowance:
+    """A request passes while there is any credit, and may leave a debt. So one of any size can pass."""
+
+    def __init__(self, accountant: Accountant, name: str, limits: Mapping[str, int]) -> None:
+        self._accountant = accountant
+        self._name = name
+        self.limits = limits
+        self.scans = asyncio.Semaphore(SCANS_MAX)
+        self._credit = {kind: 0 for kind in COUNTS if kind in limits}
+        self._closed_until = dict.fromkeys(self._credit, 0.0)
+        self._drawing: dict[str, asyncio.Task[None]] = {}
+        self._second = self._refusals = 0
+
+    async def check(self, *kinds: str) -> RateLimited | None:
+        """Return None if there is credit of all these kinds. Charge it before the next `await`."""
+        credit = self._credit
+        while lacking := [kind for kind in kinds if credit.get(kind, 1) <= 0]:
+            kind = max(lacking, key=self._closed_until.__getitem__)
+            if (wait_s := self._closed_until[kind] - asyncio.get_running_loop().time()) > 0:
+                error = RateLimited(
+                    f"{self._name} is over its limit of {self.limits[kind]:,} {_UNITS[kind]} a second at this node; "
+                    f"retry in {max(wait_s, 0.1):,.1f} s, or ask an admin to raise the limit"
+                )
+                error.retry_after_s = wait_s
+                return error
+            await asyncio.shield(self._draw(kind))
+        return None
+
+    def charge(self, *counts: int) -> None:
+        """Spend credit, in the order of `COUNTS`. A debt goes to the node at once, for the other workers to see."""
+        credit = self._credit
+        for kind, count in zip(COUNTS, counts, strict=True):
+            if count and kind in credit:
+                credit[kind] -= count
+                if credit[kind] < 0:
+                    self._draw(kind)
+
+    async def hold_refusal(self) -> None:
+        """Slow down a caller that retries without a pause: refusing it would cost as much as serving it."""
+        if (second := int(asyncio.get_running_loop().time())) != self._second:
+            self._second, self._refusals = second, 0
+        self._refusals += 1
+        if self._refusals > QUICK_REFUSALS_PER_S:
+            await asyncio.sleep(HOLD_S)
+
+    def _draw(self, kind: str) -> asyncio.Task[None]:
+        if kind not in self._drawing:
+            self._drawing[kind] = asyncio.ensure_future(self._refill(kind))
+        return self._drawing[kind]
+
+    async def _refill(self, kind: str) -> None:
+        credit, now = self._credit, asyncio.get_running_loop().time
+        try:
+            while True:
+                owed = max(0, -credit[kind])
+                granted, wait_s = await self._accountant.draw(self._name, kind, self.limits[kind], owed)
+                credit[kind] += owed + granted
+                self._closed_until[kind] = now() + wait_s
+                if credit[kind] >= 0:
+                    return
+        except Unavailable:  # the request will find that out itself, unless it is a stale read
+            credit[kind] = 1
+        except RequestError:
+            self._closed_until[kind] = now() + RETRY_INTERVAL_S
+        finally:
+            del self._drawing[kind]

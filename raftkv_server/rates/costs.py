@@ -1,0 +1,97 @@
+"""What a command costs: its writes, and the rows that it examines."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from raftkv_core.commands.operations import WIDE, Op, transactions
+from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
+from raftkv_server.fsm.parts import DELETES
+
+__all__ = ["Cost", "cost_of", "released_key", "rows_examined"]
+
+_TRANSACTIONS: Final = WIDE | {Op.TXN, Op.TXN_LEASED}
+_READS: Final = frozenset((Op.GET, Op.RANGE))
+_RANGES: Final = _READS | DELETES
+_NO_WRITES: Final = _READS | {Op.TXN_WIDE}
+_RELEASE_COMPARES_MAX: Final = 2
+
+
+class Cost(NamedTuple):
+    """What is known of a command before it is applied."""
+
+    decoded: Sequence[Any]
+    key: bytes = b""
+    """The first key that it names."""
+    writes: int = 1
+    """Its operations that write, in all branches; at least 1, as every command takes room in the log."""
+    reads: int = 0
+    """Its compares and gets."""
+    compared: Sequence[tuple[bytes, bytes | None]] = ()
+    """The ranges of its compares."""
+    has_ranges: bool = False
+
+
+def cost_of(command: bytes) -> Cost:
+    """A malformed command costs one write; the node refuses it."""
+    try:
+        decoded = msgpack.unpackb(command.removeprefix(SEQUENCED_HEAD), use_list=False)
+        if decoded[0] in _TRANSACTIONS:
+            return _cost_of_transaction(decoded)
+        if decoded[0] == Op.LEASE_KEEPALIVE:
+            return Cost(decoded, writes=len(decoded[2]) or 1)
+        key = decoded[2] if len(decoded) > 2 and type(decoded[2]) is bytes else b""
+        return Cost(decoded, key, has_ranges=decoded[0] == Op.DELETE and decoded[3] is not None)
+    except (ValueError, TypeError, LookupError, RecursionError, msgpack.UnpackException):
+        return Cost((0, None))
+
+
+def _cost_of_transaction(decoded: Sequence[Any]) -> Cost:
+    parts = [*transactions(*decoded[2:])] if decoded[0] in WIDE else [(decoded[2], decoded[3] + decoded[4])]
+    compares = [compare for some, _operations in parts for compare in some]
+    operations = [operation for _compares, some in parts for operation in some]
+    others = [operation for operation in operations if operation[0] != Op.PUT]
+    key = next((each[1] for each in operations if type(each[1]) is bytes), b"")
+    compared = [(compare[0], compare[4] or None) for compare in compares if len(compare) > 4]
+    return Cost(
+        decoded,
+        key,
+        max(1, len(operations) - sum(each[0] in _NO_WRITES for each in others)),
+        len(compares) + sum(each[0] in _READS for each in others),
+        compared,
+        bool(compared) or any(each[0] in _RANGES and each[2] is not None for each in others),
+    )
+
+
+def rows_examined(decoded: Sequence[Any], payload: Any) -> int:
+    """Return the rows that the ranges of a successful command have read, counted or deleted."""
+    if payload is None:  # a retry, whose result was too large to be remembered
+        return 0
+    return _rows(decoded[0], decoded[2:], payload)
+
+
+def _rows(op: int, arguments: Sequence[Any], result: Any) -> int:
+    if op in _TRANSACTIONS:
+        succeeded, results = result
+        branch = arguments[1] if succeeded else arguments[2]
+        return sum(_rows(each[0], each[1:], its) for each, its in zip(branch, results, strict=True))
+    if op not in _RANGES or arguments[1] is None:
+        return 0
+    if op == Op.RANGE:
+        return int(result[2] or len(result[0]))
+    return len(result) if op == Op.GET else int(result[0])
+
+
+def released_key(decoded: Sequence[Any]) -> bytes | None:
+    """Return the key of a command that only deletes that key, perhaps under a condition, as the release of a claim
+    does; otherwise None."""
+    match decoded:
+        case (Op.DELETE, _, bytes(key), None, _):
+            return key
+        case (op, _, tuple(compares), ((Op.DELETE, bytes(key), None, _),), ()) if op in _TRANSACTIONS:
+            is_plain = len(compares) <= _RELEASE_COMPARES_MAX and all(len(each) == 4 for each in compares)
+            return key if is_plain else None
+    return None

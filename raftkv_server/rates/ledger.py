@@ -1,0 +1,107 @@
+"""The node's accounts: the rates and watches of each user over all workers, and what callers used lately."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.rates.messages import COUNTS, Use, summed
+from raftkv_server.rates.top import WINDOW_S, shortened
+
+__all__ = ["Ledger"]
+
+DRAWS_PER_S: Final = 20
+"""A worker gets this part of a second's rate at a time. So much may lie unused in each."""
+WAIT_MIN_S: Final = 0.01
+SILENT_S: Final = 3.0
+"""A worker that has not reported for this long has ended, and so have its watches."""
+
+_Caller = tuple[str, str]
+
+
+class Ledger:
+    """Implements `Accountant`, except for `waive`."""
+
+    def __init__(self, machine: StateMachine, now: Callable[[], float]) -> None:
+        self._machine = machine
+        self._now = now
+        self._buckets: dict[tuple[str, str], tuple[int, float]] = {}
+        """The rate of each user and kind, and the time up to which it is spent. It saves up one second's worth."""
+        self._watches: dict[int, tuple[float, dict[_Caller, int]]] = {}
+        """When each worker was last heard, and its watches."""
+        self._reports: deque[tuple[float, list[Use]]] = deque()
+        self._totals: dict[str, list[int]] = {}
+        """The `COUNTS` and refusals of each limited user."""
+
+    async def draw(self, name: str, kind: str, rate: int, owed: int) -> tuple[int, float]:
+        now = self._now()
+        known_rate, spent_until = self._buckets.get((name, kind), (0, 0.0))
+        if known_rate != rate:  # a debt under the old limit must not delay the new one
+            spent_until = now - 1
+        saved = min(now - spent_until, 1.0) * rate - owed
+        granted = max(0, min(int(saved + 1e-6), max(1, rate // DRAWS_PER_S)))
+        self._buckets[name, kind] = rate, now - (saved - granted) / rate
+        return granted, 0.0 if granted else max(WAIT_MIN_S, (1 - saved) / rate)
+
+    async def count_watches(self, worker: int, name: str, watches: int) -> int:
+        now = self._forget()
+        own = self._watches.pop(worker, (now, {}))[1]
+        others = sum(its.get((name, ""), 0) for _heard, its in self._watches.values())
+        own[name, ""] = watches
+        self._watches[worker] = now, own
+        return others
+
+    async def tell_use(self, worker: int, uses: list[Use]) -> None:
+        now, limits = self._forget(), self._machine.users.limits
+        self._watches[worker] = now, {(use.name, use.address): use.watches for use in uses if use.watches}
+        for use in uses:
+            use.watches = 0
+            if use.name in limits:
+                totals = self._totals.get(use.name, [0, 0, 0, 0])
+                self._totals[use.name] = [*map(sum, zip(totals, (*use.totals, use.refusals), strict=True))]
+        self._reports.append((now, [use for use in uses if use.prefixes or use.refusals]))
+        self._totals = {name: totals for name, totals in self._totals.items() if name in limits}
+        self._buckets = {key: bucket for key, bucket in self._buckets.items() if bucket[1] > now - 1}
+
+    def _forget(self) -> float:
+        """Drop old reports and dead workers. Returns the time."""
+        now = self._now()
+        while self._reports and self._reports[0][0] <= now - WINDOW_S:
+            self._reports.popleft()
+        self._watches = {worker: its for worker, its in self._watches.items() if its[0] > now - SILENT_S}
+        return now
+
+    def _watching(self) -> list[Use]:
+        self._forget()
+        return [
+            Use(*caller, watches=count) for _heard, its in self._watches.values() for caller, count in its.items()
+        ]
+
+    def usage(self) -> Any:
+        """Return this node's part of `top`, ready for JSON."""
+        limits, leases = self._machine.users.limits, self._machine.leases.counts
+        rows = self._watching() + [use for _told, uses in self._reports for use in uses]
+        rows += [Use(name, "", leases=leases[name], limits=limits.get(name, {})) for name in {*limits, *leases}]
+        return msgspec.to_builtins(shortened(summed(rows)))
+
+    def limited_names(self) -> list[dict[str, Any]]:
+        """Describe each limited user, for metrics."""
+        machine = self._machine
+        if not machine.users.limits:
+            return []
+        watches = {use.name: use.watches for use in summed(self._watching())}
+        counters = [f"{kind}_total" for kind in (*COUNTS, "refusals")]
+        return [
+            {
+                "name": name,
+                "limits": limits,
+                **dict(zip(counters, self._totals.get(name, (0, 0, 0, 0)), strict=True)),
+                "watches": watches.get(name, 0),
+                "leases": machine.leases.counts[name],
+            }
+            for name, limits in sorted(machine.users.limits.items())
+        ]

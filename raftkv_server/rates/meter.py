@@ -1,0 +1,87 @@
+"""The callers of one worker. It reports their use to the node, and is silent while there is none."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from contextlib import suppress
+from typing import Any, Final, cast
+from weakref import WeakValueDictionary
+
+from raftkv_core.errors import RequestError
+from raftkv_core.interfaces.transport import Store
+from raftkv_server.rates.messages import Accountant
+from raftkv_server.rates.metered_store import MeteredStore
+from raftkv_server.rates.tally import Tally
+
+__all__ = ["Meter"]
+
+REPORT_INTERVAL_S: Final = 0.5
+URGENT_S: Final = 0.02
+"""How soon the node hears that a limited user's watch has ended."""
+SURVEY_KEEP_S: Final = 0.5
+"""Any user may ask for `top`, but none can make a worker ask the members more often than this."""
+
+
+class Meter:
+    """Use it only on the event loop's thread."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._id = secrets.randbits(63)
+        self._callers: WeakValueDictionary[tuple[str, str], MeteredStore] = WeakValueDictionary()
+        self._active: set[Tally] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._reports: set[asyncio.Task[None]] = set()
+        self._survey: asyncio.Task[dict[str, dict[str, Any]]] | None = None
+        self._survey_until = 0.0
+        self._is_closed = False
+
+    def of(self, name: str, address: str) -> MeteredStore:
+        """Return the store of a user, whatever its credential and address; or that of an address without a name."""
+        caller = name, "" if name else address
+        if (store := self._callers.get(caller)) is None:
+            store = self._callers[caller] = MeteredStore(self._store, Tally(*caller, self._note), self._id)
+        return store
+
+    async def statuses(self) -> dict[str, dict[str, Any]]:
+        """Return a recent `Store.statuses`."""
+        now = asyncio.get_running_loop().time()
+        if self._survey is None or (self._survey.done() and now >= self._survey_until):
+            self._survey, self._survey_until = asyncio.ensure_future(self._store.statuses()), now + SURVEY_KEEP_S
+        return await asyncio.shield(self._survey)
+
+    async def close(self) -> None:
+        """Report no more. The node then forgets this worker's watches."""
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        for task in (tasks := [*self._reports, *filter(None, [self._survey])]):
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _note(self, tally: Tally, is_urgent: bool) -> None:
+        self._active.add(tally)
+        if (self._timer is None or is_urgent) and not self._is_closed:
+            loop = asyncio.get_running_loop()
+            due = loop.time() + (URGENT_S if is_urgent else REPORT_INTERVAL_S)
+            if self._timer is not None:
+                if self._timer.when() <= due:
+                    return
+                self._timer.cancel()
+            self._timer = loop.call_at(due, self._begin_report)
+
+    def _begin_report(self) -> None:
+        task = asyncio.ensure_future(self._report())
+        self._reports.add(task)
+        task.add_done_callback(self._reports.discard)
+
+    async def _report(self) -> None:
+        """Count and send in one step, so that the node gets counts of watches in their order."""
+        uses = [tally.take() for tally in [*self._active]]
+        watching = [tally for tally in self._active if tally.watches]
+        self._timer, self._active = None, set()
+        for tally in watching:
+            self._note(tally, is_urgent=False)
+        with suppress(RequestError):  # the node is down, and forgets its counts anyway
+            await cast(Accountant, self._store).tell_use(self._id, uses)

@@ -1,0 +1,95 @@
+"""Counts what one caller uses in one worker, by prefix, in bounded memory."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+from raftkv_server.rates.messages import Use, add_counts
+
+__all__ = ["Tally"]
+
+PREFIXES_MAX: Final = 16
+"""Prefixes of two folders in one report. Further keys count for their first folder; after as many more, for ""."""
+GAP_MAX: Final = 101
+"""A prime, so that a caller that goes round some keys is not always sampled at the same one."""
+
+_FOLDERS: Final = re.compile(rb"(/?[^/]{1,64}/)?(?:[^/]{1,64}/)?")
+
+
+class Tally:
+    """Its owner adds to `puts`, `put_bytes` and `gets` itself, and gives a sample once a count reaches `gap`."""
+
+    __slots__ = (
+        "_get_key",
+        "_on_use",
+        "_prefixes",
+        "_put_key",
+        "_refusals",
+        "_samples",
+        "address",
+        "gap",
+        "gets",
+        "name",
+        "put_bytes",
+        "puts",
+        "watches",
+    )
+
+    def __init__(self, name: str, address: str, on_use: Callable[[Tally, bool], None]) -> None:
+        """`on_use` is called when there is something to report, with whether that is urgent."""
+        self.name = name
+        self.address = address
+        self._on_use = on_use
+        self.puts = self.put_bytes = self.gets = self.watches = self._refusals = self._samples = 0
+        self.gap = 1
+        self._put_key = self._get_key = b""
+        self._prefixes: dict[str, list[int]] = {}
+
+    def sample_puts(self, key: bytes) -> None:
+        """Count the puts since the last sample for the prefix of this key."""
+        self._put_key = key
+        self._sample(key, self.puts, self.put_bytes, 0)
+        self.puts = self.put_bytes = 0
+
+    def sample_gets(self, key: bytes) -> None:
+        self._get_key = key
+        self._sample(key, 0, 0, self.gets)
+        self.gets = 0
+
+    def _sample(self, key: bytes, *counts: int) -> None:
+        self._samples += 1
+        self.gap = min(1 + self._samples // 4, GAP_MAX)
+        self.add(key, *counts)
+
+    def add(self, key: bytes, *counts: int) -> None:
+        """Add `COUNTS` to the prefix of a key."""
+        prefixes, folders = self._prefixes, _FOLDERS.match(key)
+        assert folders is not None
+        if not prefixes:
+            self._on_use(self, False)
+        prefix = folders[0].decode(errors="backslashreplace")
+        if prefix not in prefixes and len(prefixes) >= PREFIXES_MAX:
+            prefix = (folders[1] or b"").decode(errors="backslashreplace")
+            if prefix not in prefixes and len(prefixes) >= 2 * PREFIXES_MAX:
+                prefix = ""
+        add_counts(prefixes, prefix, counts)
+
+    def count_refusal(self) -> None:
+        self._refusals += 1
+        self._on_use(self, False)
+
+    def count_watches(self, change: int, *, is_urgent: bool = False) -> None:
+        self.watches += change
+        self._on_use(self, is_urgent)
+
+    def take(self) -> Use:
+        """Return the use since the last call."""
+        if self.puts:
+            self.sample_puts(self._put_key)
+        if self.gets:
+            self.sample_gets(self._get_key)
+        use = Use(self.name, self.address, self._prefixes, self._refusals, self.watches)
+        self._prefixes, self._refusals, self._samples, self.gap = {}, 0, 0, 1
+        return use

@@ -1,0 +1,89 @@
+"""Decides which commands of a limited user are free, so that a limit never costs a lock; and recognises retries.
+
+Only the node knows whose a lease is, and its time to live. Each free thing has a small rate of its own, so none can
+be used for a flood.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, Final
+
+from raftkv_core.commands.decode import BadCommand, decode_sequenced
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.principal import split_user, user_of
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.values import Outcome
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.rates.costs import released_key
+from raftkv_server.rates.messages import Waiver
+
+__all__ = ["Waivers"]
+
+FREE_PER_TTL: Final = 6
+"""Keep-alives of a lease within its time to live: twice what clients send."""
+BURST: Final = 3
+"""How many of each free thing may come at once."""
+INTERVAL_S: Final = 0.2
+"""The interval for the other free things, which a client needs once, and again only after a failure."""
+PRUNE_MIN: Final = 1_024
+
+
+class Waivers:
+    def __init__(
+        self,
+        machine: StateMachine,
+        now: Callable[[], float],
+        recall: Callable[[bytes], Outcome | None],
+        is_in_flight: Callable[[bytes], bool],
+    ) -> None:
+        self._machine = machine
+        self._now = now
+        self._recall = recall
+        self._is_in_flight = is_in_flight
+        self._spent_until: dict[Hashable, float] = {}
+        self._prune_at = PRUNE_MIN
+
+    async def waive(self, command: bytes) -> Waiver:
+        """Implement `Accountant.waive`."""
+        principal, inner = split_user(command)
+        try:
+            decoded = decode_sequenced(inner)[0]
+        except BadCommand as error:
+            raise InvalidRequest(f"malformed command: {error}", code="malformed") from error
+        charged = self._charge_for(user_of(principal), decoded)
+        if charged is not None or decoded[1] is None:
+            return Waiver(charged)
+        return Waiver(None, self._recall(command), self._is_in_flight(command))
+
+    def _charge_for(self, name: str, decoded: Sequence[Any]) -> int | None:
+        leases = self._machine.leases
+        match decoded:
+            case (Op.LEASE_KEEPALIVE, _, renewed):  # the others ride along: clients renew all their leases together
+                ttls_s = {lease: leases.ttl_ms_of(lease, name) / 1_000 for lease in renewed}
+                free = sum(self._spend(lease, ttl_s / FREE_PER_TTL) for lease, ttl_s in ttls_s.items() if ttl_s)
+                return len(renewed) - free if free else None
+            case (Op.LEASE_REVOKE, _, lease):
+                is_free = leases.ttl_ms_of(lease, name) and self._spend((lease, b""))
+            case (Op.TXN, bytes(), (), (), ()):  # gives up a write, as our client must before it releases a lock
+                is_free = self._spend(name)
+            case (Op.TXN_LEASED, None, (), ((Op.PUT_LEASED, key, _, lease, ttl_ms, *_), (Op.GET, *_)), ()) if ttl_ms:
+                # The retry of a claim that was made. Apply refuses it, and the worker then continues that claim.
+                is_free = leases.ttl_ms_of(lease, name) and leases.of_key(key) == lease and self._spend((lease, None))
+            case _:
+                key = released_key(decoded)
+                lease = 0 if key is None else leases.of_key(key)
+                is_free = leases.ttl_ms_of(lease, name) and self._spend((lease, key))
+        return 0 if is_free else None
+
+    def _spend(self, what: Hashable, interval_s: float = INTERVAL_S) -> bool:
+        """Return whether one more of these is free."""
+        now = self._now()
+        if len(self._spent_until) >= self._prune_at:
+            self._spent_until = {each: until for each, until in self._spent_until.items() if until > now}
+            self._prune_at = 2 * len(self._spent_until) + PRUNE_MIN
+        until = max(now, self._spent_until.get(what, now))
+        if until - now > (BURST - 1) * interval_s + 1e-6:
+            return False
+        self._spent_until[what] = until + interval_s
+        return True

@@ -1,0 +1,242 @@
+"""A name with limits, behind the store that transports get. The ledger's clock stands still until a test moves it."""
+
+import asyncio
+
+import pytest
+
+from raftkv_core import commands as c
+from raftkv_core.commands import Operator, Status, Target
+from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Overloaded
+from raftkv_server.auth import Access, RateLimited, limited
+from raftkv_server.locks import HolderInfo
+from raftkv_server.rates import allowance, meter
+from raftkv_server.rates.ledger import SILENT_S, Ledger
+from raftkv_server.rates.waivers import BURST, Waivers
+
+
+class Clock:
+    now = 100.0
+
+    def __call__(self):
+        return self.now
+
+
+async def limit(teams, **limits):
+    """Limit `red`, and return the node's clock."""
+    store, clock = teams.store, Clock()
+    store._ledger = ledger = Ledger(store._machine, clock)
+    store.tell_use, store.draw, store.count_watches = ledger.tell_use, ledger.draw, ledger.count_watches
+    store.waive.__self__._now = clock
+    await teams.names.limit("red", limits)
+    store.reset()
+    return clock
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch):
+    monkeypatch.setattr(allowance, "HOLD_S", 0)
+    monkeypatch.setattr(meter, "REPORT_INTERVAL_S", 0.005)
+    monkeypatch.setattr(meter, "SURVEY_KEEP_S", 0)
+
+
+async def passed(*calls):
+    """Return how many of the calls were not refused for a rate."""
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    assert all(isinstance(each, RateLimited) for each in results if isinstance(each, Exception)), results
+    return sum(not isinstance(each, Exception) for each in results)
+
+
+def put(store, value=b"", **options):
+    return store.propose(c.put(b"red/a", value, **options))
+
+
+async def go_into_debt(store):
+    await store.propose(c.txn([], c.op_puts([b"red/%d" % number for number in range(500)], [b""] * 500)))
+    assert not await passed(put(store))
+
+
+async def test_workers_share_one_rate_and_refuse_before_the_log(teams):
+    """A second's worth passes, whatever the worker and the token. Other names do not notice."""
+    other = Access(teams.store)
+    await other.start()
+    second = (await teams.names.add("red"))["token"].encode()
+    await limit(teams, writes=10)
+    stores = [teams.red, teams.door.enter(second), other.door(names=True).enter(second)]
+    assert await passed(*(put(store) for store in stores * 20)) == len(teams.store.commands) == 10
+    assert await passed(*(teams.blue.propose(c.put(b"blue/a", b"")) for _ in range(50))) == 50
+    await other.close()
+
+
+async def test_a_large_request_passes_and_leaves_a_debt(teams):
+    """The refusal says how long that takes. A changed limit holds at once, and an admin has none."""
+    await limit(teams, write_bytes=1_000)
+    await put(teams.red, bytes(11_000))
+    with pytest.raises(RateLimited, match="red is over its limit of 1,000 written bytes") as refused:
+        await put(teams.red)
+    assert (refused.value.outcome, 5 < refused.value.retry_after_s < 10.1) == ("not_applied", True)
+    await teams.names.limit("red", {"write_bytes": 1_001})
+    assert [await passed(put(teams.red, bytes(11_000))) for _ in range(2)] == [1, 0]
+    await teams.names.add("red", admin=True)
+    assert await passed(put(teams.red)) == 1
+
+
+async def test_the_ledger_gives_the_rate_and_saves_up_one_second(teams):
+    """However often workers ask, and however long they did not."""
+    clock = await limit(teams, writes=1)
+    granted = 0
+    for step_s in [3_600] + [0.01] * 1_000:
+        clock.now += step_s
+        while credit := (await teams.store.draw("red", "writes", 200, 0))[0]:
+            granted += credit
+    assert 2_199 <= granted <= 2_200
+
+
+RANGE = {"key": b"red/", "end": b"red0"}
+WIDE_COMPARE = c.compare(b"red/", Target.MOD, Operator.GREATER, 0, end=b"red0")
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda red: red.range(b"red/", b"red0"),
+        lambda red: red.range(b"red/", b"red0", limit=0, count=True),
+        lambda red: red.get_many([b"red/1"] * 50),
+        lambda red: red.changes(0, start=b"red/", end=b"red0"),
+        lambda red: red.usage(b"red/"),
+        lambda red: red.query(c.txn([], [c.op_get(**RANGE)])),
+        lambda red: red.query(c.txn([WIDE_COMPARE], [])),
+        lambda red: red.propose(c.txn([WIDE_COMPARE], [c.op_put(b"red/1", b"")])),
+        lambda red: red.propose(c.txn([], [c.op_txn([], [c.op_range(**RANGE, limit=1, count=True)])])),
+        lambda red: red.propose(c.delete(**RANGE)),
+    ],
+)
+async def test_reads_cost_the_rows_that_they_examine(teams, read):
+    """Fifty rows use up a rate that forty gets would fit into; plain writes go on."""
+    teams.store.apply(c.txn([], c.op_puts([b"red/%d/" % number for number in range(50)], [b""] * 50)))
+    await limit(teams, reads=40)
+    await read(teams.red)
+    assert await passed(teams.red.get(b"red/1"), read(teams.red), teams.red.claims(b"locks").standing("red")) == 0
+    assert await passed(put(teams.red)) == 1
+
+
+async def test_a_request_that_has_begun_is_not_refused_halfway(teams):
+    """After a write, a refusal of its later steps would wrongly say that nothing was applied."""
+    await limit(teams, writes=1, reads=1)
+    await teams.red.get_many([b"red/a"] * 9)
+    teams.red.begin_request()
+    assert [await passed(step) for step in (put(teams.red), put(teams.red), teams.red.get(b"red/a"))] == [1, 1, 1]
+    teams.red.begin_request()
+    assert await passed(put(teams.red), teams.red.get(b"red/a")) == 0
+
+
+@pytest.mark.parametrize("key", [b"once", b"me;turn=1"])
+async def test_a_retry_is_not_told_that_it_was_not_applied(teams, key):
+    """It gets the first answer, or `unknown` while that is pending; and writes nothing."""
+    await limit(teams, writes=1)
+    first = await put(teams.red, idempotency_key=key)
+    await go_on_refusing(teams)
+    assert await put(teams.red, idempotency_key=key) == first._replace(replayed=True)
+    assert await passed(put(teams.red, idempotency_key=b"other")) == 0
+    teams.store.waive = Waivers(teams.store._machine, Clock(), lambda _command: None, lambda _command: True).waive
+    with pytest.raises(OutcomeUnknown, match="still under way"):
+        await put(teams.red, idempotency_key=b"other")
+    assert len(teams.store.commands) == 1
+
+
+async def go_on_refusing(teams):
+    """Leave the worker with a debt that outlasts any delay of the test."""
+    teams.red._metered.allowance.charge(1_000, 0, 0)
+
+
+async def test_a_limit_costs_no_lock(teams):
+    """Deep in debt, a holder still renews, repeats its claim, gives up a write and releases; but cannot flood so."""
+    claims = teams.red.claims(b"locks")
+    for name, lease in (("red1", 1), ("red2", 2), ("red3", 3)):
+        await claims.claim(name, HolderInfo(), ttl_ms=6_000, lease=lease)
+    await teams.blue.propose(c.lease_grant(9, 6_000))
+    clock = await limit(teams, writes=1)
+    await go_into_debt(teams.red)
+
+    def flood(command):
+        return passed(*(teams.red.propose(command) for _ in range(20)))
+
+    assert await flood(c.lease_keepalive([1, 77])) == BURST
+    clock.now += 2
+    assert await flood(c.lease_keepalive([1])) == 2
+    given_up = (teams.red.propose(c.txn([], [], idempotency_key=b"%d" % number)) for number in range(20))
+    assert await passed(*given_up) == BURST
+    never = c.compare(b"locks/red2/2", Target.CREATE, Operator.EQUAL, 0)
+    assert await flood(c.txn([never], [c.op_delete(b"locks/red2/2")])) == BURST
+    for command in (c.lease_keepalive([9]), c.lease_keepalive([77]), c.lease_revoke(9), c.delete(b"red/1")):
+        assert await flood(command) == 0
+    teams.red.begin_request()
+    assert (await claims.claim("red1", HolderInfo(), ttl_ms=6_000, lease=1, wait_s=1)).lease == 1
+    teams.red.begin_request()
+    assert await claims.release("red1", 1)
+    teams.red.begin_request()
+    assert (await teams.red.propose(c.lease_revoke(3))).status == Status.OK
+
+
+async def test_watches_count_over_all_workers_until_they_or_their_worker_end(teams):
+    """Of many at once, as many begin as the limit allows."""
+    other = Access(teams.store)
+    await other.start()
+    clock = await limit(teams, watches=3)
+    elsewhere = other.door(names=True).enter(teams.tokens["red"])
+    await elsewhere.open_watch()
+    opened = await asyncio.gather(*(teams.red.open_watch() for _ in range(9)), return_exceptions=True)
+    assert [getattr(each, "code", "") for each in opened] == [""] * 2 + ["too_many_watches"] * 7
+    watch = teams.red.watch(0, start=b"red/", end=b"red0")
+    with pytest.raises(Overloaded, match="red may have 3 watches"):
+        await anext(watch)
+    opened[0]()
+    await teams.red.open_watch()
+    await other.close()
+    clock.now += SILENT_S
+    await teams.red.open_watch()
+
+
+async def rows_of(store, count):
+    """Return the callers and prefixes of `top`, once it has this many writes."""
+    while True:
+        top = await store.top()
+        if round(sum(each["writes"] for each in top["callers"]) * top["window_s"]) == count:
+            return {each["name"] or each["address"]: each for each in top["callers"]}, top["prefixes"]
+        await asyncio.sleep(0.001)
+
+
+async def test_top_shows_everybody_to_an_admin_and_a_name_only_itself(teams):
+    """Totals are exact, although prefixes are sampled. No status carries the figures to other names."""
+    await limit(teams, leases=1)
+    await teams.red.propose(c.lease_grant(1, 9_000))
+    assert (await teams.red.propose(c.lease_grant(2, 9_000))).status == Status.TOO_MANY_LEASES
+    nameless = teams.access.door().enter(address="192.0.2.1")
+    await nameless.propose(c.txn([], c.op_puts([b"/a/b/c"] * 5, [b""] * 5)))
+    await asyncio.gather(*(teams.blue.propose(c.put(b"blue/secret/a", b"")) for _ in range(100)))
+    callers, prefixes = await rows_of(nameless, 107)
+    assert {name: row["writes"] for name, row in callers.items()} == {"blue": 20, "192.0.2.1": 1, "red": 0.4}
+    assert [each["prefix"] for each in prefixes] == ["blue/secret/", "/a/b/", ""]
+    callers, prefixes = await rows_of(teams.red, 2)
+    assert ([*callers], [each["prefix"] for each in prefixes]) == (["red"], [""])
+    assert [callers["red"][field] for field in ("leases", "limits", "refusals")] == [1, {"leases": 1}, 0.2]
+    assert "blue" not in repr(await (await teams.add("monitor", metrics=True)).statuses())
+
+
+async def test_top_stays_small_with_many_callers_and_prefixes(teams, monkeypatch):
+    """Those that do not fit are summed, not lost."""
+    monkeypatch.setattr(limited, "ADDRESSES_MAX", 120)
+    door = teams.access.door()
+    for number in range(200):
+        await door.enter(address=f"192.0.2.{number}").propose(c.put(b"%d/a" % number, b""))
+    callers, prefixes = await rows_of(door.enter(), 200)
+    assert (len(door.enter()._by_address), len(callers), callers[""]["writes"], len(prefixes)) == (120, 101, 20, 10)
+
+
+@pytest.mark.parametrize(
+    "limits", [{}, {"writes": 0}, {"reads": 1.5}, {"leases": -1}, {"watches": True}, {"puts": 1}]
+)
+async def test_a_wrong_limit_is_refused(teams, limits):
+    """Nothing is proposed."""
+    with pytest.raises(InvalidRequest) as refused:
+        await teams.names.limit("red", limits)
+    assert (refused.value.code, teams.store.commands) == ("bad_limit", [])

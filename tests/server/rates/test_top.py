@@ -1,0 +1,24 @@
+"""`top` adds up the members, and names those that it cannot count."""
+
+import msgspec
+
+from raftkv_server.rates.messages import Use
+from raftkv_server.rates.top import top_of
+
+
+def test_members_are_summed_and_missing_ones_named():
+    """Leases are replicated, so they count once. A member of 0.1.3 sends a status without the use."""
+    usage = msgspec.to_builtins([Use("red", "", {"red/": [10, 500, 5]}, refusals=5, watches=2, leases=7)])
+    members = [{"node_id": f"node{number}"} for number in range(1, 5)]
+    top = top_of(
+        {"node1": {"usage": usage, "members": members}, "node2": {"usage": usage}, "node3": {"term": 1}}, None
+    )
+    rates = {"writes": 4, "write_bytes": 200, "reads": 2}
+    assert top["callers"] == [
+        {"name": "red", "address": "", **rates, "refusals": 2, "watches": 4, "leases": 7, "limits": {}}
+    ]
+    assert top["prefixes"] == [{"prefix": "red/", **rates}]
+    assert [(each["node_id"], each["reason"]) for each in top["missing"]] == [
+        ("node3", "it runs a release before 0.1.4"),
+        ("node4", "it did not answer"),
+    ]
