@@ -132,7 +132,9 @@ def test_lost_nodes(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> No
 
 
 def test_the_right_to_back_up_shows_the_command(open_tab: Callable[[str], Tab], store: Store) -> None:
-    """Such a token opens no keys, and need not be an admin's."""
+    """Only admins learn the management listener's address, so this user types it."""
     store.add_name("archive", backup=True)
     tab = open_tab(store.url).sign_in(store.tokens["archive"])
-    tab.shows("--token-file backup.token")
+    tab.shows("--url URL --token-file backup.token")
+    tab.field("Management listener of any node").fill("http://kv1:6000")
+    tab.shows("--url http://kv1:6000 --token-file backup.token")

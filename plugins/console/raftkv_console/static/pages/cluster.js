@@ -171,9 +171,10 @@ function findingsCard({ findings }) {
   return card("Findings", null, each, !(each.length && me.metrics) && nothing);
 }
 
-/** Backups come from the management listener. `bound` is its URL as the node has bound it, if it has one. */
-function backupCard(bound) {
-  if (!bound)
+/** Backups come from the management listener. `bound` is its URL as the node has bound it, if it has one.
+ * Only admins learn that, so others type it. */
+function backupCard(bound = "") {
+  if (!bound && me.admin)
     return card("Backup", muted("This node has no management listener. Use raftkv backup --config on its host"));
   const address = input({
     class: "key",
@@ -186,7 +187,7 @@ function backupCard(bound) {
       : "All keys and their history, while the cluster serves";
   const line = el("div", { class: "field wide" });
   const draw = () => {
-    const words = ['raftkv backup "$(date +%F).backup" --url', shellWord(fromText(address.value))];
+    const words = ['raftkv backup "$(date +%F).backup" --url', shellWord(fromText(address.value || "URL"))];
     const files = [
       hasToken() && `--token-file ${me.admin ? "admin" : "backup"}.token`,
       address.value.startsWith("https:") && "--ca-file ca.pem",
