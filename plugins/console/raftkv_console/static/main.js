@@ -16,10 +16,18 @@ import { keysPage } from "./pages/keys.js";
 import { livePage } from "./pages/live.js";
 import { locksPage } from "./pages/locks.js";
 import { signInPage } from "./pages/sign-in.js";
+import { usagePage } from "./pages/usage.js";
 import { icon } from "./parts/icons.js";
 import { button, empty, failure, heading, link, loading } from "./parts/widgets.js";
 
-const SECTIONS = { cluster: "Cluster", keys: "Keys", history: "History", live: "Live", locks: "Locks" };
+const SECTIONS = {
+  cluster: "Cluster",
+  keys: "Keys",
+  history: "History",
+  live: "Live",
+  locks: "Locks",
+  usage: "Usage",
+};
 const PAGES = new Map([
   ["cluster", [clusterPage, "cluster"]],
   ["keys", [keysPage, "keys"]],
@@ -29,6 +37,7 @@ const PAGES = new Map([
   ["history", [historyPage, "history"]],
   ["live", [livePage, "live"]],
   ["locks", [locksPage, "locks"]],
+  ["usage", [usagePage, "usage"]],
 ]);
 
 const main = document.getElementById("main");

@@ -1,0 +1,112 @@
+// The dialogs in which an admin sets a quota on a prefix, or the rate limits of a name.
+
+import { request } from "../lib/api.js";
+import { fromText, percentEncoded, shown } from "../lib/bytes.js";
+import { el } from "../lib/dom.js";
+import { query } from "../lib/routes.js";
+import { attempt, button, form, input, labelled, submit, toast } from "./widgets.js";
+
+const UNITS = ["", "KiB", "MiB", "GiB", "TiB"];
+const QUOTA_LIMITS = { bytes_max: "Size", keys_max: "Keys" };
+const RATE_LIMITS = {
+  writes: "Writes a second",
+  write_bytes: "Written size a second",
+  reads: "Reads a second",
+  watches: "Watches",
+  leases: "Leases",
+};
+
+const isSize = (name) => name.includes("bytes");
+
+/** A limit as one would type it. A size gets the largest unit that leaves it exact. */
+function typed(name, limit) {
+  if (typeof limit !== "number") return "";
+  const power = isSize(name) && limit ? UNITS.findLastIndex((_unit, each) => limit % 1024 ** each === 0) : 0;
+  return `${limit / 1024 ** power} ${UNITS[power]}`.trim();
+}
+
+/** Null for an empty field. Units are those of `raftkv quota set`. */
+function parsed(name, label, text) {
+  if (!text) return null;
+  const [, number, unit, isBinary] =
+    text.match(isSize(name) ? /^(\d+(?:\.\d+)?) ?(?:([kmgt])(i?)b|b?)$/i : /^(\d+)$/) ?? [];
+  const power = unit ? "kmgt".indexOf(unit.toLowerCase()) + 1 : 0;
+  const limit = Math.round(number * (isBinary ? 1024 : 1000) ** power);
+  if (Number.isSafeInteger(limit)) return limit;
+  throw new Error(`${label}: type ${isSize(name) ? "a size such as 100 KiB or 1.5 GiB" : "a whole number"}`);
+}
+
+/** `save` gets only the limits that were edited, so that the others keep what another admin set meanwhile. */
+function edit({ title, hint, subject, labels, limits, save, remove }) {
+  const dialog = el("dialog", { class: "limits", "aria-labelledby": "question" });
+  const outcome = el("div");
+  const boxes = Object.keys(labels).map((name) => [
+    name,
+    input({ value: typed(name, limits[name]), placeholder: "no limit" }),
+  ]);
+  const finish = (action, done) =>
+    attempt(outcome, async () => {
+      await action();
+      toast(done);
+      dialog.close();
+    });
+  const changes = () =>
+    Object.fromEntries(
+      boxes
+        .filter(([, box]) => box.value !== box.defaultValue)
+        .map(([name, box]) => [name, parsed(name, labels[name], box.value.trim())]),
+    );
+  const fields = boxes.map(([name, box]) => labelled(labels[name], box));
+  const actions = [
+    remove && button("Remove quota", () => finish(remove, "The quota is removed."), "danger"),
+    button("Cancel", () => dialog.close()),
+    submit("Save", "primary"),
+  ];
+  dialog.append(
+    el("h2", { id: "question" }, title),
+    form(
+      { class: "stack" },
+      () => finish(() => save(changes()), "The limits are set."),
+      el("p", { class: "muted" }, hint),
+      subject,
+      el("div", { class: "fields" }, fields),
+      outcome,
+      el("div", { class: "actions" }, actions),
+    ),
+  );
+  document.querySelector(".page").append(dialog);
+  dialog.showModal();
+  return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.remove())));
+}
+
+export function prefixName(prefix) {
+  return prefix ? shown(prefix) : "the whole store";
+}
+
+/** Without `prefix` it asks for one. `quota` is a row of `/v1/quotas`, if the prefix has one. */
+export function editQuota(prefix, quota) {
+  const box = input({ class: "key", required: true, placeholder: "red/" });
+  const target = () => `/v1/quotas${query({ prefix: prefix ?? fromText(box.value) })}`;
+  return edit({
+    title: prefix === undefined ? "Set a quota" : `Quota on ${prefixName(prefix)}`,
+    hint: "Writes that would grow beyond it are refused. Nothing is deleted.",
+    subject: prefix === undefined && labelled("Prefix", box),
+    labels: QUOTA_LIMITS,
+    limits: quota ?? {},
+    save: (body) => request("PUT", target(), { body }),
+    remove: quota && (() => request("DELETE", target())),
+  });
+}
+
+/** Without `caller`, a row of `/v1/top`, it asks for a name. */
+export function editRates(caller) {
+  const box = input({ required: true, placeholder: "red" });
+  return edit({
+    title: caller ? `Limits of ${caller.name}` : "Limit a name",
+    hint: `Each node counts for itself. Admins are never limited.${caller ? "" : " An empty field changes nothing."}`,
+    subject: !caller && labelled("Name", box),
+    labels: RATE_LIMITS,
+    limits: caller?.limits ?? {},
+    save: (body) => request("PATCH", `/v1/limits/${percentEncoded(fromText(caller?.name ?? box.value))}`, { body }),
+  });
+}
