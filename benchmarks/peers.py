@@ -194,6 +194,8 @@ class Measured:
     errors: int
     server_us: float = 0.0
     """Processor time of all the server's processes for each operation, if the caller measured it."""
+    operations: int = 0
+    """How many succeeded, if the client says that."""
 
 
 def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int, threads: int = 1) -> Measured:
@@ -244,7 +246,8 @@ def etcd_grpc(
     }
     words = [word for name, value in arguments.items() for word in (f"-{name}", value)]
     found = json.loads(run_program(GRPC, words))
-    return Measured(found["operations"] / found["seconds"], found["p50_ms"], found["p99_ms"], found["failed"])
+    done = found["operations"]
+    return Measured(done / found["seconds"], found["p50_ms"], found["p99_ms"], found["failed"], operations=done)
 
 
 def median(rounds: list[Measured]) -> Measured:

@@ -8,7 +8,15 @@ from typing import Final
 
 from raftkv_server.process.launch import NODE_LABEL
 
-__all__ = ["command_line", "cpu_seconds", "members", "own_memory_mib", "processes", "proportional_memory_mib"]
+__all__ = [
+    "command_line",
+    "cpu_seconds",
+    "members",
+    "own_memory_mib",
+    "processes",
+    "proportional_memory_mib",
+    "thread_counts",
+]
 
 _TICKS_A_SECOND: Final = os.sysconf("SC_CLK_TCK")
 
@@ -63,6 +71,15 @@ def cpu_seconds(pid: int) -> float:
     """Return the processor time of all threads since the start, in user space and in the kernel."""
     fields = _stat(pid)
     return (int(fields[11]) + int(fields[12])) / _TICKS_A_SECOND
+
+
+def thread_counts(pid: int) -> tuple[int, int]:
+    """Return the nanoseconds that the present threads have run, and how often they have waited."""
+    nanoseconds = waits = 0
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        nanoseconds += int((task / "schedstat").read_text().split()[0])
+        waits += int((task / "status").read_text().partition("\nvoluntary_ctxt_switches:")[2].split()[0])
+    return nanoseconds, waits
 
 
 def _parent(pid: int) -> int:
