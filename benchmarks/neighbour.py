@@ -1,5 +1,7 @@
 """Measure what one name's flood does to another's puts, with and without limits: `python -m benchmarks.neighbour`.
 
+One node with LMDB serves both, as each node counts for itself.
+
 `blue` puts 256 bytes every 5 ms, each timed from when it was due. `red` floods from six processes of wrk, which never
 wait for `Retry-After`: small puts, large values, lists, watches, claims and keep-alives. Quiet and limited rounds
 take turns, so that other load on the machine meets both alike. The flood without limits comes last, as its backlog
@@ -20,10 +22,11 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.peers import HERE, need, raftkv
+from benchmarks.peers import HERE, need
 from raftkv_client import AsyncClient, Client
 from raftkv_client.cli.asking import CliClient, document
 from raftkv_server.process.python_build import this_python
+from raftkv_testing.deployment import Deployment
 
 LIMITS: Final = ("--writes=200/s", "--write-bytes=100KiB/s", "--reads=2000/s", "--watches=100", "--leases=100")
 FLOODS: Final = {"puts": 32, "large": 4, "lists": 8, "watches": 150, "claims": 8, "keep-alives": 8}
@@ -69,7 +72,6 @@ def percentile(times: list[float], part: float) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--seconds", type=float, default=5, help="duration of each measurement")
     arguments = parser.parse_args()
@@ -80,11 +82,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
         admin = Path(name) / "admin"
         admin.write_text(secrets.token_hex())
-        settings = {"RAFTKV_TRANSPORT__HTTP__TOKEN_FILE": str(admin)}
-        (url, *_others), _process = stack.enter_context(
-            raftkv(Path(name), "lmdb", arguments.nodes, settings=settings)
-        )
-        config = str(min(Path(name).rglob("raftkv.toml")))
+        node = stack.enter_context(Deployment(Path(name), storage="lmdb", extra=f'token_file = "{admin}"').started())
+        url, config = f"http://127.0.0.1:{node.port}", str(node.config)
 
         def token(*words: str) -> str:
             argv = [sys.executable, "-m", "raftkv_server.cli", "token", *words, "--config", config]

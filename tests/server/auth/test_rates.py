@@ -12,6 +12,7 @@ from raftkv_server.locks import HolderInfo
 from raftkv_server.rates import allowance, meter
 from raftkv_server.rates.ledger import SILENT_S, Ledger
 from raftkv_server.rates.waivers import BURST, Waivers
+from tests.server.auth.test_sign_ins import Table, later
 
 
 class Clock:
@@ -56,12 +57,12 @@ async def go_into_debt(store):
 
 
 async def test_workers_share_one_rate_and_refuse_before_the_log(teams):
-    """A second's worth passes, whatever the worker and the token. Other names do not notice."""
-    other = Access(teams.store)
+    """A second's worth passes, whatever the worker and the credential. Other names do not notice."""
+    other = Access(teams.store, {"badges": Table({b"badge": later("red")})})
     await other.start()
     second = (await teams.names.add("red"))["token"].encode()
     await limit(teams, writes=10)
-    stores = [teams.red, teams.door.enter(second), other.door(names=True).enter(second)]
+    stores = [teams.red, teams.door.enter(second), other.door(names=True).enter(b"badge")]
     assert await passed(*(put(store) for store in stores * 20)) == len(teams.store.commands) == 10
     assert await passed(*(teams.blue.propose(c.put(b"blue/a", b"")) for _ in range(50))) == 50
     await other.close()
