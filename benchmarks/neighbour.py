@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from benchmarks.peers import HERE, need
+from benchmarks.users import cpu_us
 from raftkv_client import AsyncClient, Client
 from raftkv_client.cli.asking import CliClient, document
 from raftkv_server.process.python_build import this_python
@@ -79,6 +80,7 @@ def main() -> None:
     need("wrk")
     times: dict[str, list[float]] = {"quiet": [], "flood with limits": [], "flood without limits": []}
     got: dict[str, Any] = {}
+    cores: dict[str, float] = {}
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
         admin = Path(name) / "admin"
         admin.write_text(secrets.token_hex())
@@ -90,7 +92,9 @@ def main() -> None:
             return subprocess.run(argv, check=True, capture_output=True, text=True).stdout.strip()
 
         def measure(what: str) -> None:
+            began, before_us = time.monotonic(), cpu_us(node)
             times[what] += asyncio.run(put_steadily(url, blue, arguments.seconds))
+            cores[what] = (cpu_us(node) - before_us) / 1e6 / (time.monotonic() - began)
             with CliClient(url, admin, None) as db:
                 callers = db.ask("GET", "/v1/top", read=document)["callers"]
             got[what] = next((each for each in callers if each["name"] == "red"), None)
@@ -111,6 +115,7 @@ def main() -> None:
     for what, each in times.items():
         p99 = percentile(each, 0.99)
         print(f"{what}: blue's p50 {percentile(each, 0.5):.1f} ms, p99 {p99:.1f} ms ({p99 / quiet:.2f} of quiet)")
+        print(f"  the node used {cores[what]:.2f} cores in the last round")
         if what != "quiet":
             kinds = ("writes", "write_bytes", "reads", "refusals", "watches", "leases")
             print("  red, by `raftkv top`:", ", ".join(f"{got[what][kind]:,.0f} {kind}" for kind in kinds))

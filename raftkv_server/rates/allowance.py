@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Mapping
+from math import inf
 from typing import Final
 
 from raftkv_core.errors import Overloaded, RequestError, Unavailable
@@ -13,9 +15,10 @@ __all__ = ["Allowance", "RateLimited"]
 
 SCANS_MAX: Final = 4
 """Reads of ranges that run at once. Their cost is known only afterwards, so all of them might pass on one credit."""
-QUICK_REFUSALS_PER_S: Final = 50
-HOLD_S: Final = 0.5
-"""How late further refusals come. It is below a second, so that the caller loses none of its rate."""
+QUICK_REFUSALS: Final = 50
+QUICK_REFUSALS_PER_S: Final = 10
+HOLD_S: Final = 0.9
+"""Further refusals come up to this late. It is below a second, so that the caller loses none of its rate."""
 RETRY_INTERVAL_S: Final = 0.1
 
 _UNITS: Final = {"writes": "writes", "write_bytes": "written bytes", "reads": "reads"}
@@ -40,7 +43,8 @@ class Allowance:
         self._credit = {kind: 0 for kind in COUNTS if kind in limits}
         self._closed_until = dict.fromkeys(self._credit, 0.0)
         self._drawing: dict[str, asyncio.Task[None]] = {}
-        self._second = self._refusals = 0
+        self._quick_until = -inf
+        """The time up to which quick refusals are spent."""
 
     async def check(self, *kinds: str) -> RateLimited | None:
         """Return None if there is credit of all these kinds. Charge it before the next `await`."""
@@ -67,12 +71,14 @@ class Allowance:
                     self._draw(kind)
 
     async def hold_refusal(self) -> None:
-        """Slow down a caller that retries without a pause: refusing it would cost as much as serving it."""
-        if (second := int(asyncio.get_running_loop().time())) != self._second:
-            self._second, self._refusals = second, 0
-        self._refusals += 1
-        if self._refusals > QUICK_REFUSALS_PER_S:
-            await asyncio.sleep(HOLD_S)
+        """Slow down a caller that retries without a pause: refusing it would cost as much as serving it. The time
+        is random, or its connections would all return at once, and others would wait behind them."""
+        now = asyncio.get_running_loop().time()
+        if self._quick_until < now:
+            self._quick_until = max(self._quick_until, now - QUICK_REFUSALS / QUICK_REFUSALS_PER_S)
+            self._quick_until += 1 / QUICK_REFUSALS_PER_S
+        else:
+            await asyncio.sleep(HOLD_S * random.uniform(0.4, 1))  # noqa: S311 - no secret
 
     def _draw(self, kind: str) -> asyncio.Task[None]:
         if kind not in self._drawing:
