@@ -70,6 +70,9 @@ class Follower:
         self._store = cast(RowStore, store)
         self.position = after
         """The last cut."""
+        self.has_reset = False
+        """Whether the last increment has all names, granted leases and settings. Only such a one can be the first
+        after a full backup, which matters if another follower took that."""
         self._known: set[bytes] = set()
         """The ids of the unversioned rows that the chain has. While it is empty, the next cut brings all of them."""
         self._full: BackupPosition | None = None
@@ -106,7 +109,7 @@ class Follower:
         loop = asyncio.get_running_loop()
         due_at = loop.time() + interval_s
         cursor, end = change_key(after.revision + 1, 0), None
-        has_begun = has_waited = False
+        has_begun = has_waited = self.has_reset = False
         while end is None:
             request = PageRequest(after.epoch, cursor)
             try:
@@ -145,6 +148,7 @@ class Follower:
             request.idle_digest = after.rows_digest if is_like_full and not has_begun else ""
             began_s = time.time()
             page = await self._read(request)
+            self.has_reset = self.has_reset or not self._known
             self._known.difference_update(page.removed)
             self._known.update(page.added)
             if page.end is not None:

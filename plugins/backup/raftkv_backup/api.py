@@ -97,7 +97,7 @@ def fetch(
     """Write the newest moment up to `at` as an ordinary backup, which appears whole or not at all.
 
     `epoch` is the beginning of an id. If several epochs match, `choose` is called, or an error lists them. Damage
-    that does not prevent the restore is printed on standard error.
+    that does not prevent the restore, and a gap at that time, are printed on standard error.
     """
     require_libraries()
     from raftkv_backup import restore
@@ -116,6 +116,6 @@ def fetch(
     with TemporaryDirectory(prefix=".raftkv-fetch-", dir=file.parent) as folder, progress_bar("fetch") as progress:
         fetched = restore.fetch(target, chosen, identities, Path(folder, "backup"), progress, at=time)
         Path(folder, "backup").replace(file)
-    for fault in fetched.faults:
-        typer.echo(printable(f"warning: {fault}"), err=True)
+    for warning in filter(None, (*fetched.faults, fetched.gap)):
+        typer.echo(printable(f"warning: {warning}"), err=True)
     return fetched

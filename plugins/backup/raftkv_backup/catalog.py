@@ -18,7 +18,7 @@ def link(cuts: Iterable[Cut]) -> Links:
     """Return the cuts that can be restored, oldest first, each with the one that it builds on, if any.
 
     An increment builds on the newest full backup that was cut while it ran, or else on the increment before it. Two
-    leaders may both continue from one cut.
+    leaders may both continue from one cut, and the increments of one need not fit the other's full backup.
     """
     links: dict[Cut, Cut | None] = {}
     fulls: list[Cut] = []
@@ -28,7 +28,7 @@ def link(cuts: Iterable[Cut]) -> Links:
         if cut.is_full:
             links[cut] = None
             fulls.append(cut)
-        elif earlier and fulls[earlier - 1].log_index >= cut.since:
+        elif cut.has_reset and earlier and fulls[earlier - 1].log_index >= cut.since:
             links[cut] = fulls[earlier - 1]
         elif cut.since in increments:
             links[cut] = increments[cut.since]

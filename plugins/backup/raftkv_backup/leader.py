@@ -145,7 +145,13 @@ class Leader:
         assert position is not None
         if parts:
             cut, manifest = Manifest(
-                kind="changes", cluster=self._cluster, position=position, after=after, upload=upload, parts=parts
+                kind="changes",
+                cluster=self._cluster,
+                position=position,
+                after=after,
+                has_reset=self._follower.has_reset,
+                upload=upload,
+                parts=parts,
             ).encode()
             await self._queue.put(cut.name, manifest, partial(self._note_uploaded, position))
         elif not self._queue:
@@ -156,8 +162,10 @@ class Leader:
         if not self._needs_full:
             self._note_saved(position)
 
-    def _note_saved(self, *positions: BackupPosition | None) -> None:
-        self.saved = max(filter(None, (self.saved, *positions)), key=lambda each: each.complete_s)
+    def _note_saved(self, position: BackupPosition | None) -> None:
+        """A full backup may overtake increments. Times cannot order them: the last leader had another clock."""
+        if position and (self.saved is None or position.revision >= self.saved.revision):
+            self.saved = position
 
     async def _schedule(self) -> None:
         """Make full backups and inspect the target, until the chain is broken and the last of it is uploaded."""
@@ -223,7 +231,8 @@ class Leader:
         _logger.info("a full backup at revision %d is uploaded", backup.position.revision)
         self._connection.failures.pop(FULL, None)
         self.full, self._needs_full = backup.position, False
-        self._note_saved(self.full, self._uploaded)
+        self._note_saved(self.full)
+        self._note_saved(self._uploaded)
         if self.gaps_total == gaps_before:
             self.gap = ""
         return True
@@ -231,11 +240,11 @@ class Leader:
     async def _inspect(self) -> None:
         """Check that the target still has what was saved, and delete what has expired."""
         saved, rules = self.saved, parse_rules(self._settings.keep)
+        waiting_since_s = self._uploaded.complete_s if self._uploaded else self._began_s  # no queued upload is older
 
         def inspect(target: Target) -> bool:
             catalog = Catalog.read(target, self._epoch)
-            abandoned_s = (saved.complete_s if saved else self._began_s) - ABANDONED_S  # queued uploads are younger
-            target.delete(expired(catalog, rules, time.time(), abandoned_s))
+            target.delete(expired(catalog, rules, time.time(), waiting_since_s - ABANDONED_S))
             return saved is None or any(cut.log_index >= saved.index for cut in catalog.links())
 
         try:

@@ -4,7 +4,8 @@
     EPOCH/parts/UPLOAD-00000.zst.age                            the first of its parts
 
 A manifest's name has all that is needed to plan a restore, so a listing replaces thousands of reads. `UPLOAD` has the
-time at which the upload began and a random number, so no two writers choose one name.
+time at which the upload began and a random number, so no two writers choose one name. An `r` after `SINCE` marks an
+increment that can continue a full backup.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from raftkv_server.backups import BackupPosition
 __all__ = ["Cut", "Manifest", "Part", "new_upload", "part_name", "upload_prefix"]
 
 FORMAT: Final = 1
-_NAME: Final = re.compile(r"(\w+)/(full|changes)/(\d{20})-(\d+)-(\d{1,14})-(\w+)-(\d{1,7})-(\w+)\.json", re.ASCII)
+_NAME: Final = re.compile(r"(\w+)/(full|changes)/(\d{20})-(\d+)(r?)-(\d{1,14})-(\w+)-(\d{1,7})-(\w+)\.json", re.ASCII)
 
 
 def upload_prefix(time_s: float) -> str:
@@ -52,18 +53,22 @@ class Cut(NamedTuple):
     parts: int
     checksum: str
     """Of the manifest."""
+    has_reset: bool
+    """See `Follower.has_reset`."""
 
     @classmethod
     def parse(cls, name: str) -> Cut | None:
         """Return None if the object is no manifest."""
         if not (found := _NAME.fullmatch(name)):
             return None
-        epoch, kind, index, since, time_ms, upload, parts, checksum = found.groups()
-        return cls(int(index), int(time_ms), kind == "full", int(since), epoch, upload, int(parts), checksum)
+        epoch, kind, index, since, reset, time_ms, upload, parts, checksum = found.groups()
+        start = (int(index), int(time_ms), kind == "full", int(since))
+        return cls(*start, epoch, upload, int(parts), checksum, bool(reset))
 
     @property
     def name(self) -> str:
-        facts = f"{self.log_index:020}-{self.since}-{self.time_ms}-{self.upload}-{self.parts}-{self.checksum}"
+        since = f"{self.since}{'r' * self.has_reset}"
+        facts = f"{self.log_index:020}-{since}-{self.time_ms}-{self.upload}-{self.parts}-{self.checksum}"
         return f"{self.epoch}/{'full' if self.is_full else 'changes'}/{facts}.json"
 
     @property
@@ -92,6 +97,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     position: BackupPosition
     after: BackupPosition | None = None
     """Where an increment begins."""
+    has_reset: bool = False
     gap: str = ""
     """Why no increments lead up to a full backup, if some should."""
     upload: str
@@ -101,7 +107,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         data, position = msgspec.json.encode(self), self.position
         start = (position.index, int(position.complete_s * 1_000), self.kind == "full")
         since = self.after.index if self.after else 0
-        return Cut(*start, since, position.epoch, self.upload, len(self.parts), _checksum(data)), data
+        return Cut(*start, since, position.epoch, self.upload, len(self.parts), _checksum(data), self.has_reset), data
 
     @classmethod
     def decode(cls, cut: Cut, data: bytes | None) -> Manifest:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final
@@ -37,6 +37,8 @@ class Fetched:
     """As the cluster recorded it."""
     faults: list[str]
     """Damaged or missing objects that were not needed after all."""
+    gap: str
+    """Why the store may have had another state at the time that was asked for; otherwise ""."""
 
     @property
     def revision(self) -> int:
@@ -77,7 +79,7 @@ def fetch(
         except _Unusable as error:
             faults[error.cut] = error.why
     if reached and position and reached.log_index == cuts[-1].log_index:
-        return Fetched(epoch, time_of(reached), position, list(faults.values()))
+        return Fetched(epoch, time_of(reached), position, list(faults.values()), _gap(catalog.cuts, reached, at))
     start = reached.log_index if reached else -1
     causes = [why for cut, why in sorted(faults.items()) if start < cut.log_index <= cuts[-1].log_index]
     following = next(cut for cut in cuts if cut.log_index > start)
@@ -86,6 +88,18 @@ def fetch(
         raise Damaged(f"{cause}; nothing up to that moment can be restored")
     moment = time_of(reached).astimezone().isoformat(" ", "milliseconds")
     raise Damaged(f'{cause}; the newest moment that can still be restored is --at "{moment}"')
+
+
+def _gap(cuts: Sequence[Cut], reached: Cut, at: datetime | None) -> str:
+    """While the store is idle there are no cuts either, but then an increment continues the last one."""
+    later = [cut for cut in cuts if cut.log_index > reached.log_index]
+    is_continued = any(not cut.is_full and cut.since <= reached.log_index for cut in later)
+    if at is None or not later or is_continued or at - time_of(reached) < timedelta(seconds=1):
+        return ""
+    return (
+        f"the backups have no moment between {format_time(time_of(reached))} and {format_time(time_of(later[0]))}, "
+        "because of a gap or their retention; this is the earlier one"
+    )
 
 
 def _merge(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 
 from raftkv_backup.catalog import Catalog
 from raftkv_backup.manifest import Cut, upload_prefix
@@ -35,7 +36,11 @@ def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
         start_ms = (now_s - age_s) * 1_000
         if period_s:  # the first of each period, which no later backup displaces
             young = (cut for cut in reversed(fulls) if cut.time_ms >= start_ms)
-            wanted += {cut.time_ms // (period_s * 1_000): cut for cut in young}.values()
+            period = {cut: cut.time_ms // (period_s * 1_000) for cut in fulls}
+            wanted += {period[cut]: cut for cut in young}.values()
+            wanted += [  # a period without a backup has the state of the last one before it
+                cut for cut, later in pairwise(fulls) if later.time_ms >= start_ms and period[later] > period[cut] + 1
+            ]
         else:  # the last older cut has the state at the start
             wanted += [cut for cut in catalog.cuts if cut.time_ms >= start_ms]
             wanted += [cut for cut in links if cut.time_ms < start_ms][-1:]

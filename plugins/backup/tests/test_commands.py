@@ -6,6 +6,7 @@ import asyncio
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
@@ -93,6 +94,28 @@ def test_an_older_full_backup_replaces_a_damaged_one(play: Any) -> None:
     assert rig.command("backups", "verify")[0] == 1
     flip(rig.target / older)
     assert "nothing up to that moment can be restored" in rig.command("backups", "verify")[1]
+
+
+def test_a_moment_in_a_gap_is_not_replaced_in_silence(play: Any, monkeypatch: Any) -> None:
+    """The state before the gap comes with a warning. A time at which the store was idle needs none."""
+    now_s = time.time
+
+    async def scenario(rig: Rig) -> None:
+        for hours_ago, keys in ((6, ""), (4, "a"), (2, "bcd")):
+            monkeypatch.setattr(time, "time", lambda hours=hours_ago: now_s() - hours * 3_600)
+            for key in keys:
+                rig.store.put(key.encode(), b"")
+            if len(keys) > 1:
+                rig.store.compact(rig.store.revision)
+            async with rig.service(full_interval_s=86_400):
+                await rig.saved()
+
+    rig = play(scenario)
+    idle, lost = (
+        rig.command("backups", "fetch", str(rig.folder / hours), "--at", f"{hours} h ago") for hours in "53"
+    )
+    assert (idle[0], "warning" in idle[1]) == (0, False)
+    assert (lost[0], "1 keys" in lost[1], "warning: the backups have no moment between" in lost[1]) == (0, True, True)
 
 
 def test_a_deletion_during_the_listing_is_no_damage(rig: Rig, monkeypatch: Any) -> None:

@@ -13,9 +13,8 @@ HOUR, DAY = 3_600, 86_400
 
 
 def cut(index: int, time_s: int, since: int | None = None) -> Cut:
-    return Cut(
-        index, time_s * 1_000, since is None, since or 0, "e", f"{upload_prefix(time_s)}{index}x{since}", 1, "0"
-    )
+    upload = f"{upload_prefix(time_s)}{index}x{since}"
+    return Cut(index, time_s * 1_000, since is None, since or 0, "e", upload, 1, "0", has_reset=since is not None)
 
 
 def catalog_of(cuts: list[Cut]) -> Catalog:
@@ -37,6 +36,14 @@ def test_hourly_for_a_day_and_daily_for_a_week() -> None:
         *range(3 * DAY, 9 * DAY, DAY),
         *range(9 * DAY, 10 * DAY + 1, HOUR),
     ]
+
+
+def test_the_state_of_quiet_days_stays() -> None:
+    """They have no backup of their own, so the last one before them is theirs, however old it is."""
+    morning, evening, mistake = cut(1, 9 * HOUR), cut(2, 17 * HOUR), cut(3, 40 * DAY)
+    catalog, rules = catalog_of([morning, evening, mistake]), parse_rules("all for 2 days, daily for a month")
+    assert without(catalog, expired(catalog, rules, 43 * DAY, 0)).cuts == [evening, mistake]
+    assert without(catalog, expired(catalog, rules, 72 * DAY, 0)).cuts == [mistake]
 
 
 def test_the_last_good_backup_stays_for_ever() -> None:

@@ -6,17 +6,20 @@ import asyncio
 import os
 import shutil
 import threading
+import time
 from typing import Any
 
 import pytest
-from raftkv_backup import encryption, uploads
+from raftkv_backup import encryption, leader, uploads
 from raftkv_backup.connection import Backoff
 from raftkv_backup.errors import TargetError
+from raftkv_backup.manifest import Manifest, new_upload, part_name
 from raftkv_backup.plugin import BACKUP
 from raftkv_backup.target import Target
 
 from plugins.backup.tests.rig import EPOCH, Rig, Site, until
 from raftkv_core import commands
+from raftkv_server.backups import Follower
 from raftkv_testing.service import ServiceContract
 
 
@@ -114,6 +117,74 @@ def test_two_leaders_overwrite_nothing(play: Any, monkeypatch: Any) -> None:
 
     assert play(scenario).answer("verify")["keys"] == 4
     assert len(set(names)) == len(names)
+
+
+def test_a_former_leaders_full_backup_does_not_break_the_chain(play: Any) -> None:
+    """The leader knows nothing of it, so its next increment lacks the names and leases that would continue it."""
+
+    async def scenario(rig: Rig) -> None:
+        target, upload = Target(str(rig.target)), new_upload()
+
+        async def put(number: int, data: bytes) -> None:
+            target.put(part_name(EPOCH, upload, number), data)
+
+        async with rig.service():
+            await rig.saved()
+            await rig.put("a")
+            async with Follower(rig.store).open_backup() as full:
+                parts = await uploads.write_parts(full.chunks(), encryption.parse_recipients([rig.recipient]), put)
+            cut, data = Manifest(kind="full", cluster="", position=full.position, upload=upload, parts=parts).encode()
+            target.put(cut.name, data)
+            await rig.put("b")
+
+    assert play(scenario).answer("verify")["keys"] == 2
+
+
+def test_retention_spares_an_upload_that_a_full_backup_has_overtaken(play: Any, monkeypatch: Any) -> None:
+    """After a long outage, the parts of waiting increments are old, and yet their manifests will come."""
+    release, held, put, now_s = threading.Event(), [], Target.put, time.time
+
+    def slow_put(self: Target, name: str, data: bytes) -> None:
+        if "/changes/" in name:
+            held.append(name)
+            release.wait(60)
+        put(self, name, data)
+
+    monkeypatch.setattr(Target, "put", slow_put)
+    inspections, delete = [], Target.delete
+    monkeypatch.setattr(Target, "delete", lambda self, names: (delete(self, names), inspections.append(names)))
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.saved()
+            await until(lambda: inspections)
+            rig.store.put(b"a", b"")
+            await until(lambda: held)
+            monkeypatch.setattr(time, "time", lambda: now_s() + 2 * leader.ABANDONED_S)
+            await until(lambda: len(inspections) == 2)
+            release.set()
+            await until(lambda: kinds(rig).count("c") == 1)
+        assert (kinds(rig), rig.catalog.missing()) == ("FcF", {})
+
+    play(scenario)
+
+
+def test_a_leader_whose_clock_is_behind_reports_what_is_unsaved(play: Any, monkeypatch: Any) -> None:
+    """The last leader's cuts seem to be in the future."""
+    now_s = time.time
+
+    async def scenario(rig: Rig) -> None:
+        with monkeypatch.context() as ahead:
+            ahead.setattr(time, "time", lambda: now_s() + 600)
+            async with rig.service():
+                await rig.saved()
+        async with rig.service(late_after_s=0.02):
+            await rig.put("a")
+            rig.target.rename(rig.folder / "away")
+            rig.store.put(b"b", b"")
+            await until(lambda: "backup_late" in rig.findings)
+
+    play(scenario)
 
 
 def test_changes_are_uploaded_during_a_full_backup(play: Any, monkeypatch: Any) -> None:

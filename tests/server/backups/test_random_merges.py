@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from raftkv_core.commands import Op
 from raftkv_server.backups import BackupGap, BackupPosition, Follower, merge_backup
 from raftkv_server.fsm.snapshots import increment_pages
+from raftkv_server.fsm.snapshots.increments import Rows, read_frames
 from raftkv_testing.verify import contradictions
 from tests.server.backups.following import DrivenStore, promised, take_full
 from tests.server.fsm.harness import Node, Storages, genesis, small_bounds
@@ -86,6 +87,8 @@ class Backups:
             return
         if chunks:
             self.increments.append((self.follower.position, b"".join(chunks)))
+            resets = [frame.is_reset for frame in read_frames(chunks) if isinstance(frame, Rows)]
+            assert self.follower.has_reset == any(resets)
         self.check(is_idle=not chunks)
 
     def check(self, is_idle):
