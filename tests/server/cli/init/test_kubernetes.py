@@ -143,7 +143,7 @@ def start_pod(manifests: dict[str, Any], pod: str, machine: Machine, steps: Sequ
     (container,) = manifests["StatefulSet/kv"]["spec"]["template"]["spec"]["containers"]
     mounts = {each["name"]: each["mountPath"] for each in container["volumeMounts"]}
     for name, content in mounted(manifests):
-        moved = content.replace(f'data_dir = "{mounts["data"]}', f'data_dir = "{machine.home}')
+        moved = content.replace(f' = "{mounts["data"]}/', f' = "{machine.home}/')
         machine.run(f"mkdir -p {mounts['files']}; cat >{mounts['files']}/{name}", moved)
     environ = {name: value for name, value in Image().environment.items() if name != "PATH"} | PATIENT
     environ |= {each["name"]: each.get("value", pod) for each in container["env"]}
