@@ -46,7 +46,6 @@ from raftkv_server.fsm.keys.counters import add_decimal
 from raftkv_server.fsm.keys.puts import apply_put_run, remove_tombstone
 from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps, WideExecutor, holds
 from raftkv_server.fsm.leases import LEASE_RULES_FORM, Leases
-from raftkv_server.fsm.parts import is_claim
 from raftkv_server.fsm.quotas import Quotas
 from raftkv_server.fsm.sizes import LONG_KEYS, check_held, check_taken
 from raftkv_server.fsm.storage.aux_rows import AuxRows
@@ -373,9 +372,8 @@ class Applier:
         elif attributes and self.users.number:
             attributes = {name: text for name, text in attributes.items() if name != WRITER}
         self.touch(0 if old is None else len(old))
-        if self.quotas.prefixes:  # a holder writes its claim again, and would lose the lock by a refusal
-            is_held = old is not None and is_claim(key, value, lease)
-            self.quotas.note(key, old, value, is_excused=is_held)
+        if self.quotas.prefixes:
+            self.quotas.note(key, old, value)
         if old is not None:
             _form, _flags, create, mod, version, old_lease, old_sub = RECORD_HEAD.unpack_from(old)
             row = encode_record(create, revision, version + 1, lease, sub, value, attributes)

@@ -1,4 +1,4 @@
-"""Looks into decoded commands, for the node's admission, write checks and quotas."""
+"""Looks into decoded commands, for the node's admission, write checks and rates."""
 
 from __future__ import annotations
 
@@ -36,8 +36,7 @@ def operations_of(decoded: Sequence[Any]) -> Sequence[Any]:
 
 
 def is_claim(key: bytes, value: bytes, lease: int) -> bool:
-    """Return whether a put creates or updates a claim on a lock (`raftkv_server.locks`). Quotas depend on this, so
-    it is part of the format."""
+    """Return whether a put creates or updates a claim on a lock (`raftkv_server.locks`)."""
     return lease > 0 and key.endswith(b"/%x" % lease) and len(value) <= CLAIM_BYTES_MAX
 
 

@@ -61,8 +61,6 @@ class Quotas:
         self._written = self._used[:]
         self._changes: dict[int, int] = {}
         """What the current command adds, by place."""
-        self._excused: dict[int, int] = {}
-        """The part of it that is never refused."""
         self._index()
 
     def _index(self) -> None:
@@ -117,7 +115,7 @@ class Quotas:
             used[place + 1] += size
         return True
 
-    def note(self, key: bytes, old: bytes | None, value: bytes | None, *, is_excused: bool = False) -> None:
+    def note(self, key: bytes, old: bytes | None, value: bytes | None) -> None:
         """Note that the current command replaces the record `old` by `value`; None stands for a missing key."""
         keys = (value is not None) - (old is not None)
         size = keys * len(key) + len(value or b"") - (0 if old is None else len(old) - value_start(old))
@@ -125,8 +123,6 @@ class Quotas:
         for place in self._counting(key) if keys or size else ():
             changes[place] = changes.get(place, 0) + keys
             changes[place + 1] = changes.get(place + 1, 0) + size
-            if is_excused and size > 0:
-                self._excused[place + 1] = self._excused.get(place + 1, 0) + size
 
     def _counting(self, key: bytes) -> Sequence[int]:
         """Return the first places of the quotas that count the key by now."""
@@ -140,12 +136,11 @@ class Quotas:
         if not self._changes:
             return
         for place, added in reversed(self._changes.items()):  # the message names the inner one of nested quotas
-            growth = added - self._excused.get(place, 0)
-            if growth > 0 and self._used[place] + growth > self._most[place]:
+            if added > 0 and self._used[place] + added > self._most[place]:
                 raise CommandRefused(
                     Status.QUOTA_EXCEEDED,
                     f"the quota on {describe_prefix(self.prefixes[place // 2])} is full: {self._used[place]} of "
-                    f"{self._most[place]} {_UNITS[place % 2]} are used, and this write adds {growth}. Delete keys "
+                    f"{self._most[place]} {_UNITS[place % 2]} are used, and this write adds {added}. Delete keys "
                     "there, or ask an admin to raise it (raftkv quota set)",
                 )
         for place, added in self._changes.items():
@@ -155,7 +150,6 @@ class Quotas:
     def forget(self) -> None:
         """Drop the changes of the current command."""
         self._changes.clear()
-        self._excused.clear()
 
     def write_usage(self) -> None:
         """Write the row `usage`. Call this between entries, before a commit or a look at the second digest. It is

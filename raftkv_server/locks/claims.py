@@ -205,14 +205,17 @@ class Claims:
 
     async def _record_holder(self, claim: Claim, who: HolderInfo) -> Claim:
         """Record the holder, and the time. This also proves that the claim still exists and belongs to this
-        request."""
-        who = msgspec.structs.replace(who, since=round(time.time(), 3))
+        request. Under a full quota only the request changes, which takes no more space."""
+        replace = msgspec.structs.replace
         is_there = commands.compare(claim.key, Target.VALUE, Operator.EQUAL, msgspec.json.encode(claim.who))
-        said = commands.op_put(claim.key, msgspec.json.encode(who), lease=claim.lease)
-        outcome = raise_for_status(await self._store.propose(commands.txn([is_there], [said])))
-        if not outcome.payload[0]:
+        for recorded in (replace(who, since=round(time.time(), 3)), replace(claim.who, request=who.request)):
+            said = commands.op_put(claim.key, msgspec.json.encode(recorded), lease=claim.lease)
+            outcome = await self._store.propose(commands.txn([is_there], [said]))
+            if outcome.status != Status.QUOTA_EXCEEDED:
+                break
+        if not raise_for_status(outcome).payload[0]:
             raise _lost()
-        return claim._replace(who=who)
+        return claim._replace(who=recorded)
 
     async def _read(
         self,

@@ -616,7 +616,6 @@ class Model:
         return len(counted), sum(len(key) + len(live[key].value) for key in counted)
 
     def _check_quotas(self) -> None:
-        """None of the keys in these tests is a claim on a lock."""
         for prefix, (limits, uncounted) in self.quotas.items():
             numbers = zip(self._use(prefix, self.live), self._use(prefix, self._live), limits, strict=True)
             if uncounted is None and any(after > before and after > most >= 0 for before, after, most in numbers):

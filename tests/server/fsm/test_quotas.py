@@ -58,13 +58,13 @@ def test_a_refused_put_does_not_use_up_its_sequence_number(begun: Node) -> None:
     assert (retried.status, retried.replayed, retried.revision) == (OK, False, 3)
 
 
-def test_a_full_quota_takes_no_claim_away(begun: Node) -> None:
-    """A claim that exists may be written again with a longer value, up to the size of claims. A new one may not."""
+def test_a_claim_stays_under_a_full_quota_but_cannot_grow(begun: Node) -> None:
+    """Otherwise a transaction could shrink it again, and spend those bytes on other keys."""
     begun.do(c.put(b"locks/a/7", b"me", lease=7, ttl_ms=1_000), c.quota_set(b"locks/", 0, 0))
-    again, data = (c.put(b"locks/a/7", b"x" * size, lease=7) for size in (1_024, 1_025))
+    again, longer = (c.put(b"locks/a/7", value, lease=7) for value in (b"us", b"all"))
     other = c.put(b"locks/a/8", b"", lease=8, ttl_ms=1_000)
-    assert statuses(begun, again, c.lease_keepalive([7]), data, other) == [OK, OK, EXCEEDED, EXCEEDED]
-    assert (listed(begun)[0].used_bytes, begun.machine.state.leases) == (9 + 1_024, 1)
+    assert statuses(begun, again, c.lease_keepalive([7]), longer, other) == [OK, OK, EXCEEDED, EXCEEDED]
+    assert (listed(begun)[0].used_bytes, begun.machine.state.leases) == (9 + 2, 1)
     begun.do(c.lease_revoke(7))
     assert listed(begun) == [Quota(b"locks/", 0, 0, 0, 0, False)]
 
