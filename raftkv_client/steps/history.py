@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime, timedelta, timezone
+from itertools import count
 from operator import index
 from typing import Any, NamedTuple
 
@@ -72,7 +73,7 @@ def history(operations: Operations, key: Data, *, limit: int | None, timeout: fl
     versions: list[Version] = []
     target = f"/v1/history/{quoted(key)}?limit={min(limit or PAGE, PAGE)}"
     while target and (limit is None or len(versions) < limit):
-        page = yield from _get(operations, target, timeout)
+        page = yield from _get(operations, target, timeout, is_patient=bool(versions))
         versions += map(_version_of, page["versions"])
         target = page.get("next")
     return versions[:limit]
@@ -97,8 +98,8 @@ def plan_revert(operations: Operations, prefix: Data, to: int | Time, *, timeout
     leased: list[str] = []
     needs: list[Mapping[str, int]] = []
     target = f"/v1/revert{query(prefix=octets(prefix), to=to)}"
-    while True:
-        part = yield from _get(operations, target, timeout)
+    for number in count():
+        part = yield from _get(operations, target, timeout, is_patient=number > 0)
         changes += (
             KeyRevert(_key_of(row), _value_in(row, "current"), _value_in(row, "old")) for row in part["changes"]
         )
@@ -134,6 +135,7 @@ def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout:
     target = f"/v1/revert{query(prefix=octets(plan.prefix), to=plan.to, revision=plan.revision)}"
     while target and written < len(plan.changes):
         call = Call(Request("POST", target), document, timeout=timeout, is_sequenced=True)
+        call.is_patient = timeout is None or written > 0
         try:
             done = yield from attempts(operations.nodes, call, operations.timeout)
         except RequestError as error:
@@ -144,8 +146,9 @@ def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout:
     return revision
 
 
-def _get(operations: Operations, target: str, timeout: float | None) -> Steps[Any]:
-    return attempts(operations.nodes, Call(Request("GET", target), document, timeout=timeout), operations.timeout)
+def _get(operations: Operations, target: str, timeout: float | None, *, is_patient: bool = False) -> Steps[Any]:
+    call = Call(Request("GET", target), document, timeout=timeout, is_patient=is_patient)
+    return attempts(operations.nodes, call, operations.timeout)
 
 
 def _version_of(row: Mapping[str, Any]) -> Version:

@@ -62,7 +62,7 @@ def usage(operations: Operations, prefix: Data, *, timeout: float | None) -> Ste
     folders: dict[str, Usage] = {}
     target = f"/v1/usage{query(prefix=octets(prefix))}"
     while target:
-        call = Call(Request("GET", target), document, timeout=timeout)
+        call = Call(Request("GET", target), document, timeout=timeout, is_patient=bool(folders))
         page = yield from attempts(operations.nodes, call, operations.timeout)
         for row in page["folders"]:  # a folder may span pages
             _name, keys, size = folders.get(name := _prefix_of(row), (name, 0, 0))

@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
 from raftkv_core.commands.operations import Op, format_of
@@ -29,6 +29,7 @@ from raftkv_core.commands.principal import user_of
 from raftkv_core.commands.records import RECORD_HEAD, check_head, table_key
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
 from raftkv_core.values import Status
+from raftkv_server.fsm.keys.wide import holds
 from raftkv_server.fsm.storage.aux_rows import AuxRows, Expiries, expiry_ms
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import USERS_KEY, State
@@ -309,10 +310,12 @@ class Leases:
         row = self._row(lease)
         return row.ttl_ms if row is not None and row.expiry_ms and user_of(row.principal_id) == name else 0
 
-    def of_key(self, key: bytes) -> int:
-        """Return the lease of a key; 0 if it has none, or does not exist."""
+    def of_key(self, key: bytes, compares: Sequence[Sequence[Any]] = ()) -> int:
+        """Return the lease of a key; 0 if it has none, does not exist, or fails one of these compares of it."""
         record = self._buffer.get("kv", table_key(key))
-        return 0 if record is None else int(RECORD_HEAD.unpack_from(record)[5])
+        if record is None or not all(holds(record, *compare[1:]) for compare in compares):
+            return 0
+        return int(RECORD_HEAD.unpack_from(record)[5])
 
     def due(self, limit: int) -> list[tuple[int, int]]:
         """Return id and expiry of expired leases, oldest first."""

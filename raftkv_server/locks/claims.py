@@ -105,10 +105,7 @@ class Claims:
         guard = self._guard("write", prefix, end_of(prefix))
         with guard:
             if not wait_s:
-                claims, _revision = await self._read(prefix, store=self._store)
-                _check_places(who, claims)
-                if _blocking_claims(who, claims) and lease not in [claim.lease for claim in claims]:
-                    raise _held(name, holding(claims))
+                await self._check_free(name, prefix, who, lease)
         lease = lease or LeaseIdGenerator()()
         key = prefix + b"%x" % lease
         mine = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
@@ -149,6 +146,18 @@ class Claims:
             return claims
 
     # ---------------------------------------------------------------- steps
+
+    async def _check_free(self, name: str, prefix: bytes, who: HolderInfo, lease: int | None) -> None:
+        """Raise Held if a new claim would have to wait. No rate refuses the retry of a claim that was made."""
+        try:
+            claims, _revision = await self._read(prefix, store=self._store)
+        except Overloaded:
+            if lease is None or (await self._whole_store.get(prefix + b"%x" % lease))[0] is None:
+                raise
+            return
+        _check_places(who, claims)
+        if _blocking_claims(who, claims) and lease not in [claim.lease for claim in claims]:
+            raise _held(name, holding(claims))
 
     async def _find_place(
         self, prefix: bytes, key: bytes, lease: int, who: HolderInfo, outcome: Outcome

@@ -9,9 +9,9 @@ import msgpack
 
 from raftkv_core.commands.operations import WIDE, Op, transactions
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
-from raftkv_server.fsm.parts import DELETES
+from raftkv_server.fsm.parts import CLAIM_BYTES_MAX, DELETES
 
-__all__ = ["Cost", "cost_of", "released_key", "rows_examined"]
+__all__ = ["Cost", "cost_of", "release_of", "rows_examined"]
 
 _TRANSACTIONS: Final = WIDE | {Op.TXN, Op.TXN_LEASED}
 _READS: Final = frozenset((Op.GET, Op.RANGE))
@@ -33,6 +33,8 @@ class Cost(NamedTuple):
     compared: Sequence[tuple[bytes, bytes | None]] = ()
     """The ranges of its compares."""
     has_ranges: bool = False
+    wide_ranges: Sequence[tuple[bytes, bytes | None]] = ()
+    """The ranges that the operations of a wide transaction read or delete."""
 
 
 def cost_of(command: bytes) -> Cost:
@@ -56,13 +58,15 @@ def _cost_of_transaction(decoded: Sequence[Any]) -> Cost:
     others = [operation for operation in operations if operation[0] != Op.PUT]
     key = next((each[1] for each in operations if type(each[1]) is bytes), b"")
     compared = [(compare[0], compare[4] or None) for compare in compares if len(compare) > 4]
+    ranges = [(each[1], each[2] or None) for each in others if each[0] in _RANGES and each[2] is not None]
     return Cost(
         decoded,
         key,
         max(1, len(operations) - sum(each[0] in _NO_WRITES for each in others)),
         len(compares) + sum(each[0] in _READS for each in others),
         compared,
-        bool(compared) or any(each[0] in _RANGES and each[2] is not None for each in others),
+        bool(compared or ranges),
+        ranges if decoded[0] in WIDE else (),
     )
 
 
@@ -85,13 +89,16 @@ def _rows(op: int, arguments: Sequence[Any], result: Any) -> int:
     return len(result) if op == Op.GET else int(result[0])
 
 
-def released_key(decoded: Sequence[Any]) -> bytes | None:
-    """Return the key of a command that only deletes that key, perhaps under a condition, as the release of a claim
-    does; otherwise None."""
+def release_of(decoded: Sequence[Any]) -> tuple[bytes, Sequence[Any]] | None:
+    """Return key and compares of a command that only deletes one key, perhaps under small conditions on it, as the
+    release of a claim does; otherwise None."""
     match decoded:
         case (Op.DELETE, _, bytes(key), None, _):
-            return key
+            return key, ()
         case (op, _, tuple(compares), ((Op.DELETE, bytes(key), None, _),), ()) if op in _TRANSACTIONS:
-            is_plain = len(compares) <= _RELEASE_COMPARES_MAX and all(len(each) == 4 for each in compares)
-            return key if is_plain else None
+            is_plain = len(compares) <= _RELEASE_COMPARES_MAX and all(
+                len(each) == 4 and each[0] == key and (type(each[3]) is not bytes or len(each[3]) <= CLAIM_BYTES_MAX)
+                for each in compares
+            )
+            return (key, compares) if is_plain else None
     return None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, TypeVar, cast
@@ -16,10 +16,11 @@ from raftkv_core.commands.operations import Op
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.errors import OutcomeUnknown, Overloaded, RequestError
 from raftkv_core.interfaces.transport import ChangesPage, History, Lease, Range, ReadInfo, Record, Store
+from raftkv_core.limits import WIDE_EXAMINED_ROWS_MAX
 from raftkv_core.values import Outcome, Status
 from raftkv_server.fsm.parts import operations_of
 from raftkv_server.rates.allowance import Allowance, RateLimited
-from raftkv_server.rates.costs import Cost, cost_of, released_key, rows_examined
+from raftkv_server.rates.costs import Cost, cost_of, release_of, rows_examined
 from raftkv_server.rates.messages import Accountant
 from raftkv_server.rates.tally import Tally
 
@@ -102,10 +103,10 @@ class MeteredStore:
         self, allowance: Allowance, command: bytes, head: bytes, timeout_s: float | None
     ) -> Outcome:
         cost, admitted, sent = cost_of(command), _admitted.get(), head + command
-        may_be_free = cost.decoded[0] in (Op.LEASE_KEEPALIVE, Op.LEASE_REVOKE) or released_key(cost.decoded)
-        charged = (await self._accountant.waive(sent)).charged if may_be_free else None
+        charged = (await self._accountant.waive(sent)).charged if _may_be_free(cost) else None
         if charged is None and not (admitted and "writes" in admitted):
-            refusal = await allowance.check(*_WRITING, *["reads"] * cost.has_ranges)
+            # The debt of the request's own reads must not refuse it: each retry would make that debt again.
+            refusal = await allowance.check(*_WRITING, *["reads"] * (cost.has_ranges and not admitted))
             if refusal is not None:
                 if cost.decoded[0] == Op.LEASE_KEEPALIVE:  # a free one may be due long before the debt is paid
                     refusal.retry_after_s = min(refusal.retry_after_s, YIELD_S)
@@ -115,7 +116,7 @@ class MeteredStore:
             admitted.update(("writes", "reads"))
         if charged is None:
             self._charge(cost.key, cost.writes, len(command), cost.reads)
-            await self._charge_compares(allowance, cost)
+            await self._charge_ranges(cost.compared)
         else:
             self._tally.add(cost.key, cost.writes, len(command), cost.reads)
             allowance.charge(charged, 0, 0)
@@ -124,16 +125,18 @@ class MeteredStore:
             await self._refuse(allowance)
         elif cost.has_ranges and not outcome.status:
             self._charge(cost.key, reads=rows_examined(cost.decoded, outcome.payload))
+        await self._charge_if_too_large(cost, outcome)
         return outcome
 
     async def _unless_retry(
         self, allowance: Allowance, refusal: RateLimited, cost: Cost, sent: bytes
     ) -> Outcome | None:
-        """Raise the refusal, unless "not applied" would be wrong of an earlier attempt. Then return that attempt's
-        answer, or None to let the command pass."""
+        """Raise the refusal, unless "not applied" would be wrong of an earlier attempt, or the command is free after
+        all. Then return that attempt's answer, or None to let the command pass."""
         await allowance.hold_refusal()
-        if cost.decoded[1] is not None or any(each[0] == Op.PUT_LEASED for each in operations_of(cost.decoded)):
-            await self._store.get_many([])  # now this node knows the attempts that others have applied
+        may_be_claim = any(each[0] == Op.PUT_LEASED for each in operations_of(cost.decoded))
+        if cost.decoded[1] is not None or may_be_claim or _may_be_free(cost):
+            await self._store.get_many([])  # now this node knows the attempts and claims that others have applied
             waiver = await self._accountant.waive(sent)
             if waiver.remembered is not None or waiver.charged is not None:
                 return waiver.remembered
@@ -142,12 +145,20 @@ class MeteredStore:
         self._tally.count_refusal()
         raise refusal
 
-    async def _charge_compares(self, allowance: Allowance | None, cost: Cost) -> None:
-        """An outcome does not say how many rows its compares have examined, so count them."""
-        if allowance is not None and "reads" in allowance.limits:
-            for start, end in cost.compared:
-                found = await self._store.range(start, end, level="stale", limit=0, count=True)
-                self._charge(start, reads=found.count or 0)
+    async def _charge_ranges(self, ranges: Sequence[tuple[bytes, bytes | None]]) -> None:
+        """Count rows that no outcome tells of, up to the most that a transaction may examine."""
+        left = WIDE_EXAMINED_ROWS_MAX if self.allowance is not None and "reads" in self.allowance.limits else 0
+        for start, end in ranges:
+            if left:
+                rows = min(left, (await self._store.range(start, end, level="stale", limit=0, count=True)).count or 0)
+                self._charge(start, reads=rows)
+                left -= rows
+
+    async def _charge_if_too_large(self, cost: Cost, outcome: Outcome) -> None:
+        """The costliest transactions are those that examine rows until they are refused."""
+        if outcome.status == Status.TOO_LARGE:
+            with suppress(RequestError):  # the caller needs the outcome, not this error
+                await self._charge_ranges(cost.wide_ranges)
 
     # ---------------------------------------------------------------- reads
 
@@ -172,8 +183,10 @@ class MeteredStore:
         cost = cost_of(command)
 
         async def read() -> Outcome:
-            await self._charge_compares(self.allowance, cost)
-            return await self._store.query(command, timeout_s=timeout_s)
+            await self._charge_ranges(cost.compared)
+            outcome = await self._store.query(command, timeout_s=timeout_s)
+            await self._charge_if_too_large(cost, outcome)
+            return outcome
 
         def rows_of(outcome: Outcome) -> int:
             is_known = cost.has_ranges and not outcome.status
@@ -227,8 +240,11 @@ class MeteredStore:
     async def open_watch(self) -> Callable[[], None]:
         """See `LimitedStore.open_watch`."""
         tally, allowance = self._tally, self.allowance
-        if allowance is not None:
-            allowance.charge(0, 0, 1)  # or a caller could begin and end watches without a limit
+        if allowance is not None:  # it costs a read, or a caller could begin and end watches without a limit
+            if refusal := await _admit_read(allowance):
+                await self._refuse(allowance)
+                raise refusal
+            allowance.charge(0, 0, 1)
         if allowance is None or (most := allowance.limits.get("watches")) is None:
             tally.count_watches(1)
             return partial(tally.count_watches, -1)
@@ -271,6 +287,10 @@ class MeteredStore:
                     yield await anext(pages)  # no variable keeps the page while a slow client reads it
         finally:
             close()
+
+
+def _may_be_free(cost: Cost) -> bool:
+    return cost.decoded[0] in (Op.LEASE_KEEPALIVE, Op.LEASE_REVOKE) or release_of(cost.decoded) is not None
 
 
 async def _admit_read(allowance: Allowance) -> RateLimited | None:

@@ -15,7 +15,7 @@ from raftkv_core.commands.principal import split_user, user_of
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.values import Outcome
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.rates.costs import released_key
+from raftkv_server.rates.costs import release_of
 from raftkv_server.rates.messages import Waiver
 
 __all__ = ["Waivers"]
@@ -70,10 +70,11 @@ class Waivers:
             case (Op.TXN_LEASED, None, (), ((Op.PUT_LEASED, key, _, lease, ttl_ms, *_), (Op.GET, *_)), ()) if ttl_ms:
                 # The retry of a claim that was made. Apply refuses it, and the worker then continues that claim.
                 is_free = leases.ttl_ms_of(lease, name) and leases.of_key(key) == lease and self._spend((lease, None))
-            case _:
-                key = released_key(decoded)
-                lease = 0 if key is None else leases.of_key(key)
-                is_free = leases.ttl_ms_of(lease, name) and self._spend((lease, key))
+            case _:  # only a release that would succeed, so a put has paid for each
+                if (release := release_of(decoded)) is None:
+                    return None
+                lease = leases.of_key(*release)
+                is_free = leases.ttl_ms_of(lease, name) and self._spend((lease, release[0]))
         return 0 if is_free else None
 
     def _spend(self, what: Hashable, interval_s: float = INTERVAL_S) -> bool:

@@ -33,7 +33,8 @@ def top(
 ) -> None:
     """Show what each caller uses in the whole cluster, and the busiest prefixes, live until Ctrl-C.
 
-    A figure after a slash is the name's limit. Only admins see other callers.
+    A figure after a slash is the name's limit; rates and watches may reach it at each node.
+    Only admins see other callers.
     """
     with connect() as db:
         found = _ask(db)

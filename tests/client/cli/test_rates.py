@@ -46,6 +46,7 @@ def test_a_caller_over_a_limit_gets_429_and_shows_in_top(cluster: Cluster) -> No
     request = cluster.served.request
     request("GET", "/v1/watch?prefix=red/", None, red).assert_problem(429, "too_many_watches")
     request("GET", "/v1/changes?prefix=red/&wait_s=9", None, red).assert_problem(429, "too_many_watches")
+    request("GET", "/v1/locks/red/a?wait_s=9", None, red).assert_problem(429, "too_many_watches")
     request("POST", "/v1/locks/red/a", None, red).assert_problem(429, "too_many_leases")
     assert request("PUT", "/v1/kv/red/jobs/a", bytes(900_000), red).status == 204
     refused = request("PUT", "/v1/kv/red/a", b"", red)
@@ -93,6 +94,18 @@ def test_clients_and_commands_wait_and_go_on(cluster: Cluster) -> None:
     (cluster.folder / "keys.ndjson").write_text(exported.replace("red/k/", "red/copy/"))
     status, said, error = cluster.run("import", str(cluster.folder / "keys.ndjson"), "--timeout", "0.5", caller="red")
     assert (status, said.partition(",")[0]) == (0, "600 keys written"), error
+
+
+@pytest.mark.long
+def test_du_and_a_revert_wait_for_the_debt_of_their_own_reads(cluster: Cluster) -> None:
+    """Each page, and the revert's own look at the keys, costs more than a second's worth."""
+    given = limit(cluster, "--reads", "400/s")
+    with Client(**given) as db, Client(**{**given, "timeout": 1}) as impatient:
+        before = db.put_many({f"red/{number}/a": "" for number in range(1_200)})
+        db.put("red/0/a", "changed")
+        assert len(impatient.usage("red/")) == 1_200
+        impatient.revert(db.plan_revert("red/", to=before))
+        assert db.get("red/0/a").value == b""
 
 
 def test_a_view_without_a_watch_still_follows(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:

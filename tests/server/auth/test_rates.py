@@ -8,8 +8,9 @@ from raftkv_core import commands as c
 from raftkv_core.commands import Operator, Status, Target
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Overloaded
 from raftkv_server.auth import Access, RateLimited, limited
+from raftkv_server.fsm.keys import wide
 from raftkv_server.locks import HolderInfo
-from raftkv_server.rates import allowance, meter
+from raftkv_server.rates import allowance, meter, metered_store
 from raftkv_server.rates.ledger import SILENT_S, Ledger
 from raftkv_server.rates.waivers import BURST, Waivers
 from tests.server.auth.test_sign_ins import Table, later
@@ -166,8 +167,6 @@ async def test_a_limit_costs_no_lock(teams):
     assert await flood(c.lease_keepalive([1])) == 2
     given_up = (teams.red.propose(c.txn([], [], idempotency_key=b"%d" % number)) for number in range(20))
     assert await passed(*given_up) == BURST
-    never = c.compare(b"locks/red2/2", Target.CREATE, Operator.EQUAL, 0)
-    assert await flood(c.txn([never], [c.op_delete(b"locks/red2/2")])) == BURST
     for command in (c.lease_keepalive([9]), c.lease_keepalive([77]), c.lease_revoke(9), c.delete(b"red/1")):
         assert await flood(command) == 0
     teams.red.begin_request()
@@ -176,6 +175,80 @@ async def test_a_limit_costs_no_lock(teams):
     assert await claims.release("red1", 1)
     teams.red.begin_request()
     assert (await teams.red.propose(c.lease_revoke(3))).status == Status.OK
+
+
+async def test_a_request_is_not_refused_for_the_debt_of_its_own_reads(teams):
+    """Each retry would read as much again, so a revert or a claim could never pass."""
+    await limit(teams, reads=1)
+    red = teams.door.enter(teams.tokens["red"])
+    red.begin_request()
+    await red.get_many([b"red/a"] * 9)
+    assert await passed(red.propose(c.txn([WIDE_COMPARE], [c.op_put(b"red/1", b"")]))) == 1
+
+
+async def test_a_refused_watch_adds_no_debt(teams):
+    """Otherwise watchers that retry would use up the rate among them, and none would ever begin."""
+    await limit(teams, reads=1)
+    assert await passed(*(teams.red.open_watch() for _ in range(50))) == 1
+    assert (await teams.store.draw("red", "reads", 1, 0))[1] <= 1
+
+
+async def test_a_refused_transaction_pays_for_its_ranges(teams, monkeypatch):
+    """It has examined their rows, up to the most that a transaction may."""
+    for module in (wide, metered_store):
+        monkeypatch.setattr(module, "WIDE_EXAMINED_ROWS_MAX", 30)
+    teams.store.apply(c.txn([], c.op_puts([b"red/%d" % number for number in range(50)], [b""] * 50)))
+    await limit(teams, reads=20)
+    refused = await teams.red.propose(c.txn([], [c.op_delete_range(**RANGE)]))
+    assert (refused.status, await passed(teams.red.get(b"red/1"))) == (Status.TOO_LARGE, 0)
+    assert (await teams.store.draw("red", "reads", 20, 0))[1] < 1
+
+
+async def test_only_a_release_that_succeeds_is_free(teams):
+    """Otherwise each key with a lease would add free commands of any size."""
+    await teams.red.propose(c.put(b"red/lock", b"mine", lease=1, ttl_ms=6_000))
+    await limit(teams, writes=1)
+    await go_into_debt(teams.red)
+
+    def release(operator, value):
+        compare = c.compare(b"red/lock", Target.VALUE, operator, value)
+        return passed(teams.red.propose(c.txn([compare], [c.op_delete(b"red/lock")])))
+
+    assert await release(Operator.EQUAL, b"another's") == await release(Operator.NOT_EQUAL, bytes(9_000)) == 0
+    assert await release(Operator.EQUAL, b"mine") == 1
+
+
+async def test_a_release_is_free_at_a_node_that_has_yet_to_apply_the_claim(teams, monkeypatch):
+    """etcd's clients send each request to another node."""
+    await limit(teams, writes=1)
+    await go_into_debt(teams.red)
+    claim = teams.red._caller.head + c.put(b"locks/red1/1", b"", lease=1, ttl_ms=6_000)
+
+    async def catch_up(_keys):
+        teams.store.apply(claim)
+
+    monkeypatch.setattr(teams.store, "get_many", catch_up)
+    assert await teams.red.claims(b"locks").release("red1", 1)
+
+
+async def test_the_retry_of_a_claim_that_was_made_is_not_refused_for_reads(teams):
+    """The caller would hold the lock without knowing it."""
+    claims = teams.red.claims(b"locks")
+    await claims.claim("red1", HolderInfo(), ttl_ms=6_000, lease=1)
+    await limit(teams, reads=1)
+    await teams.red.get_many([b"red/a"] * 500)
+    teams.red.begin_request()
+    assert await passed(claims.claim("red2", HolderInfo(), ttl_ms=6_000, lease=2)) == 0
+    assert (await claims.claim("red1", HolderInfo(), ttl_ms=6_000, lease=1)).lease == 1
+
+
+async def test_a_full_quota_takes_no_claim_away(teams):
+    """A waiter gets its turn, and a retry continues its claim, although their new details would not fit."""
+    claims = teams.red.claims(b"locks")
+    await claims.claim("red1", HolderInfo(), ttl_ms=6_000, lease=1)
+    teams.store.apply(c.quota_set(b"locks/", 0, 0))
+    again = await claims.claim("red1", HolderInfo(address="a longer one"), ttl_ms=6_000, lease=1)
+    assert await claims.standing("red1") == [again]
 
 
 async def test_watches_count_over_all_workers_until_they_or_their_worker_end(teams):

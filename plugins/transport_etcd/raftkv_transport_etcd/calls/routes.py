@@ -176,7 +176,9 @@ class StreamRoute(BaseRoute):
                     await asyncio.sleep(ELECTION_WAIT_S)
                 self._leader.require_leader()
             with self._leader.guard() if needs_leader else nullcontext():
-                await self._method.serve(self.admit(exchange), _Call(exchange, self.codec, self._method))
+                store = self.admit(exchange)
+                store.begin_request()
+                await self._method.serve(store, _Call(exchange, self.codec, self._method))
             self.codec.end(exchange)
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
             self.refuse(exchange, error)

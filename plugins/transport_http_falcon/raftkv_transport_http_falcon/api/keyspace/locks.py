@@ -58,7 +58,11 @@ class LockResource(Resource):
             claims = await req.store.claims(self.KIND).standing(text)
         else:
             req.scope[LONG_POLL] = True
-            claims = await req.store.claims(self.KIND).changed(text, after, wait_s)
+            close = await req.store.open_watch()
+            try:
+                claims = await req.store.claims(self.KIND).changed(text, after, wait_s)
+            finally:
+                close()
         await respond_with(req, resp, claims, partial(self.describe, text, claims))
 
     on_head = on_get
