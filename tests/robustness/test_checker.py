@@ -215,6 +215,15 @@ def test_compacted_needs_a_reason(gap: Gap, flaw: str | None) -> None:
     assert flaw in found if flaw else not found
 
 
+def test_a_node_may_lack_the_compacted_revision_itself() -> None:
+    """After a snapshot it names the next one, as docs/etcd.md says. That excuses one revision of a new watch."""
+    excused = Gap(range(10, 11), range(9, 10), was_running=False)
+    wrong = [excused._replace(was_running=True), Gap(range(11, 12), range(9, 11), was_running=False)]
+    assert list(needless_compactions([excused], newest={9}, changed=())) == []
+    assert len(list(needless_compactions(wrong, newest={9}, changed=()))) == 2
+    assert list(needless_compactions([excused], newest={8}, changed=()))
+
+
 def test_a_loop_that_was_not_measured_is_no_success() -> None:
     """Short turns pass only if every kind of process has reported."""
     turns = [Turn(0.1, process, "somewhere") for process in sorted(PROCESSES)]

@@ -156,6 +156,8 @@ def needless_compactions(gaps: Iterable[Gap], newest: Container[int], changed: C
     `changed`: the revisions that changed the watched keys, or may have."""
     for compacted, revisions, was_running in gaps:
         told = f"was told `compacted` after revision {revisions.start - 1}, and went on after {revisions.stop - 1}"
+        if len(revisions) == 1 and revisions.start in newest and not was_running:
+            continue  # it began at the compacted revision, which a node that has since installed a snapshot lacks
         if not revisions or not any(revision in newest for revision in compacted):
             yield f"{told}, although the store had all that it asked for"
         elif was_running and not any(revision in changed for revision in revisions):
