@@ -38,7 +38,7 @@ from raftkv_server.fsm.keys.query import only_reads
 from raftkv_server.locks import Claims
 from raftkv_server.rates.messages import Use
 from raftkv_server.rates.meter import Meter
-from raftkv_server.rates.metered_store import begin_request
+from raftkv_server.rates.metered_store import SKIPPED_PER_READ, begin_request
 from raftkv_server.rates.top import top_of
 
 __all__ = ["LimitedStore"]
@@ -256,7 +256,8 @@ class LimitedStore:
     async def quotas(self, **options: Any) -> list[Quota]:
         """Without the right `metrics`, return only the quotas of which the caller may read every key."""
         self._current()
-        found = await self._metered.scan(b"", partial(self._store.quotas, **options), lambda _found: 1)
+        read = partial(self._store.quotas, **options)
+        found = await self._metered.scan(b"", read, lambda found: len(found) // SKIPPED_PER_READ)
         caller = self._current()
         if caller.is_admin or caller.sees_metrics:
             return found

@@ -16,6 +16,7 @@ import msgspec
 from raftkv_core import __version__
 from raftkv_core._util.schema import is_secret
 from raftkv_core.addresses import Address
+from raftkv_core.commands.principal import LABELS_FORMAT
 from raftkv_core.config import Config, read_tokens
 from raftkv_core.config.checks import capabilities, insecure_listeners, listeners
 from raftkv_core.errors import ConfigError
@@ -181,11 +182,11 @@ class NodeStatus:
             "an empty data directory and another node id"
         )
 
-    def _older_members(self) -> list[str]:
-        """Members that have reported that they cannot read format 5."""
+    def _older_members(self, form: int = TIMES_FORM) -> list[str]:
+        """Members that have reported that they cannot read a format."""
         reports = self.machine.members
         members = (member.node_id for member in self.engine.members())
-        return [member for member in members if member in reports and TIMES_FORM not in reports[member].formats]
+        return [member for member in members if member in reports and form not in reports[member].formats]
 
     def _sealed(self) -> dict[str, Any] | None:
         machine = self.machine
@@ -219,7 +220,8 @@ class NodeStatus:
     def examined(self) -> dict[str, Any]:
         """Return the status for a look at the whole cluster, and begin a check for a restart if one is due."""
         self.restart_check.ask()
-        return {**self(), "usage": self.ledger.usage()}
+        # A member of 0.1.3 would pass the prefixes on to users who may only monitor.
+        return {**self(), "usage": self.ledger.usage(with_prefixes=not self._older_members(LABELS_FORMAT))}
 
     def __call__(self) -> dict[str, Any]:
         machine, status, config = self.machine, self.engine.status(), self.config

@@ -81,12 +81,16 @@ class Ledger:
             Use(*caller, watches=count) for _heard, its in self._watches.values() for caller, count in its.items()
         ]
 
-    def usage(self) -> Any:
+    def usage(self, *, with_prefixes: bool = True) -> Any:
         """Return this node's part of `top`, ready for JSON."""
         limits, leases = self._machine.users.limits, self._machine.leases.counts
         rows = self._watching() + [use for _told, uses in self._reports for use in uses]
         rows += [Use(name, "", leases=leases[name], limits=limits.get(name, {})) for name in {*limits, *leases}]
-        return msgspec.to_builtins(shortened(summed(rows)))
+        uses = shortened(summed(rows))
+        if not with_prefixes:
+            for use in uses:
+                use.prefixes = {"": use.totals} if use.prefixes else {}
+        return msgspec.to_builtins(uses)
 
     def limited_names(self) -> list[dict[str, Any]]:
         """Describe each limited user, for metrics."""

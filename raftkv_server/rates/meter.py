@@ -13,6 +13,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_server.rates.messages import Accountant
 from raftkv_server.rates.metered_store import MeteredStore
 from raftkv_server.rates.tally import Tally
+from raftkv_server.rates.top import ADDRESSES_MAX, shortened
 
 __all__ = ["Meter"]
 
@@ -79,6 +80,8 @@ class Meter:
     async def _report(self) -> None:
         """Count and send in one step, so that the node gets counts of watches in their order."""
         uses = [tally.take() for tally in [*self._active]]
+        if len(nameless := [use for use in uses if not use.name]) > ADDRESSES_MAX:  # or `top` would stall the node
+            uses = [use for use in uses if use.name] + shortened(nameless)
         watching = [tally for tally in self._active if tally.watches]
         self._timer, self._active = None, set()
         for tally in watching:

@@ -24,10 +24,10 @@ from raftkv_server.rates.costs import Cost, cost_of, release_of, rows_examined
 from raftkv_server.rates.messages import Accountant
 from raftkv_server.rates.tally import Tally
 
-__all__ = ["MeteredStore", "begin_request"]
+__all__ = ["SKIPPED_PER_READ", "MeteredStore", "begin_request"]
 
 SKIPPED_PER_READ: Final = 10
-"""Revisions of other keys that count as one read while a watch passes them. The watcher did not choose them."""
+"""Rows of others that count as one read: revisions that a watch passes, or quotas. The caller did not choose them."""
 YIELD_S: Final = 0.25
 """A stream waits this much longer than it must, so that the other requests of its user get their turn."""
 LOOK_AGAIN_S: Final = 1.0

@@ -9,7 +9,7 @@ import msgspec
 
 from raftkv_server.rates.messages import COUNTS, Use, add_counts, summed
 
-__all__ = ["WINDOW_S", "shortened", "top_of"]
+__all__ = ["ADDRESSES_MAX", "WINDOW_S", "shortened", "top_of"]
 
 WINDOW_S: Final = 5
 NAMES_MAX: Final = 400

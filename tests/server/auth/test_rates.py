@@ -204,6 +204,14 @@ async def test_a_refused_transaction_pays_for_its_ranges(teams, monkeypatch):
     assert (await teams.store.draw("red", "reads", 20, 0))[1] < 1
 
 
+async def test_a_list_of_many_quotas_costs_more_than_one_read(teams):
+    """All are examined, also those that the caller does not see."""
+    for number in range(50):
+        teams.store.apply(c.quota_set(b"blue/%d" % number, 1))
+    await limit(teams, reads=4)
+    assert (await teams.red.quotas(), await passed(teams.red.get(b"red/1"))) == ([], 0)
+
+
 async def test_only_a_release_that_succeeds_is_free(teams):
     """Otherwise each key with a lease would add free commands of any size."""
     await teams.red.propose(c.put(b"red/lock", b"mine", lease=1, ttl_ms=6_000))
@@ -300,10 +308,11 @@ async def test_top_stays_small_with_many_callers_and_prefixes(teams, monkeypatch
     """Those that do not fit are summed, not lost."""
     monkeypatch.setattr(limited, "ADDRESSES_MAX", 120)
     door = teams.access.door()
-    for number in range(200):
-        await door.enter(address=f"192.0.2.{number}").propose(c.put(b"%d/a" % number, b""))
+    stores = [door.enter(address=f"192.0.2.{number}") for number in range(200)]
+    await asyncio.gather(*(store.propose(c.put(b"%d/a" % number, b"")) for number, store in enumerate(stores)))
     callers, prefixes = await rows_of(door.enter(), 200)
     assert (len(door.enter()._by_address), len(callers), callers[""]["writes"], len(prefixes)) == (120, 101, 20, 10)
+    assert max(len(uses) for _told, uses in teams.store._ledger._reports) == 101
 
 
 @pytest.mark.parametrize(

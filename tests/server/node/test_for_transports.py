@@ -9,6 +9,7 @@ import pytest
 from raftkv_core import commands
 from raftkv_core.errors import Compacted, InvalidRequest
 from raftkv_server.fsm.snapshots.snapshot import read_header
+from raftkv_server.rates.messages import Use
 from tests.server.node.conftest import Run
 
 URLS = ["http://127.0.0.1:2379"]
@@ -71,6 +72,25 @@ def test_client_urls_wait_for_older_members_and_end_with_their_transport(
             await eventually(lambda: machine.members["node1"].urls)
         async with start_node() as node:
             await eventually(lambda: not node.parts.machine.members["node1"].urls)
+
+    run(work())
+
+
+def test_older_members_get_no_prefixes(
+    run: Run, start_node: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They would show them to every user who may monitor."""
+
+    async def work() -> None:
+        async with start_node() as node:
+            monkeypatch.setattr("raftkv_server.rates.ledger.WINDOW_S", 3_600)
+            await node.store.tell_use(1, [Use("red", "", {"red/secret/": [1, 2, 3]})])
+            assert node.parts.status.examined()["usage"][0][2] == {"red/secret/": [1, 2, 3]}
+            monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3, 4, 5))
+            node.parts.space.poll()
+            members = node.parts.machine.members
+            await eventually(lambda: "node1" in members and 6 not in members["node1"].formats)
+            assert node.parts.status.examined()["usage"][0][2] == {"": [1, 2, 3]}
 
     run(work())
 
