@@ -154,8 +154,8 @@ class WatchRegistry:
     def changed(
         self, after: int, changed_since: Callable[[int], Sequence[tuple[int, bytes]]], read: ReadChange
     ) -> None:
-        """Note the changes above `after`, which were just applied. There must be at least one. `changed_since(after)`
-        returns them, as revision and key in order."""
+        """Note the changes above `after`, which were just applied. `changed_since(after)` returns them, as revision
+        and key in order. A new epoch raises the revision without any."""
         try:
             changes = changed_since(after)
             places = self._find_places(changes)
