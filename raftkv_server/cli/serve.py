@@ -19,7 +19,7 @@ from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_server.process.addresses import wait_for_addresses
-from raftkv_server.process.forks import preload
+from raftkv_server.process.forks import holds_more, preload
 from raftkv_server.process.launch import prepare
 from raftkv_server.process.log_format import LineLogger
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
@@ -56,12 +56,13 @@ def serve(
     resolution = load_config(path or config_file, registry=registry)
     config = resolution.config
     origin = msgspec.json.encode(Origin.of(config, path or config_file, resolution.warnings)).decode()
-    forks = preload(config)
+    is_loaded = preload(config)
     log = LineLogger(config.logging, node=config.node.id)
     make_nonblocking(partial(log, "warning"))
     for warning in resolution.warnings:
         log("warning", warning)
     with closing(prepare(config, registry)) as prepared:
+        forks = is_loaded and not holds_more(prepared.node_fds)
         launch = replace(prepared, environ={**prepared.environ, ORIGIN: origin}, forks=forks)
         status = run(NodeSupervisor(launch, log)) if wait_for_addresses(config, registry, log) else 0
     raise typer.Exit(status)

@@ -1,6 +1,6 @@
 """Starts a node's processes as forks of the supervisor, so that they share the memory of its imports.
 
-    if preload(config):       # once, before the supervisor opens files or starts threads
+    if preload(config) and not holds_more():
         child = Fork([sys.executable, "-m", "raftkv_server.node", path], environ, pass_fds=(), output=None)
 
 A fork looks like a process that was started with that command: it has its own session, environment and command line,
@@ -31,22 +31,22 @@ from raftkv_core.config import Config
 from raftkv_core.registry.loading import CORE
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server._util.resolved import keep_registry
+from raftkv_server.process.nonblocking_stderr import WRITER
 from raftkv_server.process.observability import get_logger
 
-__all__ = ["Fork", "preload"]
+__all__ = ["Fork", "holds_more", "preload"]
 
 _PR_SET_NAME, _PR_SET_MM, _PR_SET_MM_MAP = 15, 35, 14
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 _libc.sbrk.restype = ctypes.c_size_t
 
 
-def preload(config: Config, *, own_fds: Collection[int] = ()) -> bool:
-    """Import what the node's processes need, and return whether they may be forks.
+def preload(config: Config) -> bool:
+    """Import what the node's processes need, and return whether they may be forks. Call it before opening files.
 
-    They may not with an engine or transport of another distribution, which expects a new interpreter; if an import
-    has started a thread or opened a file, which a fork would lose; or if the kernel does not let a fork change its
-    command line. `own_fds` are the descriptors that the caller has opened."""
-    if _holds_more(own_fds):
+    They may not with an engine or transport of another distribution, which expects a new interpreter, or if the
+    kernel does not let a fork change its command line. Ask `holds_more` too, once the plugins' checks have run."""
+    if holds_more():
         return False
     registry = keep_registry(config)
     selected = [("storage", config.storage), ("consensus", config.consensus)]
@@ -68,7 +68,7 @@ def preload(config: Config, *, own_fds: Collection[int] = ()) -> bool:
     except Exception:  # noqa: BLE001 - the process that needs the module meets the error again, and reports it
         return False
     tune_gc()
-    return not _holds_more(own_fds)
+    return True
 
 
 def _import_command(command: Sequence[str]) -> None:
@@ -91,14 +91,15 @@ def _main_code(package: str) -> CodeType:
     return code
 
 
-def _holds_more(own_fds: Collection[int]) -> bool:
-    """Return whether this process has a second thread, or has opened other descriptors. Those that it was started
-    with are inheritable."""
+def holds_more(own_fds: Collection[int] = ()) -> bool:
+    """Return whether a plugin has started a thread or opened a descriptor, which a fork would lose. `own_fds` are
+    those that the caller has opened; those that it was started with are inheritable."""
     for number in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
         with suppress(OSError):  # the listing's own
             if number not in own_fds and not os.get_inheritable(number):
                 return True
-    return len(os.listdir("/proc/self/task")) > 1  # noqa: PTH208
+    writers = sum(thread.name == WRITER for thread in threading.enumerate())
+    return len(os.listdir("/proc/self/task")) > 1 + writers  # noqa: PTH208
 
 
 class Fork:

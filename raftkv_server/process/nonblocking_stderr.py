@@ -21,12 +21,14 @@ from queue import SimpleQueue
 from threading import Event, Thread
 from typing import Final, Literal
 
-__all__ = ["NonblockingWriter", "make_nonblocking"]
+__all__ = ["WRITER", "NonblockingWriter", "make_nonblocking"]
 
 PIECES_MAX: Final = 4096
 """Maximum number of pieces that wait to be written; a log line is one piece."""
 END_S: Final = 1.0
 """Seconds to write the last lines when the process ends."""
+WRITER: Final = "output"
+"""The name of the thread."""
 
 
 def make_nonblocking(log: Callable[..., object], stream: Literal["stderr", "stdout"] = "stderr") -> None:
@@ -65,7 +67,7 @@ class NonblockingWriter(io.TextIOBase):
             return len(text)
         self._waiting.put(text)
         if self._thread is None:
-            self._thread = Thread(target=self._write_loop, name="output", daemon=True)
+            self._thread = Thread(target=self._write_loop, name=WRITER, daemon=True)
             self._thread.start()
         return len(text)
 

@@ -41,6 +41,25 @@ def raftkv_register_commands(register):
     register(CommandPlugin(name="counts", load="counts_imports:app", help=""))
 """
 
+KEEPS_A_FILE = """
+from functools import cache
+from raftkv_core.hookspecs import ServicePlugin, hookimpl
+
+@cache
+def journal():
+    return open(__file__ + ".journal", "ab", buffering=0)
+
+async def run(*_arguments):
+    try:
+        journal().write(b"ran")
+    finally:
+        print("it has tried", flush=True)
+
+@hookimpl
+def raftkv_register_service(register):
+    register(ServicePlugin("keeps", "keeps_a_file:run", check=lambda _settings: journal()))
+"""
+
 
 class Serve:
     """A configuration file, and `raftkv serve` with it."""
@@ -135,6 +154,19 @@ def test_the_node_is_a_fork_unless_a_plugin_would_lose_something(
     ours, its = ({fd.readlink().name for fd in Path(f"/proc/{p.pid}/fd").iterdir()} for p in (supervisor, node))
     assert len({name for name in ours & its if name.startswith("pipe:")}) == 1, "only that for incidents"
     assert serve.stop() == 0
+
+
+@pytest.mark.long
+def test_a_service_can_use_a_file_that_its_check_has_opened(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a fork, that descriptor would be closed, or belong to something else."""
+    file = serve.file.with_name("keeps_a_file.py")
+    file.write_text(KEEPS_A_FILE)
+    monkeypatch.setenv("RAFTKV_PLUGINS__FILES", str(file))
+    serve.write(more='[service]\nuse = ["keeps"]\n')
+    serve.start()
+    serve.until(lambda: "it has tried" in serve.said)
+    assert serve.stop() == 0
+    assert Path(f"{file}.journal").read_bytes().startswith(b"ran"), serve.said
 
 
 @pytest.mark.parametrize(("closes", "status"), [(False, 2), (True, -signal.SIGHUP)])
