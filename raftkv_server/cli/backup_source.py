@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, Protocol, cast
 
 import typer
 
-from raftkv_core.errors import ConfigError
+from raftkv_core.errors import ConfigError, RaftkvError
 
 __all__ = [
     "CREDENTIALS_VARIABLE",
@@ -93,9 +93,7 @@ class BackupSource:
     ) -> BackupSource:
         """Check the options. The environment stands in for the two files. Raises ConfigError."""
         if "://" not in text and not (text and Path(text).is_dir()):
-            if not Path(text).is_file():
-                raise ConfigError(f"--restore {text!r} is neither a backup file, nor a folder or address of backups")
-            if at is not None or epoch is not None:
+            if Path(text).is_file() and (at, epoch) != (None, None):
                 raise ConfigError(f"--at and --epoch go with an address; the file {text!r} holds a single moment")
             return cls(Path(text))
         address = backup_plugin().check_address(text)
@@ -109,6 +107,8 @@ class BackupSource:
     def fetch(self, folder: Path) -> Path:
         """Return a backup file: the given one, or a new one in `folder`. Raises RaftkvError or OSError."""
         if self.file is not None:
+            if not self.file.is_file():  # no ConfigError: a missing file has exit status 1 in all commands
+                raise RaftkvError(f"{self.file} is neither a backup file, nor a folder or address of backups")
             return self.file
         assert self.key_file is not None
         plugin, file = backup_plugin(), folder / "fetched.backup"

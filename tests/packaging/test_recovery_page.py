@@ -163,4 +163,22 @@ def test_install_restores_once_and_starts_no_empty_cluster(tmp_path: Path) -> No
             assert "has the data" not in on_host(host, again)
             assert site.run("raftkv doctor >/dev/null; raftkv get key", "new").strip() == "new"
         destroy(host)
-        assert "has the data" not in on_host(host, INSTALL.format("node1"))
+        assert "has lost its disk, replace it" in on_host(host, f"! {INSTALL.format('node1')}")
+
+
+@pytest.mark.sidecar
+def test_install_takes_nothing_from_an_earlier_restore(tmp_path: Path) -> None:
+    """A drill used a copy of the folder, so its node had the same ids. scp leaves the files of an older folder."""
+    with site_of(tmp_path, "kv1") as site:
+        host, hosts = site.hosts["kv1"], "--hosts kv1.example.org"
+        restore = f"{hosts} --restore {ROOT / 'tests/released/format-5/backup'}"
+        site.run(f"raftkv init real {hosts}; cp -r real drill")
+        site.run(f"raftkv init drill {restore}; raftkv init real {restore}; raftkv init empty {hosts}")
+        site.copy("kv1", "drill/node2 drill/restore.backup")
+        on_host(host, f"{INSTALL.format('node2')}; systemctl stop raftkv")
+        site.copy("kv1", "real/node2 real/restore.backup")
+        refused = f"! {INSTALL.format('node2')}"
+        assert "did not begin with this folder's backup" in on_host(host, refused)
+        assert "holds data" in on_host(host, f"rm -r /etc/raftkv; {refused}")
+        site.copy("kv1", "empty/node1")
+        assert "left from another cluster" in on_host(host, f"cp node2/restore node1; ! {INSTALL.format('node1')}")

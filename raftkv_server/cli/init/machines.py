@@ -5,12 +5,13 @@ D/node1/node.pem, node.key, ca.pem  for clients and members alike
 D/node1/cluster.secret, admin.token
 D/node1/raftkv.service, raftkv.logrotate, install.sh
 D/node1/backup.env or backup.conf   credentials for the backups' target, or the unit's right to write to it
-D/node1/restore                     the checksum of D/restore.backup, and the options to restore it with
+D/node1/restore                     ids of the cluster and of this restore, the checksum of D/restore.backup, options
 """
 
 from __future__ import annotations
 
 import re
+import secrets
 import shlex
 from collections.abc import Sequence
 from typing import Final
@@ -39,7 +40,8 @@ class Machines:
         nodes: Files = {}
         marks: Files = {}
         if restore is not None:
-            marks["restore"] = f"{' '.join([restore.checksum(), *restore.options])}\n".encode()
+            words = [self._cluster.choices.id, secrets.token_hex(8), restore.checksum(), *restore.options]
+            marks["restore"] = f"{' '.join(words)}\n".encode()
             marks[str(Layout("data").unrestored_file)] = b""  # so that it begins no empty cluster where it lies
         for node_id in hosts:
             nodes |= {f"{node_id}/{name}": content for name, content in marks.items()}

@@ -50,13 +50,16 @@ put_backup_files() {
     [ ! -e "$here/backup.conf" ] || install -D -m 644 -t /etc/systemd/system/raftkv.service.d "$here/backup.conf"
 }
 
-# Fills the data directory of the configuration $1, unless an interrupted run has done that.
+# Succeeds if the data directory of the configuration $1 began with this folder's restore. Sets $data.
+is_restored() {
+    data=$(sed -n 's/^data_dir *= *"\([^"]*\)".*/\1/p' "$1")
+    grep -qsxFf "$here/restore" "$data/restored"
+}
+
+# Fills the data directory of the configuration $1.
 restore() {
-    data=/var/lib/raftkv/$node backup=$here/../restore.backup
-    if [ ! -e "$data/unrestored" ] && grep -qs "$(ids "$1" | head -n 1)" "$data/identity.json"; then
-        return
-    fi
-    read -r checksum options <"$here/restore"
+    backup=$here/../restore.backup
+    read -r _cluster _run checksum options <"$here/restore"
     [ -f "$backup" ] || fail "$node begins with a backup, so it was not started; copy restore.backup beside $here.
 If $node has run before and lost its disk, it must not begin again: replace it, with \`raftkv init FOLDER --add HOST\`"
     [ "$(sha256sum <"$backup")" = "$checksum  -" ] ||
@@ -64,6 +67,7 @@ If $node has run before and lost its disk, it must not begin again: replace it, 
     # shellcheck disable=SC2086 # several words, or none
     /opt/raftkv/bin/raftkv restore "$backup" --config "$1" $options >/dev/null ||
         fail "$node was not restored, and not started; remove the cause, and run this again"
+    install -o raftkv -g raftkv -m 600 "$here/restore" "$data/restored"
     # It is not encrypted, and must not be restored twice. In the folder of `raftkv init`, other nodes need it.
     [ -e "$here/../cluster.toml" ] || rm -f "$backup" || true
     echo "$node has the data of the backup"
@@ -84,6 +88,15 @@ umask 022
 if [ -e $config ] && [ "$(ids $config)" != "$(ids "$here/raftkv.toml")" ]; then
     fail "$config belongs to another node or cluster; nothing was changed. To put $node in its place, first run:
   systemctl stop raftkv && mv /etc/raftkv /etc/raftkv.$(ids $config | tail -n 1)"
+fi
+if [ -e "$here/restore" ]; then
+    grep -q "^$(ids "$here/raftkv.toml" | head -n 1) " "$here/restore" ||
+        fail "$here/restore is left from another cluster; nothing was changed. Delete $here, and copy it again"
+    [ $# = 0 ] || [ ! -e $config ] || is_restored $config ||
+        fail "$data did not begin with this folder's backup; nothing was changed.
+If $node has lost its disk, replace it: raftkv init FOLDER --add HOST
+To restore the whole cluster, repeat \`raftkv init FOLDER --restore\`, which gives the nodes new ids
+If $node has the right data, delete $here/restore"
 fi
 
 if [ $# = 0 ]; then
@@ -132,7 +145,7 @@ if [ ! -e $config ]; then
     sed -e "s|^data_dir = \"data\"|data_dir = \"/var/lib/raftkv/$node\"|" \
         -e 's|^audit_file = "audit.jsonl"|audit_file = "/var/log/raftkv/audit.jsonl"|' "$here/raftkv.toml" | put next.toml
     # Without its configuration the node cannot start, and with it this part never runs again.
-    [ ! -e "$here/restore" ] || restore /etc/raftkv/next.toml
+    [ ! -e "$here/restore" ] || is_restored /etc/raftkv/next.toml || restore /etc/raftkv/next.toml
     mv /etc/raftkv/next.toml $config
 fi
 /opt/raftkv/bin/raftkv config check $config

@@ -52,7 +52,8 @@ def test_the_old_folder_keeps_what_clients_have(tmp_path: Path) -> None:
         *(f"hosts/node{n}" for n in "123"),
     }
     assert after["restore.backup"] == BACKUP.read_bytes()
-    mark = f"{hashlib.sha256(BACKUP.read_bytes()).hexdigest()} --min-revision=77\n".encode()
+    mark = after["node4/restore"]
+    assert mark.decode().split()[2:] == [hashlib.sha256(BACKUP.read_bytes()).hexdigest(), "--min-revision=77"]
     assert [after.get(f"node{number}/restore") for number in "4567"] == [mark, mark, mark, None]
     assert after["node4/admin.token"] == before["admin.token"]
     new = configuration(folder / "node4")
@@ -167,6 +168,7 @@ def test_up_keeps_its_cluster_until_the_backup_is_there(tmp_path: Path) -> None:
     words = ["up", "--fresh", "--nodes=1", f"--data-dir={tmp_path}/data", f"--http-port={free_http_port(1)}"]
     environ = {"RAFTKV_BACKUP_KEY_FILE": str(tmp_path / "c/backup.key")}
     assert b"no backups" in run_here(*words, f"--restore={empty}", environ=environ).stderr
+    assert run_here(*words, f"--restore={tmp_path}/missing", environ={}).returncode == 1
     environ["RAFTKV_SERVICE__BACKUP__TARGET"] = str(empty)
     assert b"must make no backups" in run_here(*words, f"--restore={empty}", environ=environ).stderr
     assert sorted(path.name for path in (tmp_path / "data").iterdir()) == ["lock", "node1"]
