@@ -79,8 +79,6 @@ class IndexPublisher:
 
     def mark(self, after: int, changes: Sequence[tuple[int, bytes]]) -> None:
         """Publish all changes above the revision `after`, as revision and key in order."""
-        if not changes:  # a new epoch only raises the revision
-            return
         words = self._words
         if after != words[_MARKED_UNTIL]:
             words[_MARKED_AFTER] = after

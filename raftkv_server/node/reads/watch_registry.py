@@ -155,9 +155,12 @@ class WatchRegistry:
         self, after: int, changed_since: Callable[[int], Sequence[tuple[int, bytes]]], read: ReadChange
     ) -> None:
         """Note the changes above `after`, which were just applied. `changed_since(after)` returns them, as revision
-        and key in order. A new epoch raises the revision without any."""
+        and key in order. A new epoch skips revisions; storage then tells watchers that theirs are compacted."""
         try:
             changes = changed_since(after)
+            if not changes or changes[0][0] > after + 1:
+                self._note_unknown(after, self._applied())
+                return
             places = self._find_places(changes)
             if places is None:
                 self._note(self._search(changes), {})

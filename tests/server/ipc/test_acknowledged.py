@@ -86,8 +86,6 @@ def test_a_key_is_unchanged_only_where_all_changes_are_marked(acknowledged: Inde
         assert not seen.is_unchanged(b"quiet", 3, 7)
         acknowledged.mark(7, [(8, b"busy")])
         assert [seen.is_unchanged(b"quiet", after, 8) for after in (6, 7)] == [False, True]
-        acknowledged.mark(8, [])  # a new epoch
-        assert not seen.is_unchanged(b"quiet", 8, 1 << 33)
         seen.end()
 
 

@@ -354,3 +354,16 @@ def test_nested_ranges_do_not_multiply_the_nodes_work(monkeypatch: pytest.Monkey
 
     run_virtual(run())
     assert sum(map(len, matches)) < 20_000
+
+
+@pytest.mark.parametrize("changes", [[], [(1_001, b"a")]], ids=["alone", "with a put"])
+def test_no_early_page_hides_a_new_epoch(changes: list[tuple[int, bytes]], caplog: pytest.LogCaptureFixture) -> None:
+    """A watch may have resumed at a restored node before its cluster began. It must learn that it cannot go on."""
+    applied, watcher, wanted = Mock(return_value=69), Mock(), (b"a", b"b")
+    node = WatchRegistry(69, applied, commit_soon := Mock())
+    node.subscribe(watcher, [wanted], [], wants_progress=False)
+    node.on_changes = marked = Mock()
+    applied.return_value = 1_000 + len(changes)
+    node.changed(69, lambda _after: changes, Mock())
+    assert (watcher.applied.called, marked.called, commit_soon.called, caplog.text) == (False, False, True, "")
+    assert node.ranges[wanted].last == applied()
