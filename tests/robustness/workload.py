@@ -143,9 +143,8 @@ class Workload:
 
     @contextmanager
     def disk_is_full(self) -> Iterator[None]:
-        """Tell the watchers which revisions the leader may compact at once. It begins with one of some seconds ago,
-        which a watcher that is behind may still need."""
-        first = min(self.revision, self._watchers.reached) if self._watchers else 0
+        """Tell the watchers which revisions the leader may compact at once."""
+        first = self.revision
         try:
             yield
         finally:
