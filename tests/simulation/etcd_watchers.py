@@ -8,6 +8,7 @@ the stream.
 from __future__ import annotations
 
 import asyncio
+import random
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -18,7 +19,7 @@ from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.watches import NO_WATCH, Watches
 
 from raftkv_core.values import Change, Record
-from raftkv_server.auth import Access, LimitedStore
+from raftkv_server.auth import Access, LimitedStore, LimitedStore
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from tests.simulation.watchers import HEARTBEATS_S, Watch, Watcher, Watchers
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 WATCHES = 4
 """Watches on each stream."""
+WAY_MAX_S = 0.05
 Services = WeakKeyDictionary[Any, tuple[Watches, LimitedStore]]
 
 
@@ -52,7 +54,7 @@ class Stream(Watcher):
             settings = EtcdSettings(progress_s=choice.choice(HEARTBEATS_S))
             figures = SharedMetrics(settings.figures())
             service = Watches(Node(parts.store, host.node_id, figures), settings, figures)
-            self._services[parts] = service, Access(parts.store).door().enter()
+            self._services[parts] = service, _with_late_progress(Access(parts.store).door().enter(), choice)
         service, store = self._services[parts]
         call = Call(self._watchers, host, parts)
         for watch in self.watches:
@@ -72,6 +74,18 @@ class Stream(Watcher):
             if not serving.cancel():
                 with suppress(asyncio.CancelledError):
                     serving.exception()
+
+
+def _with_late_progress(store: LimitedStore, choice: random.Random) -> LimitedStore:
+    """Let a progress request take time on its way to the node, as from a busy worker, so that events meet it."""
+    progress = store.progress
+
+    async def late() -> int:
+        await asyncio.sleep(choice.uniform(0, WAY_MAX_S))
+        return await progress()
+
+    store.progress = late  # type: ignore[method-assign]
+    return store
 
 
 class Call:

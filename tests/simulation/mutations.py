@@ -543,8 +543,6 @@ def _() -> Patches:
 # -------------------------------------------------------------------- watches
 
 STORE_WATCHERS: Mapping[str, Any] = MappingProxyType({**WATCHERS, "watch_streams": 0})
-MANY_STREAMS: Mapping[str, Any] = MappingProxyType({"watchers": 1, "watch_streams": 10})
-"""Events seldom wait for storage, so few progress requests meet one that is under way."""
 
 
 @bug("newest-record", "a put that was compacted in its batch gets its key's newest record", seeds=5, **STORE_WATCHERS)
@@ -587,7 +585,7 @@ def _() -> Patches:
     return [(reads, "_compacted_changes", lambda *wanted: [each for each in read(*wanted) if each.record])]
 
 
-@bug("early-progress", "a progress request is answered before the events up to there", seeds=40, **MANY_STREAMS)
+@bug("early-progress", "a progress request is answered before the events up to there", seeds=5, **WATCHERS)
 def _() -> Patches:
     from raftkv_transport_etcd.services.progress import Progress  # only this bug needs the plugin
 
