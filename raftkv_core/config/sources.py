@@ -10,6 +10,7 @@ import re
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Union
 
@@ -121,14 +122,7 @@ class File:
         try:
             self.table: dict[str, Any] = toml.loads(self._text)
         except toml.TOMLDecodeError as error:
-            hint = (
-                '; quote strings ("node1"); write true and false in lower case'
-                if "Invalid value" in str(error)
-                else ""
-            )
-            if re.search(r"(?ms)^plugins\s*=.*^\[plugins]", self._text):
-                hint = "; beside a table [plugins], write `plugins = [...]` as `files = [...]` in it"
-            raise ConfigError(f"{path} is not valid TOML: {error}{hint}") from None
+            raise ConfigError(f"{path} is not valid TOML: {error}{_remedy(self._text, str(error))}") from None
         if isinstance(self.table.get("plugins"), list):  # short for `[plugins] files`
             self.table["plugins"] = {"files": self.table["plugins"]}
 
@@ -239,6 +233,17 @@ def refuse(given: Given, error: ValueError) -> ConfigError:
     """Return the error for a value that cannot be converted, without the value of a secret."""
     shown = "" if is_secret(given.path[-1]) else f" = {given.value!r}"
     return ConfigError(f"{given.origin}: {'.'.join(given.path)}{shown}: {error or expected(given.field)}")
+
+
+def _remedy(text: str, error: str) -> str:
+    """Return the end of the message about a common fault of syntax, or nothing."""
+    if re.search(r"(?ms)^plugins\s*=.*^\[plugins]", text):
+        return "; beside a table [plugins], write `plugins = [...]` as `files = [...]` in it"
+    if twice := re.match(r"Cannot declare .* twice \(at line (\d+)", error):
+        below = filter(None, map(_LINE.match, text.split("\n")[int(twice[1]) :]))
+        keys = ", ".join(takewhile(bool, (line["key"] for line in below)))
+        return f"; set {keys or 'its keys'} in the first table of that name, and remove the second"
+    return '; quote strings ("node1"); write true and false in lower case' if "Invalid value" in error else ""
 
 
 def _lines(text: str) -> dict[KeyPath, int]:

@@ -230,6 +230,11 @@ FAULTS: Mapping[str, tuple[str, str]] = {
         "[node]\nid = node1",
         "FILE is not valid TOML: Invalid value (at line 2, column 6); quote strings",
     ),
+    "a table twice": (
+        "[security]\n[node]\n[security]\n# mine\naudit_file = 'a'\naudit_prefixes = []\n[logging]\nlevel = 'info'",
+        "FILE is not valid TOML: Cannot declare ('security',) twice (at line 3, column 10); "
+        "set audit_file, audit_prefixes in the first table of that name, and remove the second",
+    ),
     "bad id": ("[cluster]\nid = 'abc'", "FILE:2: cluster.id = 'abc': expected text that matches"),
     "unselected plugin": (
         "[storage]\nuse = 'memory'\n[storage.lmdb]\nmap_size = 1",
