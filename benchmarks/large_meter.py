@@ -20,7 +20,7 @@ import grpc
 
 from benchmarks.large_data import Data
 from benchmarks.large_nodes import Member
-from benchmarks.processes import command_line, cpu_seconds, own_memory_mib, processes
+from benchmarks.processes import command_line, cpu_seconds, processes, proportional_memory_mib
 from raftkv_server.process.launch import NODE_LABEL
 
 __all__ = ["COMMAND", "Meter", "Step", "measuring"]
@@ -92,7 +92,8 @@ class Meter:
                 self._note_memory(COMMAND, [self._command])
 
     def _note_memory(self, name: str, pids: list[int]) -> None:
-        self.step.memory_mib[name] = max(self.step.memory_mib.get(name, 0.0), sum(map(own_memory_mib, pids)))
+        mib = sum(proportional_memory_mib(pid, with_files=False) for pid in pids)
+        self.step.memory_mib[name] = max(self.step.memory_mib.get(name, 0.0), mib)
 
     def finish(self) -> None:
         self.sample()

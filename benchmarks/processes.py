@@ -62,9 +62,10 @@ def own_memory_mib(pid: int) -> float:
     return int(_text(pid, "status").partition("RssAnon:")[2].split()[0]) / 1024
 
 
-def proportional_memory_mib(pid: int) -> float:
-    """Return the PSS, in which each page is divided among the processes that share it."""
-    return int(_text(pid, "smaps_rollup").partition("\nPss:")[2].split()[0]) / 1024
+def proportional_memory_mib(pid: int, *, with_files: bool = True) -> float:
+    """Return the PSS, in which each page is divided among the processes that share it. So forks can be added up."""
+    name = "Pss" if with_files else "Pss_Anon"
+    return int(_text(pid, "smaps_rollup").partition(f"\n{name}:")[2].split()[0]) / 1024
 
 
 def cpu_seconds(pid: int) -> float:

@@ -19,7 +19,7 @@ from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.watches import NO_WATCH, Watches
 
 from raftkv_core.values import Change, Record
-from raftkv_server.auth import Access, LimitedStore, LimitedStore
+from raftkv_server.auth import Access, LimitedStore
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from tests.simulation.watchers import HEARTBEATS_S, Watch, Watcher, Watchers
 
