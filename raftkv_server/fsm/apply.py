@@ -104,7 +104,8 @@ class FormatRaise(NamedTuple):
     at: Position
     old: int
     new: int
-    op: int
+    op: int | None
+    """None if the raise came with a snapshot, which tells neither command nor user. `at` is then its label."""
     name: str
 
 

@@ -89,7 +89,7 @@ class StateMachine(Applier):
         self.is_reported: Callable[[Sequence[bytes]], bool] = lambda _commands: True
         """Whether `on_executed` needs an entry with these commands. It gets each that raises the format."""
         self.on_format_raised: Callable[[FormatRaise, str], None] = lambda _raised, _via: None
-        """Called with each raise of the store's format, and the id of the node that proposed it."""
+        """Called with each raise of the store's format, and the id of the node that proposed it, if that is known."""
         self._buffer = WriteBuffer(storage)
         self._load()
         self.durable = Position(0, 0)
@@ -448,10 +448,13 @@ class StateMachine(Applier):
         No commit may be running. Pending changes belonged to the old store and are dropped.
         """
         assert not self._buffer.committing
+        old, had_data = self.state.form, bool(self.history_id)
         self._buffer.reload()
         self._engine_pending.clear()
         self._load()
         self.durable = self.visible if self._storage_durable else Position(0, 0)
+        if had_data and self.state.form > old:
+            self.on_format_raised(FormatRaise(self.applied, old, self.state.form, None, ""), "")
 
     def close(self) -> None:
         """Close apply's read transaction. The caller closes the storage."""

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from raftkv_core.commands.entries import DecodedEntry, operation_of
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.operations import Op, format_of
 from raftkv_core.commands.principal import split_principal, user_of
 from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules
 from raftkv_core.config import SecuritySettings
@@ -177,8 +177,11 @@ class AuditLog:
 
     def _log_raise(self, raised: FormatRaise, via: str) -> None:
         """Implement `StateMachine.on_format_raised`. It is a warning if it ends the way back without being asked."""
-        facts = {name: fact for name, fact in self._describe(raised).items() if name != "event"}
-        is_wanted = raised.op == Op.FORMAT_6 or self._is_of_new_cluster(raised)
+        event = self._describe(raised)
+        if raised.op is None:  # otherwise `executed` audits it
+            self.write(event)
+        facts = {name: fact for name, fact in event.items() if name != "event"}
+        is_wanted = raised.new >= format_of(Op.FORMAT_6) or self._is_of_new_cluster(raised)
         log = self._logger.info if is_wanted else self._logger.warning
         log(
             "the store's format was raised; releases that lack it cannot open the store",
@@ -191,9 +194,12 @@ class AuditLog:
         return self._machine.new_cluster_format >= raised.new
 
     def _describe(self, raised: FormatRaise) -> Event:
-        cause = _CAUSES.get(raised.op) or f"the first {Op(raised.op).name.lower()}"
-        if raised.op in (Op.FORMAT_5, Op.FORMAT_6) and self._is_of_new_cluster(raised):
+        if raised.op is None:
+            cause = "a copy of the store from another member"
+        elif raised.op in (Op.FORMAT_5, Op.FORMAT_6) and self._is_of_new_cluster(raised):
             cause = "a new cluster"
+        else:
+            cause = _CAUSES.get(raised.op) or f"the first {Op(raised.op).name.lower()}"
         return {"event": "format_raise", "name": raised.name, "from": raised.old, "to": raised.new, "cause": cause}
 
     def _events(self, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Iterator[Event]:

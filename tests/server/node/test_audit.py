@@ -19,6 +19,7 @@ from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.config import SecuritySettings
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.audit import AuditLog
+from tests.server.fsm.harness import Node, Storages
 
 KEYS = [b"%s/%03d" % (team, number) for team in (b"blue", b"red") for number in range(250)]
 EXPECTED = [(event, key.decode()) for event in ("put", "delete") for key in KEYS[250:]] + [("put", "red/last")]
@@ -91,6 +92,26 @@ def test_every_raise_of_the_format_is_logged_and_audited(tape: Any, tmp_path: Pa
     assert [facts(line) for line in lines if line["event"] == "format_raise"] == expected
     assert [facts(call.kwargs) for call in logger.calls] == expected
     assert [call.method_name for call in logger.calls] == ["warning", "warning", "info"]
+
+
+@pytest.mark.parametrize("has_data", [True, False])
+def test_a_raise_that_comes_with_a_copy_is_logged_and_audited(tape: Any, tmp_path: Path, has_data: bool) -> None:
+    """A member that was away never applies its command. One without data had no way back to lose."""
+    older = commands.report("node1", [1, 3], low_space=False)
+    entries = [tape.genesis(), *map(tape.entry, [older, commands.format_5(), commands.format_6()])]
+    file, logger, storages = tmp_path / "audit", CapturingLogger(), Storages("memory", tmp_path)
+    with Node(storages) as leader, Node(storages) as member:
+        member.machine.apply(0, entries[: 2 * has_data])
+        AuditLog(SecuritySettings(audit_file=str(file)), member.machine, "node2", logger)
+        for last in (3, 4, 4)[not has_data :]:
+            leader.machine.apply(0, entries[:last])
+            member.install(leader.stream())
+    cause = "a copy of the store from another member"
+    expected = [(2, 5, "", cause), (5, 6, "", cause)] if has_data else []
+    facts = itemgetter("from", "to", "name", "cause")
+    assert [facts(json.loads(line)) for line in file.read_text().splitlines()] == expected
+    assert [facts(call.kwargs) for call in logger.calls] == expected
+    assert [call.method_name for call in logger.calls] == ["warning", "info"][: len(expected)]
 
 
 @pytest.mark.parametrize("prefixes", [[], ["red/"]])
