@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from raftkv_core import commands
 from raftkv_core.commands import Operator, Target
+from raftkv_core.commands.records import CHANGE_HEAD, CHANGE_OVERHEAD
 from raftkv_core.interfaces.transport import DataStore, Record, Store
 from raftkv_core.limits import COMMAND_BYTES_MAX, KEY_BYTES_MAX, TXN_OPERATIONS_MAX
 from raftkv_core.values import WRITER, Change
@@ -32,7 +33,7 @@ _GUARDS_MAX: Final = TXN_OPERATIONS_MAX - 1
 """Keys with a compare of their own, besides the compare of the whole part."""
 _ENCODING_BYTES: Final = 32
 """Upper limit for what a compare or an operation takes besides its key, value and attributes."""
-_CHANGE_BYTES: Final = 44
+_CHANGE_BYTES: Final = CHANGE_OVERHEAD + CHANGE_HEAD.size
 """What a change takes in the history, besides its key and what it replaces."""
 _REPLACING_BYTES: Final = 110
 """Upper limit for what it takes more if the key exists, besides the value and the attributes."""

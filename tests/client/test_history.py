@@ -11,15 +11,18 @@ from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import pytest
+from raftkv_transport_http_falcon.api.keyspace.revert import _HISTORY_STEP_BYTES
 
 from raftkv_client import AsyncClient, Client, Compacted, Forbidden, InvalidRequest, PreconditionFailed, transactions
 from raftkv_client.cli.difference import Difference, print_differences
+from raftkv_client.cli.keyspace import delete
 from raftkv_client.cli.past import format_time, parse_time
 from raftkv_client.cli.printing import shell_line
 from raftkv_client.errors import RequestError
 from raftkv_core import commands as c
 from raftkv_core.commands.records import decode_change
 from raftkv_core.errors import OutcomeUnknown
+from raftkv_server.frontend import revert
 from raftkv_server.fsm.storage import history
 from tests.support.commands import run_here
 
@@ -327,6 +330,11 @@ def test_delete_warns_if_the_history_has_no_room_for_the_undo(served: Any, run: 
     apply(served, *(c.put(b"k/%d" % key, b"x" * (1 << 20)) for key in range(3)), c.settings({"history_revisions": 2}))
     assert "may be too short" in undo_advice(served, "--prefix", "k/")
     assert b"raise history_revisions by at least 1 " in run("revert", "k/", "--to", "3", "--yes").stderr
+
+
+def test_delete_expects_what_the_server_counts_for_a_restored_key() -> None:
+    """The client cannot import the server's figures."""
+    assert delete._CHANGE_BYTES == revert._CHANGE_BYTES + _HISTORY_STEP_BYTES // revert._GUARDS_MAX
 
 
 def test_the_room_does_not_show_the_size_of_a_change(served: Any) -> None:
