@@ -205,7 +205,7 @@ def test_each_plugin_is_found_once(installed: Path, tmp_path: Path) -> None:
     rows = json.loads(run(installed / "raftkv", "plugins", "--json", cwd=tmp_path))
     assert {row["distribution"] for row in rows} == {PRODUCT.name}
     lacking = {row["name"]: row["reason"].rpartition(": ")[2] for row in rows if row["status"] != "ok"}
-    assert lacking == {extra: f"pip install 'raftkv[{extra}]'" for extra in ("jwt", "schema")}
+    assert lacking == {extra: f"pip install 'raftkv[{extra}]'" for extra in ("backup", "jwt", "schema")}
     names = [row["name"] for row in rows if row["kind"] != "command" and row["status"] == "ok"]
     assert sorted(names) == ["console", "etcd", "http", "lmdb", "memory", "pysyncobj", "sidecar", "solo"]
 
