@@ -100,32 +100,18 @@ def show(results: dict[str, list[dict[str, float]]]) -> None:
     Console(width=110).print(table)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    other = parser.add_mutually_exclusive_group()
-    other.add_argument("--before", type=Path, help="older copy of this repository")
-    other.add_argument(
-        "--turns", action="store_true", help="compare puts that can be repeated safely with plain ones"
-    )
-    other.add_argument(
-        "--schemas", action="store_true", help="compare a cluster that checks schemas with one that does not"
-    )
-    other.add_argument("--quotas", action="store_true", help="compare a cluster with quotas and one without")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=5.0, help="duration of each measurement")
-    parser.add_argument("--connections", type=int, default=64)
-    parser.add_argument("--engine", default="", help="consensus engine (default: the cluster's own)")
-    arguments = parser.parse_args()
-    print(this_python(), flush=True)
-    need("wrk")
-    operations = {"before": "put"} if arguments.before or arguments.schemas else {}
-    operations |= {"plain": "plain", "in turn": "turn"} if arguments.turns else {"now": "put"}
-    if arguments.quotas:
-        operations = {"before": "vary", "now": "vary"}
+def _measure(
+    order: list[str],
+    operations: dict[str, str],
+    arguments: argparse.Namespace,
+    results: dict[str, list[dict[str, float]]],
+) -> None:
+    """Start the clusters in this order, and add their rounds to `results`. Each gets both places, because the second
+    of two equal clusters has cost up to 4 % more."""
     threads = arguments.connections if arguments.turns else 1  # each is a client with its own series of puts
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
         clusters: dict[str, Cluster] = {}
-        for when in operations:
+        for when in order:
             source = (
                 arguments.before.resolve() if when == "before" and arguments.before else Path(__file__).parents[1]
             )
@@ -143,7 +129,6 @@ def main() -> None:
                 set_quotas(urls[0], is_wanted=when == "now")
             clusters[when] = Cluster(urls, process.pid)
             clusters[when].measure(WARM_UP_S, arguments.connections)
-        results: dict[str, list[dict[str, float]]] = {when: [] for when in clusters}
         pool = stack.enter_context(ThreadPoolExecutor())
         for _ in range(arguments.rounds):
             measuring = {
@@ -154,6 +139,33 @@ def main() -> None:
             }
             for when, measured in measuring.items():
                 results[when].append(measured.result())
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    other = parser.add_mutually_exclusive_group()
+    other.add_argument("--before", type=Path, help="older copy of this repository")
+    other.add_argument(
+        "--turns", action="store_true", help="compare puts that can be repeated safely with plain ones"
+    )
+    other.add_argument(
+        "--schemas", action="store_true", help="compare a cluster that checks schemas with one that does not"
+    )
+    other.add_argument("--quotas", action="store_true", help="compare a cluster with quotas and one without")
+    parser.add_argument("--rounds", type=int, default=3, help="for each of the two orders in which clusters start")
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of each measurement")
+    parser.add_argument("--connections", type=int, default=64)
+    parser.add_argument("--engine", default="", help="consensus engine (default: the cluster's own)")
+    arguments = parser.parse_args()
+    print(this_python(), flush=True)
+    need("wrk")
+    operations = {"before": "put"} if arguments.before or arguments.schemas else {}
+    operations |= {"plain": "plain", "in turn": "turn"} if arguments.turns else {"now": "put"}
+    if arguments.quotas:
+        operations = {"before": "vary", "now": "vary"}
+    results: dict[str, list[dict[str, float]]] = {when: [] for when in operations}
+    for order in ([*operations], [*reversed(operations)]):
+        _measure(order, operations, arguments, results)
     show(results)
 
 

@@ -3,7 +3,8 @@
 Each GB has a million small values and 15,000 large ones. Two members are restored from a generated backup; etcd's
 are loaded. A third joins. Then come 2,000 puts of random keys, a backup, the restart of a follower, and the third
 member's catch-up by a copy, after the others have dropped the entries that it missed. A client writes up to 20 times
-a second during all but the restore.
+a second during all but the restore. `pysyncobj` sends its copies at full speed here, as the others always do; at its
+default rate, a step would also count minutes of those writes.
 
 Each step prints its processor time by member and process. The last table compares the runs. Exits with 1 if there was
 an election or a failed write.

@@ -140,6 +140,7 @@ class Raftkv(Member):
             node.bootstrap = {str(self is founders[0]).lower()}
             storage.use = "lmdb"
             consensus.use = "{self._engine}"
+            consensus.pysyncobj.catch_up_rate_bytes = "1GiB"
             transport.use = ["http", "etcd"]
             transport.http = {{ bind = "{self.http}", management_bind = "{self.management}" }}
             transport.etcd = {{ bind = "{self.client}" }}

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import secrets
 import subprocess
 import sys
@@ -78,6 +79,7 @@ def main() -> None:
     arguments = parser.parse_args()
     print(this_python(), flush=True)
     need("wrk")
+    gc.disable()  # a collection in this process would count as 30 ms of the node's
     times: dict[str, list[float]] = {"quiet": [], "flood with limits": [], "flood without limits": []}
     got: dict[str, Any] = {}
     cores: dict[str, float] = {}
