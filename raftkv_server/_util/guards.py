@@ -22,12 +22,12 @@ class Guard:
         self._check = check
         self._entered = entered
         self._error: RequestError | None = None
+        self._task: asyncio.Task[object] | None = None
+        """Only while it is inside: a cancelled task keeps the frames that keep this guard, which would be a cycle."""
 
     def __enter__(self) -> None:
         self._check()
-        task = asyncio.current_task()
-        assert task is not None
-        self._task = task
+        self._task = asyncio.current_task()
         self._entered.add(self)
 
     def review(self) -> None:
@@ -37,6 +37,7 @@ class Guard:
         except RequestError as error:
             self._error = error
             self._entered.discard(self)
+            assert self._task is not None
             self._task.cancel()
 
     def __exit__(
@@ -44,8 +45,10 @@ class Guard:
     ) -> None:
         self._entered.discard(self)
         error, self._error = self._error, None
+        task, self._task = self._task, None
         if error is not None:
-            is_cancelled_by_others = sys.version_info >= (3, 11) and self._task.uncancel() > 0
+            assert task is not None
+            is_cancelled_by_others = sys.version_info >= (3, 11) and task.uncancel() > 0
             if not is_cancelled_by_others:
                 raise error from None
         elif kind is None or issubclass(kind, Exception):  # errors may reveal data too

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import ExitStack, asynccontextmanager
 from math import inf
 from typing import Final
 
@@ -15,6 +16,10 @@ __all__ = ["Allowance", "RateLimited"]
 
 SCANS_MAX: Final = 4
 """Reads of ranges that run at once. Their cost is known only afterwards, so all of them might pass on one credit."""
+OVER_S: Final = 1.0
+"""They run one at a time for so long after reads were refused, or each new credit would begin with a burst."""
+ALONE_S: Final = 0.25
+"""A read that takes longer lets the next one begin: it may be waiting for a revision, for up to a minute."""
 QUICK_REFUSALS: Final = 50
 QUICK_REFUSALS_PER_S: Final = 10
 HOLD_S: Final = 0.9
@@ -39,10 +44,13 @@ class Allowance:
         self._accountant = accountant
         self._name = name
         self.limits = limits
-        self.scans = asyncio.Semaphore(SCANS_MAX)
+        self._scans = asyncio.Semaphore(SCANS_MAX)
+        self._only_scan = asyncio.Lock()
+        self._turn = asyncio.Lock()
         self._credit = {kind: 0 for kind in COUNTS if kind in limits}
         self._closed_until = dict.fromkeys(self._credit, 0.0)
         self._drawing: dict[str, asyncio.Task[None]] = {}
+        self._over_until = -inf
         self._quick_until = -inf
         """The time up to which quick refusals are spent."""
 
@@ -57,9 +65,23 @@ class Allowance:
                     f"retry in {max(wait_s, 0.1):,.1f} s, or ask an admin to raise the limit"
                 )
                 error.retry_after_s = wait_s
+                if kind == "reads":
+                    self._over_until = self._closed_until[kind] + OVER_S
                 return error
             await asyncio.shield(self._draw(kind))
         return None
+
+    @asynccontextmanager
+    async def scanning(self) -> AsyncIterator[None]:
+        """Wait until another read of a range may run."""
+        loop = asyncio.get_running_loop()
+        async with self._scans:
+            with ExitStack() as alone:
+                if loop.time() < self._over_until:
+                    await self._only_scan.acquire()
+                    alone.callback(self._only_scan.release)
+                    alone.callback(loop.call_later(ALONE_S, alone.close).cancel)
+                yield
 
     def charge(self, *counts: int) -> None:
         """Spend credit, in the order of `COUNTS`. A debt goes to the node at once, for the other workers to see."""
@@ -79,6 +101,11 @@ class Allowance:
             self._quick_until += 1 / QUICK_REFUSALS_PER_S
         else:
             await asyncio.sleep(HOLD_S * random.uniform(0.4, 1))  # noqa: S311 - no secret
+
+    async def take_turn(self) -> None:
+        """Return to one waiter at a time, with a turn of the event loop for all other callers in between."""
+        async with self._turn:
+            await asyncio.sleep(0)
 
     def _draw(self, kind: str) -> asyncio.Task[None]:
         if kind not in self._drawing:

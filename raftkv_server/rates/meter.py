@@ -86,5 +86,6 @@ class Meter:
         self._timer, self._active = None, set()
         for tally in watching:
             self._note(tally, is_urgent=False)
-        with suppress(RequestError):  # the node is down, and forgets its counts anyway
-            await cast(Accountant, self._store).tell_use(self._id, uses)
+        if hasattr(self._store, "tell_use"):  # a plugin's own `Store` may lack it
+            with suppress(RequestError):  # the node is down, and forgets its counts anyway
+                await cast(Accountant, self._store).tell_use(self._id, uses)

@@ -226,7 +226,7 @@ class MeteredStore:
             found = await read()
             self._charge(key, reads=max(1, rows_of(found)))
             return found
-        async with allowance.scans:
+        async with allowance.scanning():
             if (refusal := await _admit_read(allowance)) is None:
                 self._charge(key, reads=1)
                 found = await read()
@@ -278,13 +278,16 @@ class MeteredStore:
             return 0
 
     async def watch(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:
-        close = await self.open_watch()
+        close, is_poll = await self.open_watch(), not options.get("is_patient", True)
         try:
             async with aclosing(
                 cast(AsyncGenerator[ChangesPage, None], self._store.watch(after, **options))
             ) as pages:
                 while True:
-                    yield await anext(pages)  # no variable keeps the page while a slow client reads it
+                    ready = [await anext(pages)]
+                    if self.allowance is not None and is_poll:  # one change may wake all of them
+                        await self.allowance.take_turn()
+                    yield ready.pop()  # no variable keeps the page while a slow client reads it
         finally:
             close()
 

@@ -42,9 +42,9 @@ class Pacer:
         return True
 
 
-def is_small(data: object) -> bool:
+def is_small(data: object, bytes_max: int | None = None) -> bool:
     """Return whether rows, changes or other nested lists and tuples are few enough to encode on the event loop."""
-    left, found = _SMALL_BYTES, [data]
+    left, found = bytes_max or _SMALL_BYTES, [data]
     for each in found:
         if isinstance(each, bytes):
             left -= len(each)

@@ -1,9 +1,12 @@
 """A name's limits on etcd's port."""
 
+import gc
+
 import pytest
 
 from plugins.transport_etcd.tests.clients import Failed
-from raftkv_server.auth import Administration
+from raftkv_server.auth import Administration, RateLimited
+from raftkv_testing.deployment import wait_for
 
 TOO_MANY = "8: etcdserver: too many requests"
 
@@ -35,6 +38,25 @@ def test_a_name_in_debt_is_refused_but_keeps_and_releases_its_locks(server):
     red("Election/Resign", leader=leader)
     red("Lease/LeaseRevoke", ID=lease)
     assert red("KV/Range", key=b"red/", range_end=b"red0", keys_only=True).count == 1
+
+
+def test_a_refusal_leaves_nothing_to_collect(server):
+    """A flood of them would keep its bodies in memory, and then stall the worker for a collection."""
+
+    def left():
+        return sum(isinstance(each, RateLimited) for each in gc.get_objects())
+
+    red = limited(server, write_bytes=1_000)
+    red("KV/Put", key=b"red/a", value=bytes(500_000))
+    gc.collect()
+    before = left()
+    gc.disable()
+    try:
+        with pytest.raises(Failed, match=TOO_MANY):
+            red("KV/Put", key=b"red/a")
+        wait_for(lambda: left() <= before, "the end of the refusal")
+    finally:
+        gc.enable()
 
 
 def test_a_range_of_many_pages_passes_as_a_whole(server):

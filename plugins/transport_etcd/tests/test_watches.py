@@ -1,6 +1,7 @@
 """Many watches on a stream each get every change once and in order, whatever the others and their client do."""
 
 import asyncio
+import gc
 import random
 from collections import defaultdict
 from itertools import islice
@@ -13,6 +14,8 @@ from raftkv_core import commands
 from raftkv_core.commands.records import change_key
 from raftkv_core.errors import Unavailable
 from raftkv_core.values import LeaderState
+from raftkv_server._util.guards import Guard
+from raftkv_server.auth import Administration
 from raftkv_server.reads import pacing
 from raftkv_testing.transport.kit import eventually
 
@@ -132,6 +135,27 @@ def test_the_number_of_watches_is_limited(serve):
     assert "watches_max" in create(stream, key=b"a").cancel_reason
     next(stream.send(cancel_request={"watch_id": 0}))
     assert not create(stream, key=b"a").canceled
+
+
+def test_an_ended_watch_leaves_nothing_to_collect(serve):
+    """Thousands of them would stall the worker for a second, once the garbage collector comes to them."""
+
+    def left():
+        return {id(each) for each in gc.get_objects() if type(each) is Guard}
+
+    server = serve(access="names")
+    token = server.host.loop.run(Administration(server.store).add("red", write=["red/*"]))["token"]
+    stream = server.grpc(token=token).stream("Watch/Watch")
+    gc.collect()
+    before = left()
+    gc.disable()
+    try:
+        watch_id = create(stream, key=b"red/a").watch_id
+        eventually(lambda: left() - before, "the watch's wait")
+        assert next(stream.send(cancel_request={"watch_id": watch_id})).canceled
+        eventually(lambda: not left() - before, "the end of the watch")
+    finally:
+        gc.enable()
 
 
 def test_the_longest_key_can_be_watched(server, stream):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 from raftkv_transport_http_falcon.connections.exchange import Exchange
@@ -13,6 +14,7 @@ from raftkv_transport_http_falcon.serving.routes import ROUTES
 from plugins.transport_http_falcon.tests.bad_requests import BAD_READS
 from raftkv_core import commands
 from raftkv_core.commands import Outcome
+from raftkv_core.errors import Overloaded
 
 
 def test_a_value_comes_back_as_it_was_put(served: Any) -> None:
@@ -346,6 +348,10 @@ def test_an_answered_request_leaves_nothing_to_collect(served: Any, eventually: 
     def left() -> list[Exchange]:
         return [each for each in gc.get_objects() if isinstance(each, Exchange)]
 
+    async def refuse(*_arguments: Any, **_options: Any) -> None:
+        kept = Overloaded("as a limit does, which decides before it raises")
+        raise kept
+
     gc.collect()
     before = left()
     gc.disable()
@@ -356,6 +362,8 @@ def test_an_answered_request_leaves_nothing_to_collect(served: Any, eventually: 
         served.get("/v1/kv?limit=1")
         served.request("POST", "/v1/txn", b"{}", {"Content-Type": "application/json"})
         served.get("/nowhere")
+        with mock.patch.object(served.store, "propose", refuse):
+            assert served.request("PUT", "/v1/kv/a", b"2").status == 429
         eventually(lambda: left() == before, "the end of every exchange")
     finally:
         gc.enable()

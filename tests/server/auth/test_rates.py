@@ -1,12 +1,16 @@
 """A name with limits, behind the store that transports get. The ledger's clock stands still until a test moves it."""
 
 import asyncio
+from contextlib import aclosing
+from math import inf
+from types import SimpleNamespace
 
 import pytest
 
 from raftkv_core import commands as c
 from raftkv_core.commands import Operator, Status, Target
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Overloaded
+from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import Access, RateLimited, limited
 from raftkv_server.fsm.keys import wide
 from raftkv_server.locks import HolderInfo
@@ -119,6 +123,46 @@ async def test_reads_cost_the_rows_that_they_examine(teams, read):
     await read(teams.red)
     assert await passed(teams.red.get(b"red/1"), read(teams.red), teams.red.claims(b"locks").standing("red")) == 0
     assert await passed(put(teams.red)) == 1
+
+
+async def test_a_name_over_its_rate_gets_one_list_for_each_credit(teams, monkeypatch):
+    """Several at once would all pass before the first has shown its cost, and delay the other names."""
+    await teams.red.propose(c.txn([], c.op_puts([b"red/%d" % number for number in range(500)], [b""] * 500)))
+    clock, read = await limit(teams, reads=100), teams.store.range
+
+    async def slowly(*span, **options):
+        await asyncio.sleep(0)
+        return await read(*span, **options)
+
+    monkeypatch.setattr(teams.store, "range", slowly)
+    monkeypatch.setattr(allowance, "OVER_S", 3_600)
+    monkeypatch.setattr(allowance, "ALONE_S", 3_600)
+    assert 1 < await passed(*(teams.red.range(b"red/", b"red0") for _ in range(8))) < 8
+    clock.now += 3_600
+    teams.red._metered.allowance._closed_until["reads"] = 0.0
+    assert await passed(*(teams.red.range(b"red/", b"red0") for _ in range(8))) == 1
+
+
+async def test_a_read_that_waits_does_not_hold_up_the_others_of_a_name_over_its_rate(teams, monkeypatch):
+    """Among them may be that of a lock's waiter, whose turn has come."""
+    await limit(teams, reads=100)
+    monkeypatch.setattr(allowance, "ALONE_S", 0.001)
+    read, is_waiting, is_reached = teams.store.range, asyncio.Event(), asyncio.Event()
+
+    async def behind(*span, min_revision=None):
+        if min_revision:
+            is_waiting.set()
+            await is_reached.wait()
+        return await read(*span)
+
+    monkeypatch.setattr(teams.store, "range", behind)
+    await put(teams.red)
+    teams.red._metered.allowance._over_until = inf
+    waiting = asyncio.ensure_future(teams.red.range(b"red/", b"red0", min_revision=1_000))
+    await is_waiting.wait()
+    assert await passed(*(teams.red.range(b"red/", b"red0") for _ in range(8))) == 8
+    is_reached.set()
+    assert (await waiting).rows
 
 
 async def test_a_request_that_has_begun_is_not_refused_halfway(teams):
@@ -259,6 +303,25 @@ async def test_a_full_quota_takes_no_claim_away(teams):
     assert await claims.standing("red1") == [again]
 
 
+async def test_a_change_wakes_the_long_polls_of_a_limited_name_one_in_each_turn(teams):
+    """Other callers are served in between."""
+    await limit(teams, watches=100)
+    after, turn, turns = (await put(teams.red)).revision, 0, []
+
+    async def woken():
+        async with aclosing(teams.red.watch(after, start=b"red/", end=b"red0", is_patient=False)) as pages:
+            await anext(pages)
+            turns.append(turn)
+
+    watches = asyncio.gather(*(woken() for _ in range(10)))
+    await put(teams.red)
+    while not watches.done():
+        turn += 1
+        await asyncio.sleep(0)
+    await watches
+    assert len(set(turns)) == 10
+
+
 async def test_watches_count_over_all_workers_until_they_or_their_worker_end(teams):
     """Of many at once, as many begin as the limit allows."""
     other = Access(teams.store)
@@ -323,3 +386,12 @@ async def test_a_wrong_limit_is_refused(teams, limits):
     with pytest.raises(InvalidRequest) as refused:
         await teams.names.limit("red", limits)
     assert (refused.value.code, teams.store.commands) == ("bad_limit", [])
+
+
+async def test_a_plugins_own_store_need_not_take_reports(teams):
+    """It may have just the methods of `Store`, as one that was written for 0.1.3."""
+    own = SimpleNamespace(**{name: getattr(teams.store, name) for name in dir(Store) if name[0] != "_"})
+    access = Access(own)
+    assert (await put(access.door().enter())).revision
+    await access._meter._report()
+    await access.close()

@@ -80,6 +80,7 @@ class BaseRoute:
     def refuse(self, exchange: Exchange, error: Exception) -> None:
         exchange.worker.metrics["failures_total"] += 1
         self.codec.refuse(exchange, failure_of(error, is_write=self.is_write))
+        error.__traceback__ = None  # a frame that keeps the error would form a cycle with it, and keep the body
 
 
 class UnaryRoute(BaseRoute):

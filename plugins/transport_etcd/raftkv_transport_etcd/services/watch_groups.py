@@ -146,6 +146,7 @@ class WatchGroups:
             if not group.watches:
                 self._dissolve(store, watch.span, group)
                 group.task.cancel()
+                del group.task  # it keeps its cancellation, whose frames keep the group: a cycle for each range
 
     async def deliver(self, page: ChangesPage, watches: Iterable[Watch], pacer: Pacer) -> None:
         """Send each watch the changes that it lacks. The page must not begin after the watch's revision."""

@@ -28,6 +28,7 @@ def answer_errors(app: falcon.asgi.App[Request, Response]) -> None:
 async def _on_error(req: Request, resp: Response | None, error: Exception, _parameters: Any) -> None:
     assert resp is not None
     problem = _problem(req, error)
+    error.__traceback__ = None  # a frame that keeps the error would form a cycle with it, and keep the body
     resp.status = problem.status
     if problem.status in (401, 403):
         resp.fields.clear()  # they may describe data

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -10,7 +12,7 @@ from falcon.asgi import Response
 from raftkv_core import commands
 from raftkv_core.errors import Refused
 from raftkv_core.limits import COMMAND_KEYS_MAX, KEY_BYTES_MAX
-from raftkv_server.frontend.paging import above, continued, read_newest, read_page
+from raftkv_server.frontend.paging import Row, above, continued, read_newest, read_page
 from raftkv_transport_http_falcon.api.description import READ_HEADERS, document, reads, writes
 from raftkv_transport_http_falcon.api.keyspace.folders import Folders
 from raftkv_transport_http_falcon.api.messages import schemas
@@ -32,6 +34,7 @@ from raftkv_transport_http_falcon.problems import Problem
 __all__ = ["RangeResource"]
 
 _LIMIT: Final = 100
+_STEP_ROWS: Final = 100
 
 
 class RangeResource(Resource):
@@ -67,11 +70,8 @@ class RangeResource(Resource):
             page, found = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
         binary = wants_msgpack(req)
         as_of = options.get("revision", page.info.revision)
-        answer: dict[str, Any] = {
-            "revision": as_of,
-            "rows": [row_of(key, record, binary=binary, with_value=not keys_only) for key, record in page.rows],
-            "more": page.more,
-        }
+        rows = await _described(page.rows, binary=binary, with_value=not keys_only)
+        answer: dict[str, Any] = {"revision": as_of, "rows": rows, "more": page.more}
         if folders is not None:
             answer["folders"] = [key_row(folder, binary=binary) for folder in found]
         if page.count is not None:
@@ -139,6 +139,16 @@ class RangeResource(Resource):
         if outcome.replayed:
             answer["replayed"] = True
         respond(req, resp, {**answer, **part})
+
+
+async def _described(rows: Sequence[Row], *, binary: bool, with_value: bool) -> list[dict[str, Any]]:
+    """Convert rows in short steps, because a request of another client needs several turns of the event loop."""
+    done: list[dict[str, Any]] = []
+    for first in range(0, len(rows), _STEP_ROWS):
+        if first:
+            await asyncio.sleep(0)
+        done += [row_of(*row, binary=binary, with_value=with_value) for row in rows[first : first + _STEP_ROWS]]
+    return done
 
 
 def _next_link(query: Query, last: bytes, revision: int) -> str:

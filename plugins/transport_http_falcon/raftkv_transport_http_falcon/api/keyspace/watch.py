@@ -104,6 +104,8 @@ class ChangesResource(Resource):
         wait_s = query.seconds("wait_s")
         after = query.number("after")
         store = req.store
+        if store.is_limited and wait_s is not None:  # refuse one too many before its reads hurry a storage commit
+            (await store.open_watch())()
         if after is None:
             after = await _current_revision(store, start, end)
         page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)

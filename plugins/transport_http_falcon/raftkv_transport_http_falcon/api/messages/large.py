@@ -15,7 +15,7 @@ import msgpack
 import msgspec
 from falcon.asgi import Response
 
-from raftkv_server.frontend.requests import is_small
+from raftkv_server.frontend.requests import build_from, is_small
 from raftkv_transport_http_falcon.api.messages.answers import JSON, MSGPACK, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.connections.exchange import FINITE
@@ -27,16 +27,20 @@ PART_BYTES: Final = 6 << 20
 `answers_bytes_max`."""
 STEP_BYTES: Final = 64 << 10
 """Bytes that are encoded before other clients get their turn."""
+LIMITED_STEP_BYTES: Final = 8 << 10
+"""The same for a name with limits. Another client's request needs several turns, and waits for a step in each."""
 
 
 async def respond_with(req: Request, resp: Response, data: object, describe: Callable[[], Mapping[str, Any]]) -> None:
     """Like `respond`, for a document that `describe` makes of `data`. If that is large, it runs in a thread."""
-    if is_small(data):
+    step_bytes = LIMITED_STEP_BYTES if req.store.is_limited else None
+    if is_small(data, step_bytes):
         respond(req, resp, describe())
         return
     binary = wants_msgpack(req)
-    document = await asyncio.to_thread(describe)
-    parts = in_parts(_msgpack(document) if binary else chain(_json(document), [b"\n"]))
+    document = await build_from(data, describe)
+    pieces = _msgpack(document) if binary else chain(_json(document), [b"\n"])
+    parts = in_parts(pieces, step_bytes=step_bytes or STEP_BYTES)
     first = await anext(parts)
     resp.content_type = MSGPACK if binary else JSON
     if len(first) < PART_BYTES:
@@ -48,7 +52,9 @@ async def respond_with(req: Request, resp: Response, data: object, describe: Cal
 
 
 async def in_parts(
-    pieces: Iterable[bytes], pause: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+    pieces: Iterable[bytes],
+    pause: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
+    step_bytes: int = STEP_BYTES,
 ) -> AsyncGenerator[bytes, None]:
     """Join pieces that are encoded on demand, with a pause after each step. Only the last part is shorter than
     `PART_BYTES`; it may be empty."""
@@ -57,7 +63,7 @@ async def in_parts(
     for piece in pieces:
         part.append(piece)
         size += len(piece)
-        if size - paused_at >= STEP_BYTES:
+        if size - paused_at >= step_bytes:
             paused_at = size
             await pause()
         if size >= PART_BYTES:
