@@ -45,6 +45,8 @@ def root(
 
 def run(words: list[str]) -> Any:
     """Run a command line. Return the command's return value or its exit code; other exceptions pass through."""
+    if "_RAFTKV_COMPLETE" in os.environ:  # typer wraps descriptions, and fish takes each line for a word
+        os.environ["TERMINAL_WIDTH"] = "10000"
     command = find_client_command(words[0]) if words else None
     path = "raftkv" if command is None else f"raftkv {words.pop(0)}"
     return (command or typer.main.get_command(app)).main(

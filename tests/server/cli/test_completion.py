@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tools.testing.needs import EXAMPLES
+
 SCRIPTS = Path(sys.executable).parent
 FILES = {
     "bash": ".bash_completions/raftkv.sh",
@@ -123,6 +125,7 @@ def test_zsh_completes_after_a_tab(tmp_path: Path) -> None:
         shell.wait_for("ig")
 
 
+@pytest.mark.long
 @pytest.mark.needs("fish")
 def test_fish_completes_words_options_and_engines(tmp_path: Path) -> None:
     """fish completes commands, subcommands, options and the installed engines."""
@@ -134,13 +137,21 @@ def test_fish_completes_words_options_and_engines(tmp_path: Path) -> None:
 
 @pytest.mark.http
 @pytest.mark.lmdb
+@pytest.mark.long
 @pytest.mark.needs("fish")
 def test_what_plugins_bring_is_completed(tmp_path: Path) -> None:
     """Completion covers the plugins' commands, their options, and engine names."""
     install(tmp_path, "fish")
     assert completed(tmp_path, "raftkv ge") == ["get"]
     assert completed(tmp_path, "raftkv put --idem") == ["--idempotency-key"]
-    assert completed(tmp_path, "raftkv up --storage ") == ["lmdb", "memory"]
+    assert set(completed(tmp_path, "raftkv up --storage ")) - set(EXAMPLES) == {"lmdb", "memory"}
+
+
+def test_a_long_description_stays_on_the_line_of_its_word(tmp_path: Path) -> None:
+    """fish would offer its second line as a command."""
+    asked = "_RAFTKV_COMPLETE=complete_fish", "_TYPER_COMPLETE_FISH_ACTION=get-args"
+    lines = run(tmp_path, "env", *asked, "_TYPER_COMPLETE_ARGS=raftkv config ", "COLUMNS=30", "raftkv").splitlines()
+    assert sorted(line.partition("\t")[0] for line in lines) == ["check", "new", "secret", "show"]
 
 
 @pytest.mark.http
