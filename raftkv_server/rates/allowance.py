@@ -24,6 +24,8 @@ QUICK_REFUSALS: Final = 50
 QUICK_REFUSALS_PER_S: Final = 10
 HOLD_S: Final = 0.9
 """Further refusals come up to this late. It is below a second, so that the caller loses none of its rate."""
+FLOODING_TURN_S: Final = 0.005
+"""While that happens, watches begin and long polls wake this far apart: each may hurry a storage commit."""
 RETRY_INTERVAL_S: Final = 0.1
 
 _UNITS: Final = {"writes": "writes", "write_bytes": "written bytes", "reads": "reads"}
@@ -53,6 +55,7 @@ class Allowance:
         self._over_until = -inf
         self._quick_until = -inf
         """The time up to which quick refusals are spent."""
+        self._floods_until = -inf
 
     async def check(self, *kinds: str) -> RateLimited | None:
         """Return None if there is credit of all these kinds. Charge it before the next `await`."""
@@ -100,12 +103,18 @@ class Allowance:
             self._quick_until = max(self._quick_until, now - QUICK_REFUSALS / QUICK_REFUSALS_PER_S)
             self._quick_until += 1 / QUICK_REFUSALS_PER_S
         else:
+            self._floods_until = now + HOLD_S
             await asyncio.sleep(HOLD_S * random.uniform(0.4, 1))  # noqa: S311 - no secret
+
+    @property
+    def is_flooding(self) -> bool:
+        """Whether refusals are being held."""
+        return asyncio.get_running_loop().time() < self._floods_until
 
     async def take_turn(self) -> None:
         """Return to one waiter at a time, with a turn of the event loop for all other callers in between."""
         async with self._turn:
-            await asyncio.sleep(0)
+            await asyncio.sleep(FLOODING_TURN_S if self.is_flooding else 0)
 
     def _draw(self, kind: str) -> asyncio.Task[None]:
         if kind not in self._drawing:

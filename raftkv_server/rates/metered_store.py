@@ -257,6 +257,9 @@ class MeteredStore:
             tally.count_watches(1)
             wanted, is_open = tally.watches, False
             try:
+                if allowance.is_flooding:
+                    await allowance.take_turn()
+                    wanted = tally.watches
                 is_open = wanted + await self._others_watches(wanted) <= most
             finally:
                 if not is_open:

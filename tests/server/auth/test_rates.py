@@ -322,6 +322,25 @@ async def test_a_change_wakes_the_long_polls_of_a_limited_name_one_in_each_turn(
     assert len(set(turns)) == 10
 
 
+async def test_only_the_watches_of_a_flooding_name_wait_to_begin(teams, monkeypatch):
+    """One that gives up meanwhile does not count."""
+    for name, value in (("HOLD_S", 3_600), ("FLOODING_TURN_S", 3_600), ("QUICK_REFUSALS", 0)):
+        monkeypatch.setattr(allowance, name, value)
+    await limit(teams, watches=1)
+    close = await teams.red.open_watch()
+    refused = asyncio.gather(*(teams.red.open_watch() for _ in range(9)), return_exceptions=True)
+    await put(teams.red)
+    close()
+    waiting = asyncio.ensure_future(teams.red.open_watch())
+    await teams.blue.open_watch()
+    await put(teams.red)
+    assert waiting.cancel()
+    assert refused.cancel()
+    await asyncio.gather(waiting, refused, return_exceptions=True)
+    monkeypatch.setattr(allowance, "FLOODING_TURN_S", 0)
+    await teams.red.open_watch()
+
+
 async def test_watches_count_over_all_workers_until_they_or_their_worker_end(teams):
     """Of many at once, as many begin as the limit allows."""
     other = Access(teams.store)
