@@ -17,6 +17,7 @@ from raftkv_core.errors import PluginError, Refused
 from raftkv_core.interfaces.extensions import WriteCheck
 from raftkv_core.interfaces.transport import Record, Store
 from raftkv_server._util.pause_detector import boottime
+from raftkv_server.reads.store import QUICK_ROWS
 
 __all__ = ["CheckRules"]
 
@@ -95,7 +96,7 @@ class CheckRules:
 
     async def _rows(self, prefix: bytes, *, keys_only: bool) -> list[tuple[bytes, Record]]:
         end = prefix[:-1] + b"0"  # the byte after the slash
-        page = await self._store.range(prefix, end, limit=_PAGE_KEYS, keys_only=keys_only)
+        page = await self._store.range(prefix, end, limit=QUICK_ROWS, keys_only=keys_only)  # needs no thread
         rows, revision = [*page.rows], page.info.revision
         while page.more:
             start = rows[-1][0] + b"\x00"

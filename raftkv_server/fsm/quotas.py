@@ -106,13 +106,16 @@ class Quotas:
             if not size:
                 return True
         places = self._counting(key) if self.uncounted else self._places[bisect_right(self._bounds, key)]
-        used, most = self._used, self._most
+        used = self._used
+        if size > 0:  # as with every new key
+            most = self._most
+            for place in places:
+                if used[place + 1] + size > most[place + 1] or (keys and used[place] >= most[place]):
+                    return False
         for place in places:
-            if (keys and used[place] >= most[place]) or (size > 0 and used[place + 1] + size > most[place + 1]):
-                return False
-        for place in places:
-            used[place] += keys
             used[place + 1] += size
+            if keys:
+                used[place] += 1
         return True
 
     def note(self, key: bytes, old: bytes | None, value: bytes | None) -> None:

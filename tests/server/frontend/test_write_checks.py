@@ -292,6 +292,7 @@ class TestRules:
     async def test_rules_are_read_in_pages(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """The last one counts too."""
         monkeypatch.setattr(check_rules, "_PAGE_KEYS", 2)
+        monkeypatch.setattr(check_rules, "QUICK_ROWS", 2)
         worker = Worker()
         for prefix in (b"f", b"x", b"y", b"z"):
             worker.store.put(b"rules/" + prefix, b"no")
