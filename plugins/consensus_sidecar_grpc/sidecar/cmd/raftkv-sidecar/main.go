@@ -31,6 +31,7 @@ import (
 	"raftkv/sidecar/internal/peers"
 	"raftkv/sidecar/internal/report"
 	"raftkv/sidecar/internal/service"
+	"raftkv/sidecar/internal/sockets"
 )
 
 // version of the distribution, set by the build.
@@ -97,6 +98,7 @@ func run() {
 	if err != nil {
 		faults.Fatal(report.ExitConfiguration, fmt.Sprintf("standard input must be a socket from a node: %v", err))
 	}
+	node = sockets.Wrap(node)
 	input := bufio.NewReaderSize(node, 128<<10)
 	line, err := input.ReadSlice('\n')
 	if err != nil {

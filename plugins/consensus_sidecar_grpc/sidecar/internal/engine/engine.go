@@ -6,6 +6,7 @@
 //	beginning.go  checks before a bootstrap, and the bootstrap
 //	submit.go     appending entries, here or at the leader
 //	reads.go      the index that a linearizable read must see
+//	quorum.go     which members a read asks
 //	changes.go    membership changes and leadership transfer
 //	members.go    the current members
 //	greetings.go  data for checking peers' greetings
@@ -148,17 +149,7 @@ func (e *Engine) Start(found *pb.NodeState) error {
 	if err != nil {
 		return errors.Join(err, transport.Close())
 	}
-	transport.Ask(peers.Standing{
-		Term: raftNode.CurrentTerm,
-		Leads: func(term uint64) bool { // the role first, then the term: terms only grow
-			return raftNode.State() == raft.Leader && raftNode.CurrentTerm() == term
-		},
-		Last: raftNode.LastIndex,
-		Has: func(id raft.ServerID) bool {
-			_, isMember := find(raftNode.GetConfiguration().Configuration().Servers, string(id))
-			return isMember
-		},
-	})
+	transport.Ask(peers.StandingOf(raftNode))
 	e.store.Share(func() bool { return raftNode.State() == raft.Leader && len(voters(raftNode)) > 1 })
 	e.running = &running{raftNode, transport, machine, feeder, snapshots}
 	e.tend(e.running)

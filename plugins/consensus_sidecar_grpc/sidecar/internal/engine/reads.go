@@ -18,6 +18,7 @@ import (
 // its sockets. So this package asks the members with a message of its own.
 type reads struct {
 	engine *Engine
+	quorum quorum
 	mu     sync.Mutex
 	next   *round // the round that reads are joining
 	wake   chan struct{}
@@ -26,7 +27,7 @@ type reads struct {
 
 type question struct {
 	term    uint64
-	answers chan<- bool
+	answers chan<- confirmation
 }
 
 type round struct {
@@ -175,30 +176,10 @@ func (r *reads) committed(ctx context.Context, raftNode *raft.Raft, term uint64,
 
 // confirm checks with a majority that it had not moved to a higher term when it was asked.
 func (r *reads) confirm(ctx context.Context, running *running, term uint64) error {
-	members := voters(running.raft)
-	needed := len(members)/2 + 1
-	agreed, asked := 0, 0
-	answers := make(chan bool, len(members))
-	for _, member := range members {
-		if member.ID == r.engine.me {
-			agreed++
-			continue
-		}
-		asked++
+	ask := func(member raft.Server, answers chan<- confirmation) {
 		r.ask(running.transport, member, &question{term, answers})
 	}
-	for agreed < needed && asked > 0 {
-		select {
-		case answer := <-answers:
-			asked--
-			if answer {
-				agreed++
-			}
-		case <-ctx.Done():
-			asked = 0
-		}
-	}
-	if agreed < needed {
+	if !r.quorum.confirm(ctx, voters(running.raft), r.engine.me, ask) {
 		return unavailable("no majority answers the leader; retry")
 	}
 	return nil
@@ -216,7 +197,7 @@ func (r *reads) ask(transport *peers.Transport, member raft.Server, next *questi
 	r.asked[member.ID] = nil
 	go func() {
 		for next != nil {
-			next.answers <- transport.Confirm(member.ID, member.Address, next.term)
+			next.answers <- confirmation{member.ID, transport.Confirm(member.ID, member.Address, next.term)}
 			r.mu.Lock()
 			next = r.asked[member.ID]
 			r.asked[member.ID] = nil

@@ -16,6 +16,9 @@ import (
 
 const callBytesMax = 9 << 20
 
+// windowBytes is fixed, because gRPC would otherwise measure the link with a ping after each message.
+const windowBytes = 16 << 20
+
 // Calls holds the gRPC connections to members, which are opened on demand.
 type Calls struct {
 	port *Port
@@ -117,11 +120,15 @@ func clientOptions() []grpc.DialOption {
 		grpc.WithNoProxy(),
 		grpc.WithAuthority("raftkv"),
 		grpc.WithIdleTimeout(0),
+		grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(windowBytes),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(callBytesMax), grpc.MaxCallSendMsgSize(callBytesMax)),
 	}
 }
 
 // ServerOptions are for servers on a Line.
 func ServerOptions() []grpc.ServerOption {
-	return []grpc.ServerOption{grpc.MaxRecvMsgSize(callBytesMax), grpc.MaxSendMsgSize(callBytesMax)}
+	return []grpc.ServerOption{
+		grpc.MaxRecvMsgSize(callBytesMax), grpc.MaxSendMsgSize(callBytesMax),
+		grpc.StaticStreamWindowSize(windowBytes), grpc.StaticConnWindowSize(windowBytes),
+	}
 }

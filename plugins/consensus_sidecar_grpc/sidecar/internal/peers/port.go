@@ -20,6 +20,7 @@ import (
 
 	"raftkv/sidecar/internal/config"
 	"raftkv/sidecar/internal/peerpb"
+	"raftkv/sidecar/internal/sockets"
 )
 
 // greetingsMax limits the connections whose handshake is running.
@@ -388,7 +389,7 @@ func (c *trackedConnection) Close() error {
 }
 
 func (p *Port) track(connection net.Conn) (net.Conn, bool) {
-	tracked := &trackedConnection{connection, p}
+	tracked := &trackedConnection{sockets.Wrap(connection), p}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {

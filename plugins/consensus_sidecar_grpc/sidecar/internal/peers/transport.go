@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -64,6 +65,21 @@ type Standing struct {
 	Last func() uint64
 	// Has reports whether another node is a member.
 	Has func(id raft.ServerID) bool
+}
+
+// StandingOf returns the access to a member's state.
+func StandingOf(member *raft.Raft) Standing {
+	return Standing{
+		Term: member.CurrentTerm,
+		Leads: func(term uint64) bool { // the role first, then the term: terms only grow
+			return member.State() == raft.Leader && member.CurrentTerm() == term
+		},
+		Last: member.LastIndex,
+		Has: func(id raft.ServerID) bool {
+			servers := member.GetConfiguration().Configuration().Servers
+			return slices.ContainsFunc(servers, func(server raft.Server) bool { return server.ID == id })
+		},
+	}
 }
 
 // NewTransport returns a transport over a port. It calls `mayLead` whenever this member is about to lead. Messages
