@@ -1,4 +1,4 @@
-"""The members that `benchmarks.large` starts and stops one by one: RaftKV's or etcd's, with default settings.
+"""The members that benchmarks start and stop one by one: RaftKV's or etcd's, with default settings.
 
 Both are asked through etcd's gRPC API, so that they get the same requests.
 """
@@ -53,9 +53,15 @@ class Member(ABC):
         self.name = name
         self.data = folder / name
         self.log = folder / f"{name}.log"
-        self.client, self.peer, self.http, self.management = (f"127.0.0.1:{port}" for port in free_ports(4))
+        self.client, self.bind, self.http, self.management = (f"127.0.0.1:{port}" for port in free_ports(4))
+        self.peer = self.bind
+        """Where the other members reach it."""
         self.process: subprocess.Popen[bytes] | None = None
         self._channel = grpc.insecure_channel(self.client, _CHANNEL)
+
+    @abstractmethod
+    def configure(self, founders: Sequence[Member]) -> None:
+        """The `founders` begin the cluster together; any other member waits until it is added."""
 
     @abstractmethod
     def start(self, *, short_log: bool = False) -> None:
@@ -128,15 +134,15 @@ class Raftkv(Member):
         self.config = folder / f"{name}.toml"
         self._engine = engine
 
-    def configure(self, founders: Sequence[Raftkv]) -> None:
-        """The `founders` begin the cluster together; any other member waits until it is added."""
+    def configure(self, founders: Sequence[Member]) -> None:
         members = ", ".join(f'{each.name} = "{each.peer}"' for each in founders if self in founders)
         self.config.write_text(
             f"""
             cluster.members = {{ {members} }}
             node.id = "{self.name}"
             node.data_dir = "{self.data}"
-            node.raft_bind = "{self.peer}"
+            node.raft_bind = "{self.bind}"
+            node.raft_advertise = "{self.peer}"
             node.bootstrap = {str(self is founders[0]).lower()}
             storage.use = "lmdb"
             consensus.use = "{self._engine}"
@@ -183,16 +189,21 @@ class Etcd(Member):
     def __init__(self, folder: Path, name: str) -> None:
         super().__init__(folder, name)
         self._program = build(ETCD)
-        self._known = [self]
+        self.configure([self])
+
+    def configure(self, founders: Sequence[Member]) -> None:
+        self._founders = founders
+        self._known = [*founders]
 
     def start(self, *, short_log: bool = False) -> None:
         options = {
             "name": self.name,
             "data-dir": self.data,
             **dict.fromkeys(("listen-client-urls", "advertise-client-urls"), f"http://{self.client}"),
-            **dict.fromkeys(("listen-peer-urls", "initial-advertise-peer-urls"), f"http://{self.peer}"),
+            "listen-peer-urls": f"http://{self.bind}",
+            "initial-advertise-peer-urls": f"http://{self.peer}",
             "initial-cluster": ",".join(f"{each.name}=http://{each.peer}" for each in self._known),
-            "initial-cluster-state": "new" if self._known == [self] else "existing",
+            "initial-cluster-state": "new" if self._known == self._founders else "existing",
             "quota-backend-bytes": 64 << 30,
             "max-txn-ops": 1_000,
             **({"snapshot-count": 10, "snapshot-catchup-entries": 1} if short_log else {}),
@@ -218,9 +229,8 @@ class Etcd(Member):
             return wait_for(lambda: answer(url, json.dumps(body).encode()), f"member {verb}", 1.0)
 
         added = change("add", {"peerURLs": [f"http://{other.peer}"], "isLearner": True})
-        other._known = [*self._known, other]
-        for each in self._known:
-            each._known = other._known
+        self._known.append(other)
+        other._known = self._known
         other.start()
         change("promote", {"ID": added["member"]["ID"]})
 

@@ -231,7 +231,7 @@ def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int
 
 
 def etcd_grpc(
-    url: str, operation: str, *, seconds: float, workers: int, connections: int, watches: int = 0
+    url: str, operation: str, *, seconds: float, workers: int, connections: int, watches: int = 0, keys: int = 10_000
 ) -> Measured:
     """Run etcd's own client once: one of its operations, by a number of workers that share the connections.
     Meanwhile `watches` watch other keys. Raises RuntimeError if the program cannot be built or the server does not
@@ -243,6 +243,7 @@ def etcd_grpc(
         "workers": str(workers),
         "connections": str(min(workers, connections)),
         "watches": str(watches),
+        "keys": str(keys),
     }
     words = [word for name, value in arguments.items() for word in (f"-{name}", value)]
     found = json.loads(run_program(GRPC, words))

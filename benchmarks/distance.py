@@ -1,0 +1,148 @@
+"""Compare three nodes with etcd's when the members are apart: `python -m benchmarks.distance`.
+
+All traffic between members passes one relay, which delays each direction by half of the round trip. 0 means no
+relay. etcd's Go client is next to its member, which is the leader or a follower. The stores take turns, and each cell
+has the median rate, or its ratio to etcd's, and the 99th percentile.
+
+The floor is HashiCorp Raft with the sidecar's log and peer transport alone. It has no client and no state machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from raftkv_consensus_sidecar_grpc.configuration import PROTOCOL
+
+from benchmarks.large_nodes import Etcd, Member, Raftkv, wait_for
+from benchmarks.peers import Measured, etcd_grpc, median
+from benchmarks.relay import relayed
+from benchmarks.work import CONNECTIONS
+from raftkv_server.process.python_build import this_python
+from raftkv_testing.ports import free_ports
+from tools.go.programs import ROOT, GoProgram, build
+
+FLOOR: Final = GoProgram("floor", ROOT / "plugins/consensus_sidecar_grpc/sidecar", "./cmd/floor")
+ENGINES: Final = ("pysyncobj", "sidecar")
+NAMES: Final = ("n1", "n2", "n3")
+KEYS: Final = 20
+WORK: Final = {
+    "put": ("put", 1),
+    "put, 8 callers": ("put", 8),
+    "get": ("get", 1),
+    "get, 8 callers": ("get", 8),
+    "event, 8 watches": ("watch", 8),
+}
+
+
+def advertise(binds: Sequence[str], round_trip_ms: float, stack: ExitStack) -> Sequence[str]:
+    """Return the addresses at which members reach each other."""
+    if not round_trip_ms:
+        return binds
+    ports = dict(zip(free_ports(len(binds)), (int(each.rpartition(":")[2]) for each in binds), strict=True))
+    stack.enter_context(relayed(ports, round_trip_ms / 1_000))
+    return [f"127.0.0.1:{port}" for port in ports]
+
+
+def start(store: str, folder: Path, round_trip_ms: float, stack: ExitStack) -> Sequence[Member]:
+    folder.mkdir()
+    members = [Etcd(folder, name) if store == "etcd" else Raftkv(folder, name, store) for name in NAMES]
+    for member, address in zip(
+        members, advertise([each.bind for each in members], round_trip_ms, stack), strict=True
+    ):
+        member.peer = address
+    for member in members:
+        member.configure(members)
+        member.start()
+        stack.callback(member.stop)
+    for member in members:
+        member.wait_until_current()
+    for number in range(KEYS):
+        members[0].put(b"bench/%05d" % number)
+    return members
+
+
+def start_floor(folder: Path, round_trip_ms: float, stack: ExitStack) -> Callable[[int, float], Measured]:
+    """Return a function that measures puts, given the callers and the seconds."""
+    binds = [f"127.0.0.1:{port}" for port in free_ports(len(NAMES))]
+    members = dict(zip(NAMES, advertise(binds, round_trip_ms, stack), strict=True))
+    unused = {"session": 32 * "0", "cluster_name": "floor", "node_address": "unix:/a", "sidecar_address": "unix:/b"}
+    processes = []
+    for name, bind in zip(NAMES, binds, strict=True):
+        (folder / name).mkdir(parents=True)
+        own = {"node_id": name, "directory": str(folder / name), "bind": bind, "advertise": members[name]}
+        process = subprocess.Popen([build(FLOOR)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        processes.append(stack.enter_context(process))
+        print(json.dumps({"protocol": PROTOCOL, "members": members, **own, **unused}), file=process.stdin, flush=True)
+
+    def at_leader(callers: int, seconds: float) -> list[Measured]:
+        for process in processes:
+            assert process.stdout is not None
+            if process.poll() is not None:
+                sys.exit(f"a member of the floor ended with status {process.returncode}")
+            print(callers, seconds, file=process.stdin, flush=True)
+            if found := json.loads(process.stdout.readline()):
+                return [Measured(**found, errors=0)]
+        return []
+
+    return lambda callers, seconds: wait_for(partial(at_leader, callers, seconds), "an election")[0]
+
+
+def measure(members: Sequence[Member], role: str, operation: str, callers: int, seconds: float) -> Measured:
+    statuses = ((member, member.status()) for member in members)
+    asked = next(member for member, its in statuses if (its.leader == its.header.member_id) == (role == "leader"))
+    found = etcd_grpc(
+        f"http://{asked.client}", operation, seconds=seconds, workers=callers, connections=CONNECTIONS, keys=KEYS
+    )
+    if found.errors:
+        sys.exit(f"{found.errors} requests at {asked.data} failed")
+    return found
+
+
+def compare(runs: Mapping[str, Callable[[], Measured]], rounds: int) -> str:
+    """Return the cells of one row."""
+    found: dict[str, list[Measured]] = {store: [] for store in runs}
+    for number in range(rounds):
+        for store in reversed(found) if number % 2 else found:
+            found[store].append(runs[store]())
+    etcd, *others = map(median, found.values())
+    cells = [f"{each.rate / etcd.rate:.2f}, {each.p99_ms:.1f} ms" for each in others]
+    return " | ".join([f"{etcd.rate:,.0f}/s, {etcd.p99_ms:.1f} ms", *cells, *[""] * ("floor" not in runs)])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--round-trips", default="0,1,10", help="in milliseconds")
+    parser.add_argument("--only", default="", metavar="WORDS", help='only rows with these words, as "leader: put"')
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
+    arguments = parser.parse_args()
+    print(f"{this_python()}\n\n| round trip | client at | etcd | {' | '.join(ENGINES)} | floor |\n{6 * '|---'}|")
+    for round_trip_ms in map(float, arguments.round_trips.split(",")):
+        with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as path, ExitStack() as stack:
+            floor = start_floor(Path(path, "floor"), round_trip_ms, stack)
+            stores = {store: start(store, Path(path, store), round_trip_ms, stack) for store in ("etcd", *ENGINES)}
+            rows = {
+                f"{role}: {title}": (role, *how) for role in ("leader", "follower") for title, how in WORK.items()
+            }
+            for title, (role, operation, callers) in rows.items():
+                runs = {
+                    store: partial(measure, members, role, operation, callers, arguments.seconds)
+                    for store, members in stores.items()
+                }
+                if (role, operation) == ("leader", "put"):
+                    runs["floor"] = partial(floor, callers, arguments.seconds)
+                if arguments.only in title:
+                    print(f"| {round_trip_ms:g} ms | {title} | {compare(runs, arguments.rounds)} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()
