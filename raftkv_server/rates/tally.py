@@ -60,7 +60,7 @@ class Tally:
 
     def _sample(self, key: bytes, *counts: int) -> None:
         self._samples += 1
-        self.gap = min(1 + self._samples // 4, GAP_MAX)
+        self.gap = min(1 + (self._samples // 4) ** 2, GAP_MAX)
         self.add(key, *counts)
 
     def add(self, key: bytes, *counts: int) -> None:
