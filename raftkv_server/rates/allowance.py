@@ -26,6 +26,8 @@ HOLD_S: Final = 0.9
 """Further refusals come up to this late. It is below a second, so that the caller loses none of its rate."""
 FLOODING_TURN_S: Final = 0.005
 """While that happens, watches begin and long polls wake this far apart: each may hurry a storage commit."""
+TURN_WAIT_S_MAX: Final = 0.5
+"""One that has queued this long goes on without a pause, so that a thousand polls do not outlast their timeouts."""
 RETRY_INTERVAL_S: Final = 0.1
 
 _UNITS: Final = {"writes": "writes", "write_bytes": "written bytes", "reads": "reads"}
@@ -113,8 +115,10 @@ class Allowance:
 
     async def take_turn(self) -> None:
         """Return to one waiter at a time, with a turn of the event loop for all other callers in between."""
+        now = asyncio.get_running_loop().time
+        late_at = now() + TURN_WAIT_S_MAX
         async with self._turn:
-            await asyncio.sleep(FLOODING_TURN_S if self.is_flooding else 0)
+            await asyncio.sleep(FLOODING_TURN_S if self.is_flooding and now() < late_at else 0)
 
     def _draw(self, kind: str) -> asyncio.Task[None]:
         if kind not in self._drawing:

@@ -257,10 +257,10 @@ class MeteredStore:
             tally.count_watches(1)
             wanted, is_open = tally.watches, False
             try:
-                if allowance.is_flooding:
+                has_room = wanted + await self._others_watches(wanted) <= most
+                if has_room and allowance.is_flooding:  # not before: workers would refuse for each other's queues
                     await allowance.take_turn()
-                    wanted = tally.watches
-                is_open = wanted + await self._others_watches(wanted) <= most
+                is_open = has_room
             finally:
                 if not is_open:
                     close()
@@ -288,7 +288,7 @@ class MeteredStore:
             ) as pages:
                 while True:
                     ready = [await anext(pages)]
-                    if self.allowance is not None and is_poll:  # one change may wake all of them
+                    if self.allowance is not None and is_poll and ready[0].changes:  # one may wake all of them
                         await self.allowance.take_turn()
                     yield ready.pop()  # no variable keeps the page while a slow client reads it
         finally:

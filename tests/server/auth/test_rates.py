@@ -1,7 +1,7 @@
 """A name with limits, behind the store that transports get. The ledger's clock stands still until a test moves it."""
 
 import asyncio
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from math import inf
 from types import SimpleNamespace
 
@@ -322,23 +322,45 @@ async def test_a_change_wakes_the_long_polls_of_a_limited_name_one_in_each_turn(
     assert len(set(turns)) == 10
 
 
-async def test_only_the_watches_of_a_flooding_name_wait_to_begin(teams, monkeypatch):
-    """One that gives up meanwhile does not count."""
-    for name, value in (("HOLD_S", 3_600), ("FLOODING_TURN_S", 3_600), ("QUICK_REFUSALS", 0)):
+@asynccontextmanager
+async def flooding(store, monkeypatch):
+    """Keep refusals of this store held, and make its turns endless. It needs a limit on writes."""
+    await go_into_debt(store)
+    for name, value in (("HOLD_S", 3_600), ("FLOODING_TURN_S", 3_600), ("TURN_WAIT_S_MAX", 3_600)):
         monkeypatch.setattr(allowance, name, value)
-    await limit(teams, watches=1)
-    close = await teams.red.open_watch()
-    refused = asyncio.gather(*(teams.red.open_watch() for _ in range(9)), return_exceptions=True)
-    await put(teams.red)
-    close()
-    waiting = asyncio.ensure_future(teams.red.open_watch())
-    await teams.blue.open_watch()
-    await put(teams.red)
-    assert waiting.cancel()
-    assert refused.cancel()
-    await asyncio.gather(waiting, refused, return_exceptions=True)
-    monkeypatch.setattr(allowance, "FLOODING_TURN_S", 0)
-    await teams.red.open_watch()
+    refused = asyncio.gather(*(put(store) for _ in range(200)), return_exceptions=True)
+    while not store._metered.allowance.is_flooding:  # noqa: ASYNC110 - nothing announces it
+        await asyncio.sleep(0)
+    yield
+    refused.cancel()
+    await asyncio.gather(refused, return_exceptions=True)
+
+
+async def test_the_watches_of_a_flooding_name_wait_to_begin_but_not_for_long(teams, monkeypatch):
+    """Other names do not wait, and a watch that gives up meanwhile does not count."""
+    await limit(teams, watches=1, writes=1)
+    async with flooding(teams.red, monkeypatch):
+        waiting = asyncio.ensure_future(teams.red.open_watch())
+        await teams.blue.open_watch()
+        await teams.blue.propose(c.put(b"blue/a", b""))
+        assert waiting.cancel()
+        await asyncio.wait([waiting])
+        monkeypatch.setattr(allowance, "TURN_WAIT_S_MAX", 0)
+        await teams.red.open_watch()
+
+
+async def test_a_flooding_name_gets_as_many_watches_as_it_may_have(teams, monkeypatch):
+    """Those that wait for their turn at one worker do not take each other's room."""
+    other = Access(teams.store)
+    await other.start()
+    await limit(teams, watches=4, writes=1)
+    await other.door(names=True).enter(teams.tokens["red"]).open_watch()
+    async with flooding(teams.red, monkeypatch):
+        monkeypatch.setattr(allowance, "FLOODING_TURN_S", 0)
+        monkeypatch.setattr(allowance, "HOLD_S", 0)
+        opened = await asyncio.gather(*(teams.red.open_watch() for _ in range(4)), return_exceptions=True)
+    assert [getattr(each, "code", "") for each in opened] == [""] * 3 + ["too_many_watches"]
+    await other.close()
 
 
 async def test_watches_count_over_all_workers_until_they_or_their_worker_end(teams):

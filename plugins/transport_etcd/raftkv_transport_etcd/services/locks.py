@@ -69,7 +69,7 @@ class Locks:
             raise Refused("nobody campaigns for this name", code="nobody_elected")
         return self._leader(claims, revision)
 
-    async def observe(self, store: Store, call: Call[pb.LeaderRequest]) -> None:
+    async def observe(self, store: LimitedStore, call: Call[pb.LeaderRequest]) -> None:
         """Send the leader, and then each new leader and each value that a leader proclaims."""
         if not (requests := await call.receive()):
             raise InvalidRequest("the request is missing", code="malformed")
@@ -83,15 +83,19 @@ class Locks:
                 call.send(response.SerializeToString())
 
         send_leader(after)
-        async for page in store.watch(after, start=name + b"/", end=name + b"0", is_patient=False):
-            for revision, changes in groupby(page.changes, lambda change: change.revision):
-                for change in changes:
-                    if change.record is None:
-                        del claims[change.key]
-                    else:
-                        claims[change.key] = change.record
-                send_leader(revision)
-                await call.drained()
+        close = await store.open_watch()  # `watch` would make it take turns, as a long poll does
+        try:
+            async for page in store.follow(after, start=name + b"/", end=name + b"0", is_patient=False):
+                for revision, changes in groupby(page.changes, lambda change: change.revision):
+                    for change in changes:
+                        if change.record is None:
+                            del claims[change.key]
+                        else:
+                            claims[change.key] = change.record
+                    send_leader(revision)
+                    await call.drained()
+        finally:
+            close()
 
     def _leader(self, claims: dict[bytes, Record], revision: int) -> pb.LeaderResponse:
         key = min(claims, key=lambda key: claims[key].create_revision)
