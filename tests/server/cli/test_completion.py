@@ -112,6 +112,7 @@ def test_bash_completes_after_a_tab(tmp_path: Path) -> None:
         shell.wait_for('"data_dir": "')
 
 
+@pytest.mark.long
 @pytest.mark.needs("zsh")
 def test_zsh_completes_after_a_tab(tmp_path: Path) -> None:
     """zsh completes too; the first tab of a session only loads the completion."""
