@@ -220,12 +220,12 @@ def test_history_brings_a_folder_back(tab: Tab, store: Store) -> None:
 
 def test_a_team_finds_keys_by_the_name_of_its_folder(open_tab: Callable[[str], Tab], store: Store) -> None:
     """All that follows the folder in view is searched, although the team may read only a part of that folder."""
-    store.add_name("green", read=["teams/green/*"])
-    store.put("teams/green/plan", "x")
-    tab = open_tab(store.url).sign_in(store.tokens["green"])
-    tab.go("keys?search=green/pl")
+    store.add_name("amber", read=["teams/amber/*"])
+    store.put("teams/amber/plan", "x")
+    tab = open_tab(store.url).sign_in(store.tokens["amber"])
+    tab.go("keys?search=amber/pl")
     expect(tab.main.get_by_role("status")).to_have_text(re.compile("match"))
-    assert tab.main.locator("tbody a").all_text_contents() == ["teams/green/plan"]
+    assert tab.main.locator("tbody a").all_text_contents() == ["teams/amber/plan"]
     tab.go("keys?prefix=teams/&search=teams")
     tab.shows("No key matches")
 
