@@ -60,7 +60,9 @@ func (s *socket) Write(data []byte) (int, error) {
 
 func call(number, descriptor uintptr, data []byte) (int, syscall.Errno) {
 	for {
+		order()
 		done, _, errno := syscall.RawSyscall(number, descriptor, uintptr(unsafe.Pointer(&data[0])), uintptr(len(data)))
+		order()
 		if errno == 0 {
 			return int(done), 0
 		}
