@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final, Protocol
 
-from raftkv_core.errors import Compacted, Unavailable
+from raftkv_core.errors import Compacted, Unavailable, node_stopping
 from raftkv_core.values import Change, ChangesPage
 from raftkv_server.reads.pacing import Pacer
 from raftkv_server.reads.position import WatchPosition
@@ -53,7 +53,7 @@ LINGER_S: Final = 1.0
 """How long a range stays subscribed after its last watch, because a long poll is usually followed by another."""
 
 RETRY_INTERVAL_S: Final = 0.2
-"""Delay before reading storage again when it does not yet show the revision that the node announced."""
+"""Delay before reading storage again while the node restarts, or storage lacks the announced revision."""
 
 
 class ReadChanges(Protocol):
@@ -108,6 +108,7 @@ class Feed:
         self._asked: deque[tuple[list[KeyRange], list[asyncio.Future[int]]]] = deque()
         """Calls of `subscribe` without a confirmation, in order."""
         self._connections = 0
+        self._is_closed = False
         self._reported = 0
         """The node has reported all watched changes up to this revision."""
         self._delivered = RevisionNotifier(check=check)
@@ -129,11 +130,14 @@ class Feed:
     ) -> AsyncIterator[ChangesPage]:
         """Yield pages of changes, without end. This is the whole of a watch."""
         watch = self._join(after, (start, end), is_patient=is_patient)
+        connections = self._connections
         try:
             while True:
                 since = watch.since
                 if not watch.is_live:
-                    page = await self.changes(watch.after, start=start, end=end, limit=PAGE_CHANGES)
+                    if (page := await self._catch_up(watch, (start, end), connections, heartbeat_s)) is None:
+                        yield ChangesPage([], watch.after)
+                        continue
                 elif watch.pages:
                     page = self._take(watch)
                 else:
@@ -155,6 +159,24 @@ class Feed:
             raise
         finally:
             self._leave(watch, (start, end))
+
+    async def _catch_up(
+        self, watch: WatchPosition, wanted: KeyRange, connections: int, wait_s: float
+    ) -> ChangesPage | None:
+        """Read the watch's next page. A patient watch tries again while the node restarts, and gets None after
+        `wait_s`. `connections` is their number when the watch began."""
+        while True:
+            try:
+                return await self.changes(watch.after, start=wanted[0], end=wanted[1], limit=PAGE_CHANGES)
+            except Unavailable as error:
+                is_down = error.code == "node_away" or str(error) == str(node_stopping())
+                is_starting = error.code == "no_data" and connections != self._connections
+                if self._is_closed or not watch.is_patient or not (is_down or is_starting):
+                    raise
+            await asyncio.sleep(min(wait_s, RETRY_INTERVAL_S))
+            wait_s -= RETRY_INTERVAL_S
+            if wait_s <= 0:
+                return None
 
     async def progress(self) -> int:
         """Implement `Store.progress`."""
@@ -333,6 +355,7 @@ class Feed:
         self._delivered.fail(error)
 
     def close(self) -> None:
+        self._is_closed = True
         if self._reading is not None:
             self._reading.cancel()
 

@@ -7,6 +7,7 @@ import os
 import socket
 import stat
 from collections.abc import Callable, Coroutine
+from contextlib import aclosing
 from typing import Any
 
 import msgpack
@@ -22,6 +23,7 @@ from raftkv_core.errors import (
     Overloaded,
     StorageError,
     Unavailable,
+    node_stopping,
 )
 from raftkv_core.interfaces.consensus import Member
 from raftkv_core.values import Change, Record
@@ -511,6 +513,43 @@ def test_a_restart_of_the_node_is_survived(run: Run, start_node: Any, layout: La
                 seen += [change.key for change in (await watch.__anext__()).changes]
             await watch.aclose()
             await store.close()
+
+    run(work())
+
+
+@pytest.mark.parametrize("is_stopping", [True, False])
+def test_a_watch_that_is_catching_up_waits_for_the_node(
+    run: Run, start_node: Any, layout: Layout, eventually: Any, is_stopping: bool
+) -> None:
+    """It goes on when the node is back, whether its read met a node that was stopping or one that was gone."""
+
+    async def work() -> None:
+        async with start_node():
+            store = await worker.connect(layout.resolved_file)
+            await store.propose(commands.put(b"a", b"1"))
+            feed, failed = store._client.feed, []
+
+            async def fail(*_arguments: Any, **_options: Any) -> None:
+                failed.append(True)
+                raise node_stopping() if is_stopping else store._client.unavailable()
+
+            feed.changes = fail
+            watch = store.watch(0, heartbeat_s=3_600)
+            waiting = asyncio.ensure_future(anext(watch))
+            await eventually(lambda: waiting.done() or any(failed))
+            with pytest.raises(Unavailable):
+                await anext(store.watch(0, is_patient=False))
+            async with aclosing(store.watch(0, heartbeat_s=0.01)) as beating:
+                assert await anext(beating) == ([], 0)
+        feed.changes = store.changes
+        async with start_node():
+            await eventually(lambda: store._client.connected)
+            await store.propose(commands.put(b"b", b"2"))
+            assert (await waiting).changes[0].key == b"a"
+            await watch.aclose()
+            await store.close()
+        with pytest.raises(Unavailable):
+            await anext(store.watch(0))
 
     run(work())
 
