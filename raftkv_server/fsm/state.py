@@ -466,7 +466,8 @@ def _write_rows(txn: WriteTransaction, table: str, rows: Mapping[bytes, bytes | 
     has_deletes = None in rows.values()
     while part := [*islice(pending, WRITTEN_ROWS_MAX)]:
         deleted = [key for key, row in part if row is None] if has_deletes else []
-        txn.put_many(table, sorted([each for each in part if each[1] is not None] if deleted else part))
+        kept = [each for each in part if each[1] is not None] if deleted else part
+        txn.put_many(table, sorted(kept, key=itemgetter(0)))  # bytes compare faster than pairs
         txn.delete_many(table, deleted)
 
 

@@ -308,8 +308,9 @@ class LmdbWrite(_Scanned, WriteTransaction):
 
     def _delete(self, db: _Database | None, keys: list[bytes]) -> None:
         def delete() -> None:
+            txn = self._live()
             for key in keys:
-                self._live().delete(key, b"", db)
+                txn.delete(key, b"", db)
 
         self._write(delete)
 

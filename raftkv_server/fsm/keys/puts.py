@@ -49,6 +49,13 @@ POINTER_BYTES: Final = ROW_COST_BYTES + CHANGE_KEY.size + POINTER.size
 """Size of the row that points from the key's previous change to this one."""
 
 _hash: Final = xxhash.xxh3_64_intdigest
+# Python would create a bound method for each call on an imported name.
+_pack_length: Final = KEY_LENGTH.pack
+_pack_record: Final = RECORD_HEAD.pack
+_unpack_record: Final = RECORD_HEAD.unpack_from
+_pack_change: Final = CHANGE_HEAD.pack
+_pack_change_key: Final = CHANGE_KEY.pack
+_pack_pointer: Final = POINTER.pack
 
 
 def apply_put_run(  # noqa: PLR0917 - a single call for a run
@@ -123,38 +130,40 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
     pending_bytes = 0
     for revision, (key, value, tag) in enumerate(puts, state.revision + 1):
         tkey = KEY_PREFIX + key
-        hashed = KEY_LENGTH.pack(len(key)) + key
+        hashed = _pack_length(len(key)) + key
         old = buffer.get("kv", tkey)
         if admit is not None and not admit(key, old, len(value)):
             break
         mark, tail = (HAS_ATTRIBUTES, tag + value) if tag else (0, value)
         if old is None:
             flags, changed = 0, key
-            row = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0) + tail
+            row = _pack_record(FORMAT, mark, revision, revision, 1, 0, 0) + tail
             created.append(tkey)
             mod, sub = remove_tombstone(buffer, tkey, state.compacted)
             state.keys += 1
             state.live_bytes += len(tkey) + len(row)
         else:
             flags, changed = HAS_PREIMAGE, key + old
-            _form, _flags, create, mod, version, lease, sub = RECORD_HEAD.unpack_from(old)
-            row = RECORD_HEAD.pack(FORMAT, mark, create, revision, version + 1, 0, 0) + tail
+            _form, _flags, create, mod, version, lease, sub = _unpack_record(old)
+            row = _pack_record(FORMAT, mark, create, revision, version + 1, 0, 0) + tail
             state.kv_digest -= _hash(hashed + old)
             state.live_bytes += len(row) - len(old)
             if lease:
                 leases.detach(lease, key)
         state.kv_digest = (state.kv_digest + _hash(hashed + row)) & DIGEST_MASK
         kv[tkey] = row
-        change = CHANGE_HEAD.pack(FORMAT, flags, CHANGE_PUT, len(key), mod, sub, state.history_total) + changed
-        changes[CHANGE_KEY.pack(revision, 0)] = change
+        change = _pack_change(FORMAT, flags, CHANGE_PUT, len(key), mod, sub, state.history_total) + changed
+        changes[_pack_change_key(revision, 0)] = change
         if mod > state.compacted:
-            following[CHANGE_KEY.pack(mod, sub)] = POINTER.pack(FORMAT, 0, revision, 0)
+            following[_pack_change_key(mod, sub)] = _pack_pointer(FORMAT, 0, revision, 0)
             pending_bytes += POINTER_BYTES
         state.history_total += CHANGE_OVERHEAD + len(change)
         pending_bytes += _FIXED_BYTES + len(tkey) + len(row) + len(change)
         state.revision = revision
-        if revision - history_revisions > state.compacted or state.history_total - bound.floor > history_bytes:
+        if state.history_total - bound.floor > history_bytes:
             state.compacted = bound.compacted(state, settings)
+        elif revision - history_revisions > state.compacted:
+            state.compacted = revision - history_revisions
     buffer.layer_for(created).pending_bytes += pending_bytes
 
 

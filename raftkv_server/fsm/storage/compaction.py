@@ -40,6 +40,9 @@ twice as many as it wrote, so that trimming keeps up with writing."""
 _HEAD_BYTES: Final = 2 * LONG_KEY_BYTES_MAX
 """More than a change takes before the record that it replaced."""
 
+_OP_PLACE: Final = 2
+"""Where `CHANGE_HEAD` has the operation."""
+
 _STUB: Final = (1 << 64) - 1
 """Takes the place of `total_before` in a stub."""
 
@@ -122,6 +125,8 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
     stubs: list[tuple[bytes, bytes]] = []
     tombstones: list[bytes] = []
     for key, row in rows:
+        if key < kept and row[_OP_PLACE] != CHANGE_DELETE:  # nearly all
+            continue
         change = decode_change(row)
         if key >= kept:
             stubs.append((key, encode_change(change.op, change.key, NO_CHANGE, _STUB, None)))
