@@ -14,6 +14,7 @@ import argparse
 import asyncio
 import gc
 import secrets
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -68,19 +69,20 @@ async def put_steadily(url: str, token: str, seconds: float) -> list[float]:
         return await asyncio.gather(*puts)
 
 
-def percentile(times: list[float], part: float) -> float:
-    return sorted(times)[int(part * len(times))]
+def percentile(rounds: list[list[float]], part: float) -> float:
+    """Return that of the median round. Otherwise one stall of the disk in a quiet round would excuse any flood."""
+    return statistics.median(sorted(times)[int(part * len(times))] for times in rounds)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--seconds", type=float, default=5, help="duration of each measurement")
     arguments = parser.parse_args()
     print(this_python(), flush=True)
     need("wrk")
     gc.disable()  # a collection in this process would count as 30 ms of the node's
-    times: dict[str, list[float]] = {"quiet": [], "flood with limits": [], "flood without limits": []}
+    times: dict[str, list[list[float]]] = {"quiet": [], "flood with limits": [], "flood without limits": []}
     got: dict[str, Any] = {}
     cores: dict[str, float] = {}
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
@@ -95,7 +97,7 @@ def main() -> None:
 
         def measure(what: str) -> None:
             began, before_us = time.monotonic(), cpu_us(node)
-            times[what] += asyncio.run(put_steadily(url, blue, arguments.seconds))
+            times[what].append(asyncio.run(put_steadily(url, blue, arguments.seconds)))
             cores[what] = (cpu_us(node) - before_us) / 1e6 / (time.monotonic() - began)
             with CliClient(url, admin, None) as db:
                 callers = db.ask("GET", "/v1/top", read=document)["callers"]
@@ -117,6 +119,7 @@ def main() -> None:
     for what, each in times.items():
         p99 = percentile(each, 0.99)
         print(f"{what}: blue's p50 {percentile(each, 0.5):.1f} ms, p99 {p99:.1f} ms ({p99 / quiet:.2f} of quiet)")
+        print("  p99 of each round:", *(f"{percentile([one], 0.99):.1f}" for one in each))
         print(f"  the node used {cores[what]:.2f} cores in the last round")
         if what != "quiet":
             kinds = ("writes", "write_bytes", "reads", "refusals", "watches", "leases")
