@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from importlib import import_module, metadata
 from inspect import iscoroutinefunction
 from pathlib import Path
@@ -117,15 +117,18 @@ def installed_entry_points() -> list[PluginEntryPoint]:
     """
     found = []
     entry_points = metadata.entry_points()
+
+    @cache  # each access would parse the whole README again
+    def metadata_of(distribution: metadata.Distribution | None) -> Any:
+        return {"Name": "unknown", "Version": ""} if distribution is None else distribution.metadata
+
     for group in sorted(entry_points.groups):
         match = _GROUP.fullmatch(group)
         if not match:
             continue
-        points = sorted(
-            entry_points.select(group=group), key=lambda each: each.dist is not None and each.dist.name == CORE
-        )
+        points = sorted(entry_points.select(group=group), key=lambda each: metadata_of(each.dist)["Name"] == CORE)
         for point in {(each.name, each.value): each for each in points}.values():
-            about = point.dist.metadata if point.dist is not None else {"Name": "unknown", "Version": ""}
+            about = metadata_of(point.dist)
             found.append(
                 PluginEntryPoint(
                     name=point.name,
