@@ -467,6 +467,10 @@ class Consensus(ABC):
         """Optional. Keep entries that `trim` would drop but other members need, within `budget`, and drop them once
         nobody does. Called about once a second, between `start` and `stop`."""
 
+    def set_watched(self, is_watched: bool) -> None:  # noqa: B027
+        """Optional. Learn whether a watch, a lock or a read here waits for the writes of other nodes; at first none
+        does. While none does, a follower may gather entries for some milliseconds. May be called at any time."""
+
     def _no_membership(self) -> None:
         raise InvalidRequest(
             f"{type(self).__name__} cannot change members; use a consensus engine with the capability membership",

@@ -237,9 +237,10 @@ class Assembly:
             snapshot_file=snapshot_file,
         )
         self.notifier = RevisionNotifier(
-            machine.revision, on_watched=self.committer.watch, on_awaited=self.committer.show
+            machine.revision, on_watched=self._on_watched, on_awaited=self.committer.show
         )
         self.watched = WatchRegistry(machine.revision, lambda: machine.revision, self.committer.commit_soon)
+        self.watched.on_ranges = self._tell_engine_of_watches
         self.committer.on_visible = self._on_visible
         self.committer.on_durable = self._on_durable
         self.proposer = Proposer(
@@ -610,6 +611,13 @@ class Assembly:
         machine = self.machine
         term = max(self.node_machine.role[1], machine.applied.term)
         self.server.publish_standing(Standing(term, machine.history_id, machine.visible_compacted))
+
+    def _on_watched(self, is_watched: bool) -> None:
+        self.committer.watch(is_watched)
+        self._tell_engine_of_watches()
+
+    def _tell_engine_of_watches(self) -> None:
+        self.engine.set_watched(self.notifier.watched or bool(self.watched.ranges))
 
     def _on_visible(self) -> None:
         self._publish_standing()

@@ -14,6 +14,7 @@ import grpc
 
 from raftkv_consensus_sidecar_grpc.configuration import PROTOCOL
 from raftkv_consensus_sidecar_grpc.first_version import Tokens, propose
+from raftkv_consensus_sidecar_grpc.gathering import Gathering
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.generated.consensus_pb2_grpc import (
     StateMachineServicer,
@@ -56,6 +57,7 @@ class Boundary(StateMachineServicer):
         """None while the node starts, and after it has stopped."""
         self._server: grpc.aio.Server | None = None
         self._applying = asyncio.Lock()
+        self.gathering = Gathering()
         self._installing: asyncio.Future[Position] | None = None
         self.session_id = ""
         """Session of the current sidecar; calls from earlier ones are refused."""
@@ -112,8 +114,11 @@ class Boundary(StateMachineServicer):
         machine = self.machine
         if machine is None:
             raise CallFailed(STARTING, grpc.StatusCode.UNAVAILABLE)
-        entries = entries_of(pb.ApplyEntriesRequest.FromString(message).entries)
-        return await self._do(machine, lambda machine: self._apply(machine, entries))
+        request = pb.ApplyEntriesRequest.FromString(message)
+        state = await self._do(machine, lambda machine: self._apply(machine, entries_of(request.entries)))
+        if request.is_all:
+            await self.gathering.pause_after(state.applied.index)
+        return state
 
     async def MakeDurable(self, request: pb.MakeDurableRequest, context: Context) -> pb.NodeState:
         async def make(machine: Machine) -> pb.NodeState:

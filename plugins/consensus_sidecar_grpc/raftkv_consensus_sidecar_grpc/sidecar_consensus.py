@@ -10,6 +10,7 @@ Modules:
     frames.py             the socket for calls made with every batch
     supervisor.py         restarts of the sidecar
     boundary.py           the calls that the node serves; also snapshot_chunks.py, first_version.py
+    gathering.py          larger batches for a follower without clients
     proposals.py          entries on their way to the leader
     trial.py              what a new sidecar would make of the present files
     translate.py          conversion between messages and the core's types
@@ -84,6 +85,8 @@ class SidecarConsensus(Consensus):
     def __init__(self, context: ConsensusContext, settings: SidecarSettings) -> None:
         self.context = context
         self.boundary = Boundary(context, self._applied, settings.token_file)
+        self._gathering = self.boundary.gathering
+        self._is_watched = False
         self.proposals = Proposals(context, self._serving)
         self.supervisor = Supervisor(context, settings, self.boundary, watch=self._watch, lost=self._lost)
         self._known = pb.Status(role=pb.ROLE_STARTING)
@@ -239,6 +242,7 @@ class SidecarConsensus(Consensus):
         reported = (role_of(known.role) or "starting", known.term, self._leader())
         if reported != self._reported and self.boundary.machine is not None:
             self._reported = reported
+            self._allow_gathering()
             self.boundary.machine.on_role(*reported)
 
     def _leader(self) -> str | None:
@@ -254,7 +258,10 @@ class SidecarConsensus(Consensus):
     # ---------------------------------------------------------------- requests
 
     async def submit(self, entry: bytes, timeout_s: float) -> Position | None:
-        return await self.proposals.submit(entry, timeout_s)
+        with self._gathering:
+            position = await self.proposals.submit(entry, timeout_s)
+            self._gathering.hurry_to(position.index)
+        return position
 
     async def read_index(self, level: Level, timeout_s: float) -> int:
         if level != "linearizable":
@@ -262,12 +269,22 @@ class SidecarConsensus(Consensus):
         session = self._serving()
         request = pb.ReadIndexRequest(timeout_ms=timeout_ms(timeout_s))
         try:
-            answer = await session.send(pb.FRAME_READ_INDEX, request, pb.ReadIndexResponse, timeout_s)
+            with self._gathering:
+                answer = await session.send(pb.FRAME_READ_INDEX, request, pb.ReadIndexResponse, timeout_s)
+                self._gathering.hurry_to(answer.index)
         except CallFailed as error:
             raise Unavailable(f"{error}; retry") from error
         if not answer.index:
             raise Unavailable(f"{answer.reason}; retry")
         return int(answer.index)
+
+    def set_watched(self, is_watched: bool) -> None:
+        self._is_watched = is_watched
+        self._allow_gathering()
+
+    def _allow_gathering(self) -> None:
+        follows = self._known.role == pb.ROLE_FOLLOWER and bool(self._known.leader)
+        self._gathering.allow(follows and not self._is_watched)
 
     # ---------------------------------------------------------------- status
 
@@ -358,7 +375,8 @@ class SidecarConsensus(Consensus):
         session = self._serving()
         request.timeout_ms = timeout_ms(timeout_s)
         try:
-            answer: pb.ChangeResponse = await session.ask(session.stub.Change, request, timeout_s)
+            with self._gathering:
+                answer: pb.ChangeResponse = await session.ask(session.stub.Change, request, timeout_s)
         except CallFailed as error:
             if error.refused:
                 raise Unavailable(str(error)) from error

@@ -87,6 +87,8 @@ class WatchRegistry:
         self._index = Ranges()
         self._subscribers: dict[Watcher, _Subscriber] = {}
         self._report_timer: asyncio.TimerHandle | None = None
+        self.on_ranges: Callable[[], None] = lambda: None
+        """Called when `ranges` may have got its first range, or lost its last."""
         self.floor = 0
         """Stale reads must see this revision, because clients may know of it."""
         self.on_floor: Callable[[int], None] = lambda _floor: None
@@ -125,6 +127,7 @@ class WatchRegistry:
             watched.watchers[watcher] = subscriber
             subscriber.ranges[wanted] = None
             subscriber.due.add(RevisionSpan(wanted, self._shown, watched.last))  # these changes were not noted for it
+        self.on_ranges()
         if wants_progress:
             subscriber.awaited = applied
         if applied > self._shown and (begin or wants_progress):
@@ -141,6 +144,7 @@ class WatchRegistry:
             self._remove(watcher, subscriber.ranges.popitem()[0])
         if subscriber.ranges:
             asyncio.get_running_loop().call_soon(self._remove_in_steps, watcher, subscriber)
+        self.on_ranges()
 
     def _remove(self, watcher: Watcher, wanted: KeyRange) -> None:
         watchers = self.ranges[wanted].watchers

@@ -554,6 +554,25 @@ def test_a_watch_that_is_catching_up_waits_for_the_node(
     run(work())
 
 
+@pytest.mark.parametrize("waiter", ["watch", "read"])
+def test_the_engine_learns_who_waits_for_other_nodes(run: Run, connected: Any, eventually: Any, waiter: str) -> None:
+    """So a follower delays neither a watch nor a read of a coming revision."""
+
+    async def work() -> None:
+        async with connected() as (node, store):
+            told = [False]
+            node.parts.engine.set_watched = told.append
+            revision = (await store.propose(commands.put(b"a", b"1"))).revision
+            waiting = asyncio.ensure_future(
+                anext(store.watch(revision)) if waiter == "watch" else store.get(b"a", min_revision=revision + 1)
+            )
+            await eventually(lambda: told[-1])
+            waiting.cancel()
+            await eventually(lambda: not told[-1])
+
+    run(work())
+
+
 def test_a_worker_starts_before_its_node(
     run: Run, start_node: Any, layout: Layout, monkeypatch: Any, eventually: Any
 ) -> None:

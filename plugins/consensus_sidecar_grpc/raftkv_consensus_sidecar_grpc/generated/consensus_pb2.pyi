@@ -409,12 +409,14 @@ class HandshakeRequest(_message.Message):
     def __init__(self, protocol: _Optional[int] = ...) -> None: ...
 
 class ApplyEntriesRequest(_message.Message):
-    __slots__ = ("prev_index", "entries")
+    __slots__ = ("prev_index", "entries", "is_all")
     PREV_INDEX_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    IS_ALL_FIELD_NUMBER: _ClassVar[int]
     prev_index: int
     entries: _containers.RepeatedCompositeFieldContainer[Entry]
-    def __init__(self, prev_index: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ...) -> None: ...
+    is_all: bool
+    def __init__(self, prev_index: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., is_all: bool = ...) -> None: ...
 
 class MakeDurableRequest(_message.Message):
     __slots__ = ("index",)

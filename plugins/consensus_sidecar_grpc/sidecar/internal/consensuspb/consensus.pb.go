@@ -2548,6 +2548,7 @@ type ApplyEntriesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	PrevIndex     uint64                 `protobuf:"varint,1,opt,name=prev_index,json=prevIndex,proto3" json:"prev_index,omitempty"` // index before the first entry: always entries[0].index - 1
 	Entries       []*Entry               `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`                       // at least one, without gaps
+	IsAll         bool                   `protobuf:"varint,3,opt,name=is_all,json=isAll,proto3" json:"is_all,omitempty"`             // nothing further is committed, so the node may answer a moment late to get a larger batch next
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2594,6 +2595,13 @@ func (x *ApplyEntriesRequest) GetEntries() []*Entry {
 		return x.Entries
 	}
 	return nil
+}
+
+func (x *ApplyEntriesRequest) GetIsAll() bool {
+	if x != nil {
+		return x.IsAll
+	}
+	return false
 }
 
 type MakeDurableRequest struct {
@@ -3053,11 +3061,12 @@ const file_consensus_proto_rawDesc = "" +
 	"\vfirst_index\x18\x01 \x01(\x04R\n" +
 	"firstIndex\".\n" +
 	"\x10HandshakeRequest\x12\x1a\n" +
-	"\bprotocol\x18\x01 \x01(\rR\bprotocol\"`\n" +
+	"\bprotocol\x18\x01 \x01(\rR\bprotocol\"w\n" +
 	"\x13ApplyEntriesRequest\x12\x1d\n" +
 	"\n" +
 	"prev_index\x18\x01 \x01(\x04R\tprevIndex\x12*\n" +
-	"\aentries\x18\x02 \x03(\v2\x10.consensus.EntryR\aentries\"*\n" +
+	"\aentries\x18\x02 \x03(\v2\x10.consensus.EntryR\aentries\x12\x15\n" +
+	"\x06is_all\x18\x03 \x01(\bR\x05isAll\"*\n" +
 	"\x12MakeDurableRequest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\"\x11\n" +
 	"\x0fSnapshotRequest\"e\n" +

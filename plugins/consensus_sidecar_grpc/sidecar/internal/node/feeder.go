@@ -159,13 +159,14 @@ func (f *Feeder) advance(ctx context.Context, index uint64) error {
 	if err != nil {
 		return err
 	}
-	began := time.Now()
-	answer, err := f.machine.ApplyEntries(ctx, &pb.ApplyEntriesRequest{PrevIndex: run[0].Index - 1, Entries: run})
+	began, sent := time.Now(), run[len(run)-1]
+	answer, err := f.machine.ApplyEntries(ctx, &pb.ApplyEntriesRequest{
+		PrevIndex: run[0].Index - 1, Entries: run, IsAll: sent.Index >= max(index, f.committed.Load()),
+	})
 	if err != nil {
 		return err
 	}
 	f.count(time.Since(began))
-	sent := run[len(run)-1]
 	if answer.GetApplied().GetIndex() != sent.Index || answer.GetApplied().GetTerm() != sent.Term {
 		f.logger.Warn("the node stands elsewhere than where it was put", "sent", sent.Index,
 			"applied", answer.GetApplied().GetIndex())

@@ -203,6 +203,7 @@ type told struct {
 	target  raft.ServerAddress
 	said    raft.AppendEntriesRequest // without entries: how far its log matches the leader's, and the commit index within that
 	at      time.Time
+	beatAt  time.Time // when it last answered a heartbeat
 	telling bool
 }
 
@@ -265,7 +266,7 @@ func (t *Transport) tell(id raft.ServerID, member *told) {
 }
 
 // isKnown reports whether a message contains nothing new and the last one is recent. Raft sends one after each
-// commit_timeout_ms, even if nothing was committed.
+// commit_timeout_ms, even if nothing was committed. While heartbeats keep the leader's lease, it is seldom needed.
 func (t *Transport) isKnown(id raft.ServerID, request *raft.AppendEntriesRequest) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -273,8 +274,12 @@ func (t *Transport) isKnown(id raft.ServerID, request *raft.AppendEntriesRequest
 	return member != nil && len(request.Entries) == 0 && request.Term == member.said.Term &&
 		request.PrevLogEntry == member.said.PrevLogEntry &&
 		min(request.LeaderCommitIndex, request.PrevLogEntry) <= member.said.LeaderCommitIndex &&
-		time.Since(member.at) < t.Patience
+		(time.Since(member.at) < t.Patience ||
+			time.Since(member.at) < repeatEvery && time.Since(member.beatAt) < 2*t.Patience)
 }
+
+// repeatEvery limits how long a member that restarted unnoticed lacks the commit index.
+const repeatEvery = time.Second
 
 // messageBytes limits the entries in one message, except for a single larger one. The receiver holds a whole message
 // in memory, and stores none of it if the connection breaks.
@@ -390,6 +395,11 @@ func isHeartbeat(request *raft.AppendEntriesRequest) bool {
 func (t *Transport) note(id raft.ServerID, answered bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if member := t.told[id]; member != nil && answered {
+		member.beatAt = time.Now()
+	} else if member != nil {
+		member.at = time.Time{}
+	}
 	back := t.absent[id]
 	switch {
 	case answered && back != nil:
