@@ -58,6 +58,7 @@ def backup(old: Deployment, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return file
 
 
+@pytest.mark.long
 def test_a_backup_can_go_to_standard_output(old: Deployment, tmp_path: Path) -> None:
     """Standard output has only the backup. Messages go to standard error, without progress unless it is
     a terminal."""

@@ -69,6 +69,7 @@ def test_management_port(node: Deployment) -> None:
     assert node.request("GET", "/v1/kv/x", port=port).status == 404
 
 
+@pytest.mark.long
 def test_every_byte_is_a_key_of_its_own(node: Deployment) -> None:
     """256 one-byte keys, percent-encoded or raw where HTTP allows it, stay distinct through LMDB and back."""
     for byte in range(256):

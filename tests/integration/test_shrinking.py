@@ -35,6 +35,7 @@ def contents(node: Deployment) -> bytes:
         return b"".join(SnapshotSource(txn).chunks())
 
 
+@pytest.mark.long
 def test_shrink_gives_the_space_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It refuses a missing directory, a running node and a full disk. Data and history stay."""
     node = Deployment(tmp_path, storage="lmdb")

@@ -211,6 +211,7 @@ def test_environments_are_accepted_as_they_stand() -> None:
             load_config(None, environ={**environment("node1"), key: "false"}, options={}, registry=registry)
 
 
+@pytest.mark.long
 def test_no_node_starts_without_the_secret(containers: Containers) -> None:
     """A node that is started on its own names the missing file."""
     done = containers.run("node1")

@@ -49,6 +49,7 @@ def _commit_s(storage: MemoryStorage, rows: int) -> float:
     return min(took)
 
 
+@pytest.mark.long
 def test_a_commit_costs_its_own_rows(storage: MemoryStorage) -> None:
     """A commit costs about the same with a hundred times the rows, even while a backup holds a snapshot."""
     fill(storage, {"kv": {b"%08d" % number: b"v" for number in range(2_000)}})

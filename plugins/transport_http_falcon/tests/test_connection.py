@@ -471,6 +471,7 @@ class TestConnections:
         assert [status for status, _, _ in answers(served.raw(put % b"a" + put % b"b"))] == [204]
         assert len(served.store.commands) == 1
 
+    @pytest.mark.long
     def test_a_slow_reader_gets_everything(self, served: Any) -> None:
         """This holds even if the connection closes after the answer."""
         served.request("PUT", "/v1/kv/a", b"v" * 300_000)

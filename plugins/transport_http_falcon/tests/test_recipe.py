@@ -55,6 +55,7 @@ def test_a_store_that_is_down_is_no_other_machine(script: Path) -> None:
     assert b"never" not in said
 
 
+@pytest.mark.long
 def test_a_lost_lock_ends_the_job(served: Any, script: Path, tmp_path: Path) -> None:
     """All processes of the job end, and the script fails, whatever the job's exit code."""
     begun = tmp_path / "begun"

@@ -198,6 +198,7 @@ def test_older_revisions_and_levels(run: Run) -> None:
     assert run("get", "a", "--level", "wishful").returncode == ExitCode.CONFIGURATION
 
 
+@pytest.mark.long
 def test_ls_shows_everything(run: Run, served: Any) -> None:
     """Keys come in order, across pages, as of one revision, with a prefix and a limit."""
     served.call(lambda: served.store.set_up(**{f"k{number:04}": b"v" for number in range(2_100)}, other=b"x"))
@@ -245,6 +246,7 @@ def test_what_other_stores_call_a_command(run: Run) -> None:
         )
 
 
+@pytest.mark.long
 def test_many_keys_are_removed(run: Run, served: Any) -> None:
     """`--prefix` and `--all` remove any number of keys, but an empty variable removes nothing."""
     served.call(lambda: served.store.set_up(**{f"k{number:04}": b"v" for number in range(2_100)}, other=b"x"))

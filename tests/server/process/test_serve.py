@@ -281,6 +281,7 @@ def test_a_missing_file_of_who_joins_is_told_before_anything_is_written(serve: S
     assert said_here("config", "check", serve.file).returncode == 0
 
 
+@pytest.mark.long
 def test_a_missing_file_is_told_before_anything_is_written(serve: Serve) -> None:
     """The error names the key and the remedy, and `config check` reports the same."""
     serve.write(more="[cluster]\nsecret_file = 'none'\n")

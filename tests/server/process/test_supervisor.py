@@ -299,6 +299,7 @@ def test_a_dead_node_is_replaced_while_transports_go_on(fakes: Fakes) -> None:
     assert fakes.notes("term") == []
 
 
+@pytest.mark.long
 def test_restarts_come_later_each_time_until_the_node_is_ready(fakes: Fakes) -> None:
     """A node that never gets ready is restarted less and less often; one that was ready is restarted at once."""
     supervised = fakes.start("good", timeouts=Timeouts(restart_first=1.0, restart_max=4.0))
@@ -609,6 +610,7 @@ def test_a_killed_supervisor_leaves_nobody(fakes: Fakes, main: Callable[..., sub
     assert alive == []
 
 
+@pytest.mark.long
 def test_a_killed_node_is_replaced_for_real(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
     """With its real clock the supervisor restarts a node within a moment, again and again."""
     process = main("good", "good")

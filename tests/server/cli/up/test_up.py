@@ -130,6 +130,7 @@ def test_a_dead_node_is_shown_as_down(up: Callable[..., Up]) -> None:
 
 
 @pytest.mark.usefixtures("core_alone")
+@pytest.mark.long
 def test_restart_brings_a_dead_node_back(up: Callable[..., Up]) -> None:
     """With --restart a killed node is ready again, as another process."""
     running = up("--storage", "memory", "--restart")
