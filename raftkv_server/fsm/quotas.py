@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import sys
 from array import array
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import compress, count
 from operator import ge
@@ -64,24 +64,26 @@ class Quotas:
         self._index()
 
     def _index(self) -> None:
-        """Derive the tables that find the quotas of a key."""
+        """Derive the tables that find the quotas of a key in one search, however they nest."""
         self.prefixes = sorted(self._definitions)
         self.uncounted: dict[int, bytes] = {}
         """The first key that each new quota has yet to count, by its first place."""
         self._most = array("q", (_ENDLESS,)) * len(self._used)
         self._warning = self._most[:]
-        self._places: dict[bytes, tuple[int, ...]] = {}
-        """By prefix, the first places of its quota and of those around it, outermost first."""
-        self._heads = [slice(length) for length in sorted({*map(len, self.prefixes)}, reverse=True)]
-        """The parts of a key that may be a prefix, longest first. A binary search would miss the processor's caches
-        at nearly every step."""
-        around: list[bytes] = []
-        for number, prefix in enumerate(self.prefixes):
-            while around and not prefix.startswith(around[-1]):
-                around.pop()
-            self._places[prefix] = (*(self._places[around[-1]] if around else ()), 2 * number)
-            around.append(prefix)
-            self._enforce(2 * number, self._definitions[prefix])
+        self._bounds: list[bytes] = []
+        self._places: list[tuple[int, ...]] = [()]
+        """The first places of the quotas between two bounds, outermost first."""
+        ends: list[bytes | None] = []
+        for number, prefix in enumerate((*self.prefixes, None)):
+            while ends and (end := ends[-1]) is not None and (prefix is None or end <= prefix):
+                ends.pop()
+                self._bounds.append(end)
+                self._places.append(self._places[-1][:-1])
+            if prefix is not None:
+                ends.append(above_prefix(prefix))
+                self._bounds.append(prefix)
+                self._places.append((*self._places[-1], 2 * number))
+                self._enforce(2 * number, self._definitions[prefix])
 
     def _enforce(self, first: int, definition: _Definition) -> None:
         if definition.uncounted is not None:
@@ -103,14 +105,7 @@ class Quotas:
             keys, size = 0, value_bytes - len(old) + (value_start(old) if old[1] else _RECORD_HEAD_BYTES)
             if not size:
                 return True
-        places: Sequence[int] | None
-        for head in self._heads:
-            if places := self._places.get(key[head]):
-                break
-        else:
-            return True
-        if self.uncounted:
-            places = self._counting(key)
+        places = self._counting(key) if self.uncounted else self._places[bisect_right(self._bounds, key)]
         used = self._used
         if size > 0:  # as with every new key
             most = self._most
@@ -134,10 +129,10 @@ class Quotas:
 
     def _counting(self, key: bytes) -> Sequence[int]:
         """Return the first places of the quotas that count the key by now."""
-        for head in self._heads:
-            if places := self._places.get(key[head]):
-                return [place for place in places if place not in self.uncounted or key < self.uncounted[place]]
-        return ()
+        places, uncounted = self._places[bisect_right(self._bounds, key)], self.uncounted
+        return (
+            [place for place in places if place not in uncounted or key < uncounted[place]] if uncounted else places
+        )
 
     def settle(self) -> None:
         """Count the changes of the current command. Raises CommandRefused if together they grow beyond a limit."""
