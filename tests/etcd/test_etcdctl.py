@@ -118,10 +118,9 @@ def test_a_watch_starts_in_the_past_and_goes_on(etcdctl: Etcdctl) -> None:
         etcdctl.nodes[2].served("DELETE", "/v1/kv/watched/a")
         assert lines(watch, 2) == ["DELETE", "watched/a"]
     assert etcdctl("compaction", str(revision + 1)) == f"compacted revision {revision + 1}\n"
+    one = etcdctl.at(etcdctl.nodes[2].url)  # a node may serve the watch until a read there has seen the compaction
     for command in ("get", "watch"):
-        assert "required revision has been compacted" in etcdctl(
-            command, "watched/a", f"--rev={revision}", fails=True
-        )
+        assert "required revision has been compacted" in one(command, "watched/a", f"--rev={revision}", fails=True)
 
 
 def test_keys_end_with_their_lease(etcdctl: Etcdctl) -> None:

@@ -7,6 +7,7 @@ nothing about it. With LOOP_TURNS_FILE, the processes also measure their event l
 import os
 import signal
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -32,21 +33,17 @@ def no_sync() -> None:
     The sidecar has its own log: see no_sync.go. Storage skips its syncs too, or a power loss would lose only the last
     few writes, and sometimes none.
     """
-    from raftkv_storage_lmdb import database
+    import lmdb
 
     from raftkv_server.wal import disk
 
     write = disk._RealFile.write
-    open_environment = database.open_environment
 
     def planted(self: Any, offset: int, data: Any, *, sync: bool) -> None:
         write(self, offset, data, sync=sync and offset == 0)
 
-    def opened(folder: Any, settings: Any, *, readonly: bool = False, sync: bool = True) -> Any:
-        return open_environment(folder, settings, readonly=readonly, sync=False)
-
     disk._RealFile.write = planted  # type: ignore[method-assign]
-    database.open_environment = opened
+    lmdb.open = partial(lmdb.open, sync=False)
 
 
 def same_disk() -> None:
@@ -88,16 +85,12 @@ def half_an_entry() -> None:
 
 def trimmed_too_far() -> None:
     """Storage syncs nothing, but its data counts as durable, so the log is trimmed too far."""
-    from raftkv_storage_lmdb import database
+    import lmdb
 
     from raftkv_server.fsm.state import StateMachine
     from raftkv_server.node import assembly
 
-    open_environment = database.open_environment
     write, end = StateMachine.write_commit, StateMachine.end_commit
-
-    def opened(folder: Any, settings: Any, *, readonly: bool = False, sync: bool = True) -> Any:
-        return open_environment(folder, settings, readonly=readonly, sync=False)
 
     def unsynced(self: StateMachine, layer: Any, *, sync: bool) -> None:
         write(self, layer, sync=False)
@@ -105,7 +98,7 @@ def trimmed_too_far() -> None:
     def planted(self: StateMachine, layer: Any, *, synced: bool) -> None:
         end(self, layer, synced=True)
 
-    database.open_environment = opened
+    lmdb.open = partial(lmdb.open, sync=False)
     StateMachine.write_commit = unsynced  # type: ignore[method-assign]
     StateMachine.end_commit = planted  # type: ignore[method-assign]
     assembly.TRIM_EVERY_ENTRIES = 1  # type: ignore[misc]
