@@ -6,6 +6,7 @@ One node with LMDB serves both, as each node counts for itself.
 wait for `Retry-After`: small puts, large values, lists, watches, claims and keep-alives. Quiet and limited rounds
 take turns, so that other load on the machine meets both alike. The flood without limits comes last, as its backlog
 would spoil later rounds. The exit status is 1 if the limited flood more than doubles blue's 99th percentile.
+Every flooded put counts, but only the median quiet round: one stall of the disk there would excuse any flood.
 """
 
 from __future__ import annotations
@@ -70,8 +71,8 @@ async def put_steadily(url: str, token: str, seconds: float) -> list[float]:
 
 
 def percentile(rounds: list[list[float]], part: float) -> float:
-    """Return that of the median round. Otherwise one stall of the disk in a quiet round would excuse any flood."""
-    return statistics.median(sorted(times)[int(part * len(times))] for times in rounds)
+    times = sorted(each for one in rounds for each in one)
+    return times[int(part * len(times))]
 
 
 def main() -> None:
@@ -115,7 +116,7 @@ def main() -> None:
         token("limit", "red", *(f"{each.partition('=')[0]}=none" for each in LIMITS))
         with flood(url, red, lease):
             measure("flood without limits")
-    quiet = percentile(times["quiet"], 0.99)
+    quiet = statistics.median(percentile([one], 0.99) for one in times["quiet"])
     for what, each in times.items():
         p99 = percentile(each, 0.99)
         print(f"{what}: blue's p50 {percentile(each, 0.5):.1f} ms, p99 {p99:.1f} ms ({p99 / quiet:.2f} of quiet)")
