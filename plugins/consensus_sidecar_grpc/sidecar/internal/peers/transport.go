@@ -174,7 +174,7 @@ func (t *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 	}
 	if isHeartbeat(request) {
 		err := t.NetworkTransport.AppendEntries(id, target, request, answer)
-		t.note(id, err == nil)
+		t.note(id, err == nil, err == nil && answer.Success)
 		return err
 	}
 	if t.isKnown(id, request) {
@@ -203,7 +203,7 @@ type told struct {
 	target  raft.ServerAddress
 	said    raft.AppendEntriesRequest // without entries: how far its log matches the leader's, and the commit index within that
 	at      time.Time
-	beatAt  time.Time // when it last answered a heartbeat
+	beatAt  time.Time // when it last accepted a heartbeat
 	telling bool
 }
 
@@ -275,11 +275,11 @@ func (t *Transport) isKnown(id raft.ServerID, request *raft.AppendEntriesRequest
 		request.PrevLogEntry == member.said.PrevLogEntry &&
 		min(request.LeaderCommitIndex, request.PrevLogEntry) <= member.said.LeaderCommitIndex &&
 		(time.Since(member.at) < t.Patience ||
-			time.Since(member.at) < repeatEvery && time.Since(member.beatAt) < 2*t.Patience)
+			!member.telling && time.Since(member.at) < repeatFactor*t.Patience && time.Since(member.beatAt) < 2*t.Patience)
 }
 
-// repeatEvery limits how long a member that restarted unnoticed lacks the commit index.
-const repeatEvery = time.Second
+// repeatFactor limits how long a member that restarted unnoticed lacks the commit index.
+const repeatFactor = 16
 
 // messageBytes limits the entries in one message, except for a single larger one. The receiver holds a whole message
 // in memory, and stores none of it if the connection breaks.
@@ -392,13 +392,13 @@ func isHeartbeat(request *raft.AppendEntriesRequest) bool {
 	return request.PrevLogEntry == 0 && len(request.Entries) == 0 && request.LeaderCommitIndex == 0
 }
 
-func (t *Transport) note(id raft.ServerID, answered bool) {
+func (t *Transport) note(id raft.ServerID, answered, accepted bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if member := t.told[id]; member != nil && answered {
+	if member := t.told[id]; member != nil && accepted {
 		member.beatAt = time.Now()
 	} else if member != nil {
-		member.at = time.Time{}
+		member.at, member.beatAt = time.Time{}, time.Time{}
 	}
 	back := t.absent[id]
 	switch {

@@ -1,0 +1,31 @@
+package peers
+
+import (
+	"testing"
+	"time"
+
+	"github.com/hashicorp/raft"
+)
+
+// Heartbeats replace a repetition only while they are accepted and recent, and no commit index is on its way.
+func TestHeartbeatsReplaceRepetitions(t *testing.T) {
+	for _, each := range []struct {
+		told, beat                 time.Duration // hours ago
+		accepted, telling, dropped bool
+	}{
+		{8, 1, true, false, true},
+		{8, 3, true, false, false},
+		{17, 1, true, false, false},
+		{8, 1, false, false, false},
+		{8, 1, true, true, false},
+	} {
+		request := raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, LeaderCommitIndex: 7}
+		member := &told{said: request, at: time.Now().Add(-each.told * time.Hour), telling: each.telling}
+		leader := &Transport{Patience: time.Hour, told: map[raft.ServerID]*told{"n2": member}}
+		leader.note("n2", true, each.accepted)
+		member.beatAt = member.beatAt.Add(-each.beat * time.Hour)
+		if leader.isKnown("n2", &request) != each.dropped {
+			t.Fatal(each)
+		}
+	}
+}
