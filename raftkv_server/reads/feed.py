@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final, Protocol
 
-from raftkv_core.errors import Compacted, Unavailable, node_stopping
+from raftkv_core.errors import Compacted, Overloaded, Unavailable, node_stopping
 from raftkv_core.values import Change, ChangesPage
 from raftkv_server.reads.pacing import Pacer
 from raftkv_server.reads.position import WatchPosition
@@ -54,6 +54,10 @@ LINGER_S: Final = 1.0
 
 RETRY_INTERVAL_S: Final = 0.2
 """Delay before reading storage again while the node restarts, or storage lacks the announced revision."""
+RETRY_INTERVAL_S_MAX: Final = 2.0
+
+STARTING_S: Final = 30.0
+"""How long patient watches wait for a restarted node to serve reads. After that, their clients should use another."""
 
 
 class ReadChanges(Protocol):
@@ -108,6 +112,7 @@ class Feed:
         self._asked: deque[tuple[list[KeyRange], list[asyncio.Future[int]]]] = deque()
         """Calls of `subscribe` without a confirmation, in order."""
         self._connections = 0
+        self._connected_at = 0.0
         self._is_closed = False
         self._reported = 0
         """The node has reported all watched changes up to this revision."""
@@ -165,17 +170,20 @@ class Feed:
     ) -> ChangesPage | None:
         """Read the watch's next page. A patient watch tries again while the node restarts, and gets None after
         `wait_s`. `connections` is their number when the watch began."""
+        now = asyncio.get_running_loop().time
+        until, pause_s = now() + wait_s, RETRY_INTERVAL_S
         while True:
             try:
                 return await self.changes(watch.after, start=wanted[0], end=wanted[1], limit=PAGE_CHANGES)
-            except Unavailable as error:
+            except (Unavailable, Overloaded) as error:
+                # Clients know a stopping node's error by the general code, so only its text tells it apart.
                 is_down = error.code == "node_away" or str(error) == str(node_stopping())
-                is_starting = error.code == "no_data" and connections != self._connections
+                is_starting = connections != self._connections and now() < self._connected_at + STARTING_S
                 if self._is_closed or not watch.is_patient or not (is_down or is_starting):
                     raise
-            await asyncio.sleep(min(wait_s, RETRY_INTERVAL_S))
-            wait_s -= RETRY_INTERVAL_S
-            if wait_s <= 0:
+            await asyncio.sleep(min(pause_s, until - now()))
+            pause_s = min(2 * pause_s, RETRY_INTERVAL_S_MAX)
+            if now() >= until:
                 return None
 
     async def progress(self) -> int:
@@ -280,6 +288,7 @@ class Feed:
         self._begin.clear()
         self._end.clear()
         self._connections += 1
+        self._connected_at = asyncio.get_running_loop().time()
         for subscription in self._subscriptions.values():
             subscription.is_confirmed = False
         if self._subscriptions:
