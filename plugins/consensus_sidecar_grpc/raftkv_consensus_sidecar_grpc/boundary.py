@@ -115,7 +115,8 @@ class Boundary(StateMachineServicer):
         if machine is None:
             raise CallFailed(STARTING, grpc.StatusCode.UNAVAILABLE)
         request = pb.ApplyEntriesRequest.FromString(message)
-        state = await self._do(machine, lambda machine: self._apply(machine, entries_of(request.entries)))
+        entries = entries_of(request.entries)
+        state = await self._do(machine, lambda machine: self._apply(machine, entries))
         if request.is_all:
             await self.gathering.pause_after(state.applied.index)
         return state
