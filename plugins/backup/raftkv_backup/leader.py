@@ -170,6 +170,7 @@ class Leader:
     async def _schedule(self) -> None:
         """Make full backups and inspect the target, until the chain is broken and the last of it is uploaded."""
         backoff = Backoff(self._settings.interval_s / 10, BACKOFF_MAX_S)
+        retries = Backoff(self._settings.interval_s, BACKOFF_MAX_S)
         full_at = inspect_at = 0.0
         while self._queue or not self._is_broken:
             may_start = await self._has_new_request() or time.monotonic() >= full_at
@@ -181,7 +182,11 @@ class Leader:
                 inspect_at = 0.0
             if time.monotonic() >= inspect_at:
                 await self._inspect()
-                inspect_at = time.monotonic() + min(INSPECTION_INTERVAL_S, self._settings.full_interval_s)
+                if INSPECTION in self._connection.failures:  # the doctor reports it until one succeeds
+                    inspect_at = time.monotonic() + retries.next_s()
+                else:
+                    retries.reset()
+                    inspect_at = time.monotonic() + min(INSPECTION_INTERVAL_S, self._settings.full_interval_s)
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
     async def _has_new_request(self) -> bool:

@@ -231,12 +231,31 @@ def test_a_gap_is_reported_and_closed(play: Any, caplog: Any) -> None:
     assert rig.answer("verify")["keys"] == 4
 
 
-def test_a_target_that_is_away_is_reported_and_catches_up(play: Any) -> None:
+def test_a_failed_inspection_is_soon_repeated(play: Any, monkeypatch: Any) -> None:
+    """So its warning ends with its cause, and not ten minutes later."""
+
+    def refuse(*_arguments: object) -> None:
+        raise TargetError("refused")
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            with monkeypatch.context() as patch:
+                patch.setattr(leader, "expired", refuse)
+                await until(lambda: "backup_failed" in rig.findings)
+            await until(lambda: not rig.findings)
+
+    play(scenario)
+
+
+def test_a_target_that_is_away_is_reported_and_catches_up(play: Any, monkeypatch: Any) -> None:
     """The service does not create a missing folder, and loses no change that it had read."""
+    is_listed = threading.Event()
+    monkeypatch.setattr(leader, "expired", lambda *_arguments: is_listed.set() or [])
 
     async def scenario(rig: Rig) -> None:
         async with rig.service(late_after_s=0.05):
             await rig.saved()
+            await until(is_listed.is_set)  # a folder that moves during the listing may look emptied
             rig.target.rename(rig.folder / "away")
             rig.store.put(b"a", b"")
             await until(lambda: {"backup_failed", "backup_late"} == {*rig.findings})
