@@ -37,6 +37,9 @@ OPTIONS: Final = (
     ("grpc.max_reconnect_backoff_ms", 200),
 )
 
+_NO_PROBES: Final = ("grpc.http2.bdp_probe", 0)
+"""gRPC would measure the link with a ping after each status."""
+
 SESSION: Final = "raftkv-session"
 """Metadata of each gRPC call, in both directions: the session of the sidecar that it belongs to."""
 
@@ -79,7 +82,7 @@ class Session:
         self.child = child
         self._wire = wire
         self._metadata = ((SESSION, session_id),)
-        self._channel = grpc.aio.insecure_channel(address, options=OPTIONS)
+        self._channel = grpc.aio.insecure_channel(address, options=(*OPTIONS, _NO_PROBES))
         self.stub: Any = RaftNodeStub(self._channel)
 
     @classmethod

@@ -133,7 +133,7 @@ func (e *Engine) Start(found *pb.NodeState) error {
 	transport := peers.NewTransport(e.ctx, e.port.Raft(), config.Milliseconds(e.config.PeerTimeoutMS), e.mayLead,
 		report.Hclog(e.logger))
 	transport.OnInstall, transport.Holds, transport.Rebase = snapshots.Announce, e.holds, e.rebase
-	transport.Await = e.store.Await
+	transport.Await, transport.Taken = e.store.Await, feeder.AwaitTaken
 	transport.TakeOver = config.Milliseconds(e.config.ElectionTimeoutMS) / 2
 	transport.Patience = config.Milliseconds(e.config.LeaderLeaseTimeoutMS) / 4
 	feeder.OnCommitted = transport.Committed

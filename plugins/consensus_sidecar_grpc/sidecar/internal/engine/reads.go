@@ -18,10 +18,16 @@ import (
 // its sockets. So this package asks the members with a message of its own.
 type reads struct {
 	engine *Engine
-	quorum quorum
 	mu     sync.Mutex
 	next   *round // the round that reads are joining
 	wake   chan struct{}
+}
+
+// lane decides one round at a time.
+type lane struct {
+	engine *Engine
+	quorum quorum
+	mu     sync.Mutex
 	asked  map[raft.ServerID]*question // members with an open question, and the next one for each
 }
 
@@ -37,7 +43,7 @@ type round struct {
 }
 
 func newReads(e *Engine) *reads {
-	return &reads{engine: e, wake: make(chan struct{}, 1), asked: map[raft.ServerID]*question{}}
+	return &reads{engine: e, wake: make(chan struct{}, 1)}
 }
 
 const readAgain = 20 * time.Millisecond
@@ -105,20 +111,39 @@ func (r *reads) lead(ctx context.Context) (uint64, error) {
 	}
 }
 
-// run decides rounds until the context ends.
+// run decides rounds until the context ends. With distant members, a round begins while others wait for answers.
 func (r *reads) run(ctx context.Context, running *running) {
+	newLane := func() *lane { return &lane{engine: r.engine, asked: map[raft.ServerID]*question{}} }
+	own, spare := newLane(), make(chan *lane, peers.QuestionsMax)
+	for range cap(spare) {
+		spare <- newLane()
+	}
 	for {
 		select {
 		case <-ctx.Done():
 			r.take().end(0, unavailable("the node is stopped"))
+			for range cap(spare) {
+				<-spare
+			}
 			return
 		case <-r.wake:
 		}
-		if begun := r.take(); begun != nil {
-			r.engine.counters.readRounds.Add(1)
-			index, err := r.decide(ctx, running)
-			begun.end(index, err)
+		if !running.transport.HasDistant() {
+			own.serve(ctx, running, r.take())
+			continue
 		}
+		free := <-spare
+		go func() {
+			free.serve(ctx, running, r.take())
+			spare <- free
+		}()
+	}
+}
+
+func (l *lane) serve(ctx context.Context, running *running, begun *round) {
+	if begun != nil {
+		l.engine.counters.readRounds.Add(1)
+		begun.end(l.decide(ctx, running))
 	}
 }
 
@@ -138,17 +163,17 @@ func (r *round) end(index uint64, err error) {
 }
 
 // decide returns a commit index that was current at some moment after the call.
-func (r *reads) decide(ctx context.Context, running *running) (uint64, error) {
-	e, raftNode := r.engine, running.raft
+func (l *lane) decide(ctx context.Context, running *running) (uint64, error) {
+	e, raftNode := l.engine, running.raft
 	ctx, cancel := context.WithTimeout(ctx, config.Milliseconds(e.config.PeerTimeoutMS))
 	defer cancel()
 	term := raftNode.CurrentTerm()
 	leads := func() bool { return raftNode.State() == raft.Leader && raftNode.CurrentTerm() == term }
-	index, err := r.committed(ctx, raftNode, term, leads)
+	index, err := l.committed(ctx, raftNode, term, leads)
 	if err != nil {
 		return 0, err
 	}
-	if err := r.confirm(ctx, running, term); err != nil {
+	if err := l.confirm(ctx, running, term); err != nil {
 		return 0, err
 	}
 	if !leads() {
@@ -159,10 +184,10 @@ func (r *reads) decide(ctx context.Context, running *running) (uint64, error) {
 
 // committed returns the commit index once an entry of this term is committed; before that, a new leader's may be too
 // low.
-func (r *reads) committed(ctx context.Context, raftNode *raft.Raft, term uint64, leads func() bool) (uint64, error) {
+func (l *lane) committed(ctx context.Context, raftNode *raft.Raft, term uint64, leads func() bool) (uint64, error) {
 	for leads() {
 		index := raftNode.CommitIndex()
-		if r.engine.termAt(index) == term {
+		if l.engine.termAt(index) == term {
 			return index, nil
 		}
 		select {
@@ -171,40 +196,40 @@ func (r *reads) committed(ctx context.Context, raftNode *raft.Raft, term uint64,
 		case <-time.After(time.Millisecond):
 		}
 	}
-	return 0, unavailable("%s leads no more", r.engine.config.NodeID)
+	return 0, unavailable("%s leads no more", l.engine.config.NodeID)
 }
 
 // confirm checks with a majority that it had not moved to a higher term when it was asked.
-func (r *reads) confirm(ctx context.Context, running *running, term uint64) error {
+func (l *lane) confirm(ctx context.Context, running *running, term uint64) error {
 	ask := func(member raft.Server, answers chan<- confirmation) {
-		r.ask(running.transport, member, &question{term, answers})
+		l.ask(running.transport, member, &question{term, answers})
 	}
-	if !r.quorum.confirm(ctx, voters(running.raft), r.engine.me, ask) {
+	if !l.quorum.confirm(ctx, voters(running.raft), l.engine.me, ask) {
 		return unavailable("no majority answers the leader; retry")
 	}
 	return nil
 }
 
 // ask sends a question to a member, one at a time. While one is open, only the newest further question is kept.
-func (r *reads) ask(transport *peers.Transport, member raft.Server, next *question) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	_, open := r.asked[member.ID]
+func (l *lane) ask(transport *peers.Transport, member raft.Server, next *question) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	_, open := l.asked[member.ID]
 	if open {
-		r.asked[member.ID] = next
+		l.asked[member.ID] = next
 		return
 	}
-	r.asked[member.ID] = nil
+	l.asked[member.ID] = nil
 	go func() {
 		for next != nil {
 			next.answers <- confirmation{member.ID, transport.Confirm(member.ID, member.Address, next.term)}
-			r.mu.Lock()
-			next = r.asked[member.ID]
-			r.asked[member.ID] = nil
+			l.mu.Lock()
+			next = l.asked[member.ID]
+			l.asked[member.ID] = nil
 			if next == nil {
-				delete(r.asked, member.ID)
+				delete(l.asked, member.ID)
 			}
-			r.mu.Unlock()
+			l.mu.Unlock()
 		}
 	}()
 }

@@ -44,8 +44,9 @@ type Feeder struct {
 	greeted bool       // the node's state was checked since the last failed call
 
 	position  atomic.Uint64
-	made      time.Time    // times count from here, as the system's date may change
-	busySince atomic.Int64 // nanoseconds since made; 0: no call is waiting
+	taken     chan struct{} // wakes AwaitTaken
+	made      time.Time     // times count from here, as the system's date may change
+	busySince atomic.Int64  // nanoseconds since made; 0: no call is waiting
 
 	figuresMu sync.Mutex
 	figures   FeederFigures
@@ -66,7 +67,7 @@ func NewFeeder(machine *Client, log raft.LogStore, remembered *state.File, at *p
 ) (*Feeder, error) {
 	f := &Feeder{
 		machine: machine, log: log, remembered: remembered, faults: faults, logger: logger,
-		entriesMax: entriesMax, wake: make(chan struct{}, 1), made: time.Now(),
+		entriesMax: entriesMax, wake: make(chan struct{}, 1), taken: make(chan struct{}, 1), made: time.Now(),
 		OnCommitted: func(uint64) {},
 	}
 	return f, f.take(at)
@@ -74,6 +75,21 @@ func NewFeeder(machine *Client, log raft.LogStore, remembered *state.File, at *p
 
 // Position returns the index that the node has applied.
 func (f *Feeder) Position() uint64 { return f.position.Load() }
+
+// AwaitTaken waits for the node's next answer, at most for a time, unless the node has applied an index. Of several
+// callers, an answer wakes one.
+func (f *Feeder) AwaitTaken(index uint64, limit time.Duration) {
+	select {
+	case <-f.taken: // an earlier answer
+	default:
+	}
+	if f.Position() < index {
+		select {
+		case <-f.taken:
+		case <-time.After(limit):
+		}
+	}
+}
 
 // Busy returns how long the current call to the node has been waiting.
 func (f *Feeder) Busy() time.Duration {
@@ -207,6 +223,10 @@ func (f *Feeder) take(found *pb.NodeState) error {
 		return err
 	}
 	f.position.Store(found.GetApplied().GetIndex())
+	select {
+	case f.taken <- struct{}{}:
+	default:
+	}
 	return nil
 }
 

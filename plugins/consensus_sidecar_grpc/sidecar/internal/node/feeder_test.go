@@ -345,3 +345,20 @@ func waitFor(t *testing.T, condition func() bool) {
 		}
 	}
 }
+
+// The wait ends with the node's next answer, also if that is not enough, and does not begin if the node has the index.
+func TestAwaitTaken(t *testing.T) {
+	s := begin(t, 10_000)
+	s.mustFeed(3)
+	s.feeder.AwaitTaken(3, time.Hour)
+	s.feeder.AwaitTaken(4, 0)
+	ended := make(chan struct{}, 1)
+	go func() {
+		s.feeder.AwaitTaken(20_000, time.Hour)
+		ended <- struct{}{}
+	}()
+	waitFor(t, func() bool {
+		s.mustFeed(s.feeder.Position() + 1)
+		return len(ended) > 0
+	})
+}

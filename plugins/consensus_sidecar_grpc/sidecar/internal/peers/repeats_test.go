@@ -22,7 +22,7 @@ func TestHeartbeatsReplaceRepetitions(t *testing.T) {
 		request := raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, LeaderCommitIndex: 7}
 		member := &told{said: request, at: time.Now().Add(-each.told * time.Hour), telling: each.telling}
 		leader := &Transport{Patience: time.Hour, told: map[raft.ServerID]*told{"n2": member}}
-		leader.note("n2", true, each.accepted)
+		leader.note("n2", true, each.accepted, 0)
 		member.beatAt = member.beatAt.Add(-each.beat * time.Hour)
 		if leader.isKnown("n2", &request) != each.dropped {
 			t.Fatal(each)

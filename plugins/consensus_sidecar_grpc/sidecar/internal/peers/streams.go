@@ -29,6 +29,12 @@ func (c *patientConnection) SetDeadline(deadline time.Time) error {
 	return c.Conn.SetDeadline(deadline)
 }
 
+// SetWriteDeadline is called by a pipeline, whose messages are short. It ends an earlier call's deadline.
+func (c *patientConnection) SetWriteDeadline(deadline time.Time) error {
+	c.deadline = time.Time{}
+	return c.Conn.SetWriteDeadline(deadline)
+}
+
 func (c *patientConnection) Write(data []byte) (int, error) {
 	if len(data) > shortBytes && !c.deadline.IsZero() {
 		needed := time.Duration(len(data)) * time.Second / slowestBytesPerSecond

@@ -45,6 +45,8 @@ type Transport struct {
 	Rebase func(*raft.AppendEntriesRequest)
 	// Await waits until this log has synced an entry. Raft itself assumes that the leader's log is synced.
 	Await func(index uint64)
+	// Taken waits until the node has taken entries up to an index or is ready for more, at most for a time.
+	Taken func(index uint64, limit time.Duration)
 	// TakeOver limits the time for a member to answer a request to lead.
 	TakeOver time.Duration
 	// Patience is the time for Raft's thread to handle a heartbeat before the transport answers it; well below the
@@ -82,9 +84,7 @@ func StandingOf(member *raft.Raft) Standing {
 	}
 }
 
-// NewTransport returns a transport over a port. It calls `mayLead` whenever this member is about to lead. Messages
-// are not pipelined: the library would never send anything again to a follower whose disk stalled (hashicorp/raft
-// issue 612).
+// NewTransport returns a transport over a port. It calls `mayLead` whenever this member is about to lead.
 func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, mayLead func() bool, logger hclog.Logger,
 ) *Transport {
 	t := &Transport{
@@ -92,8 +92,8 @@ func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, 
 		ctx:  ctx,
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 			Stream:          layer,
-			MaxPool:         4, // for heartbeats, entries, commit indexes and reads
-			MaxRPCsInFlight: 1,
+			MaxPool:         3 + QuestionsMax, // for heartbeats, entries, commit indexes and reads
+			MaxRPCsInFlight: 2 * inFlightMax,
 			Timeout:         timeout,
 			Logger:          logger,
 		}),
@@ -105,6 +105,7 @@ func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, 
 		Holds:     func(uint64, uint64) bool { return false },
 		Rebase:    func(*raft.AppendEntriesRequest) {},
 		Await:     func(uint64) {},
+		Taken:     func(uint64, time.Duration) {},
 		mayLead:   mayLead,
 	}
 	go t.check()
@@ -123,6 +124,9 @@ func (t *Transport) SetHeartbeatHandler(func(raft.RPC)) {
 // confirm marks a heartbeat as a question about the term. It is in the oldest field, which Raft no longer reads. So
 // members that do not know the question answer the heartbeat, which says the same.
 const confirm = "confirm"
+
+// QuestionsMax is the number of concurrent calls of Confirm for which connections to a member stay open.
+const QuestionsMax = 4
 
 // Confirm asks a member whether it knows no term above this one. The member answers outside Raft's thread.
 func (t *Transport) Confirm(id raft.ServerID, target raft.ServerAddress, term uint64) bool {
@@ -173,8 +177,9 @@ func (t *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 		return raft.ErrNotLeader
 	}
 	if isHeartbeat(request) {
+		began := time.Now()
 		err := t.NetworkTransport.AppendEntries(id, target, request, answer)
-		t.note(id, err == nil, err == nil && answer.Success)
+		t.note(id, err == nil, err == nil && answer.Success, time.Since(began))
 		return err
 	}
 	if t.isKnown(id, request) {
@@ -197,89 +202,6 @@ func (t *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 	}
 	return err
 }
-
-// told is the newest message from the leader that a member has accepted.
-type told struct {
-	target  raft.ServerAddress
-	said    raft.AppendEntriesRequest // without entries: how far its log matches the leader's, and the commit index within that
-	at      time.Time
-	beatAt  time.Time // when it last accepted a heartbeat
-	telling bool
-}
-
-// heard records that a member accepted a message.
-func (t *Transport) heard(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest, at time.Time) {
-	said := *request
-	if count := len(said.Entries); count > 0 {
-		last := said.Entries[count-1]
-		said.PrevLogEntry, said.PrevLogTerm, said.Entries = last.Index, last.Term, nil
-	}
-	commitCompared(&said)
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	member := t.told[id]
-	if member == nil {
-		member = &told{}
-		t.told[id] = member
-	}
-	if said.Term == member.said.Term {
-		said.LeaderCommitIndex = max(said.LeaderCommitIndex, member.said.LeaderCommitIndex)
-	}
-	member.target, member.said, member.at = target, said, at
-	t.tell(id, member)
-}
-
-// Committed tells members that have all entries about a new commit index at once, as their clients wait for it. Raft
-// would send it with the next entries, or after commit_timeout_ms.
-func (t *Transport) Committed(index uint64) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.committed = max(t.committed, index)
-	for id, member := range t.told {
-		t.tell(id, member)
-	}
-}
-
-// tell sends a member the commit index, unless it knows it or a message is on its way; in that case it checks again
-// afterwards. The check for leadership comes last: otherwise the commit index could be the next leader's, for other
-// entries than those sent before.
-func (t *Transport) tell(id raft.ServerID, member *told) {
-	committed := min(t.committed, member.said.PrevLogEntry)
-	if member.telling || committed <= member.said.LeaderCommitIndex || !t.leads(member.said.Term) ||
-		t.standing.Load().Last() > member.said.PrevLogEntry {
-		return
-	}
-	member.said.LeaderCommitIndex, member.telling = committed, true
-	target, request := member.target, member.said
-	go func() {
-		var answer raft.AppendEntriesResponse
-		err := t.NetworkTransport.AppendEntries(id, target, &request, &answer)
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		member.telling = false
-		if err != nil || !answer.Success {
-			member.at = time.Time{} // so that Raft sends it again
-			return
-		}
-		t.tell(id, member)
-	}()
-}
-
-// isKnown reports whether a message contains nothing new and the last one is recent. Raft sends one after each
-// commit_timeout_ms, even if nothing was committed. While heartbeats keep the leader's lease, it is seldom needed.
-func (t *Transport) isKnown(id raft.ServerID, request *raft.AppendEntriesRequest) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	member := t.told[id]
-	return member != nil && len(request.Entries) == 0 && request.Term == member.said.Term &&
-		request.PrevLogEntry == member.said.PrevLogEntry &&
-		min(request.LeaderCommitIndex, request.PrevLogEntry) <= member.said.LeaderCommitIndex &&
-		(time.Since(member.at) < t.Patience ||
-			!member.telling && time.Since(member.at) < repeatFactor*t.Patience && time.Since(member.beatAt) < 2*t.Patience)
-}
-
-// repeatFactor limits how long a member that restarted unnoticed lacks the commit index.
-const repeatFactor = 16
 
 // messageBytes limits the entries in one message, except for a single larger one. The receiver holds a whole message
 // in memory, and stores none of it if the connection breaks.
@@ -392,11 +314,12 @@ func isHeartbeat(request *raft.AppendEntriesRequest) bool {
 	return request.PrevLogEntry == 0 && len(request.Entries) == 0 && request.LeaderCommitIndex == 0
 }
 
-func (t *Transport) note(id raft.ServerID, answered, accepted bool) {
+func (t *Transport) note(id raft.ServerID, answered, accepted bool, took time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if member := t.told[id]; member != nil && accepted {
 		member.beatAt = time.Now()
+		member.trip = min(took, member.trip+member.trip/8+distantTrip/16) // slow answers count only if all are slow
 	} else if member != nil {
 		member.at, member.beatAt = time.Time{}, time.Time{}
 	}
@@ -456,6 +379,9 @@ func (t *Transport) check() {
 			if err := t.refuse(message.Command); err != nil {
 				message.Respond(emptyAnswer(message.Command), err)
 				continue
+			}
+			if request, ok := message.Command.(*raft.AppendEntriesRequest); ok && string(request.Leader) == notice {
+				message.RespChan = t.answerLate(request.LeaderCommitIndex, message.RespChan)
 			}
 			select {
 			case t.checked <- message:

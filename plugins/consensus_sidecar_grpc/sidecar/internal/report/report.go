@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"strings"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -53,7 +54,9 @@ func (s *sink) Accept(_ string, level hclog.Level, message string, arguments ...
 	case hclog.Warn:
 		translated = slog.LevelWarn
 	case hclog.Info:
-		translated = slog.LevelInfo
+		if !strings.Contains(message, "pipelin") { // a pipeline ends with each large value, and begins again
+			translated = slog.LevelInfo
+		}
 	}
 	if !handler.Enabled(context.Background(), translated) {
 		return

@@ -1,0 +1,10 @@
+package peers
+
+import (
+	"time"
+
+	"github.com/hashicorp/raft"
+)
+
+// NoteHeartbeat records an accepted heartbeat that took this long.
+func (t *Transport) NoteHeartbeat(id raft.ServerID, took time.Duration) { t.note(id, true, true, took) }

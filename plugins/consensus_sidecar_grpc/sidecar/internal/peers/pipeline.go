@@ -1,0 +1,241 @@
+package peers
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/raft"
+)
+
+const (
+	// distantTrip is the round trip from which a member is sent entries before it has answered earlier ones. A nearer
+	// one gains more from larger batches.
+	distantTrip = 3 * time.Millisecond
+	// inFlightMax limits the unanswered messages of a pipeline.
+	inFlightMax = 32
+	// pipedBytesMax pass the slowest link within the usual timeout.
+	pipedBytesMax = 2 * slowestBytesPerSecond
+	// pipelineRest is the time between two pipelines to a member, as each takes a connection with it.
+	pipelineRest = time.Second
+)
+
+// pipeline sends entries and commit indexes to a distant member that keeps up. Anything unusual ends it, and Raft
+// then continues from the last answer, one message at a time.
+//
+// The library's own pipeline waits for ever if it is full when an answer fails (hashicorp/raft issue 612). Here it is
+// never full, and each wait for room ends with the pipeline.
+type pipeline struct {
+	transport *Transport
+	id        raft.ServerID
+	target    raft.ServerAddress
+	line      raft.AppendPipeline
+	ctx       context.Context
+	end       context.CancelFunc
+	closed    chan struct{} // Raft takes no more answers
+	answers   chan raft.AppendFuture
+	committed chan struct{} // the commit index may have grown
+	answered  chan struct{} // inFlight has fallen
+	inFlight  atomic.Int32
+	work      atomic.Int64 // nanoseconds that the member usually needs to store a message
+
+	sending sync.Mutex
+	sent    raft.AppendEntriesRequest // the newest message, as in told.said
+}
+
+// AppendEntriesPipeline is called by Raft after each message that a member accepts.
+func (t *Transport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAddress) (raft.AppendPipeline, error) {
+	t.mu.Lock()
+	member := t.told[id]
+	wanted := member != nil && member.trip >= distantTrip && time.Since(member.pipedAt) > pipelineRest
+	t.mu.Unlock()
+	if !wanted {
+		return nil, raft.ErrPipelineReplicationNotSupported
+	}
+	line, err := t.NetworkTransport.AppendEntriesPipeline(id, target)
+	if err != nil {
+		return nil, err
+	}
+	p := &pipeline{
+		transport: t, id: id, target: target, line: line, closed: make(chan struct{}),
+		answers: make(chan raft.AppendFuture), committed: make(chan struct{}, 1), answered: make(chan struct{}, 1),
+	}
+	p.ctx, p.end = context.WithCancel(t.ctx)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	member.pipeline, p.sent = p, member.said
+	poke(p.committed)
+	go p.receive()
+	go p.tell()
+	return p, nil
+}
+
+// Consumer returns the answers. The last one is a refusal, which makes Raft close the pipeline.
+func (p *pipeline) Consumer() <-chan raft.AppendFuture { return p.answers }
+
+// Close drops the messages in flight.
+func (p *pipeline) Close() error {
+	t := p.transport
+	t.mu.Lock()
+	if member := t.told[p.id]; member.pipeline == p {
+		member.pipeline, member.pipedAt = nil, time.Now()
+	}
+	t.mu.Unlock()
+	p.end()
+	close(p.closed)
+	return p.line.Close()
+}
+
+// AppendEntries sends a message, and returns when the next one is due. Raft reads only Consumer, so there is no
+// result.
+func (p *pipeline) AppendEntries(request *raft.AppendEntriesRequest, _ *raft.AppendEntriesResponse,
+) (raft.AppendFuture, error) {
+	switch {
+	case isUnusual(request) || p.transport.trip(p.id) < distantTrip/2:
+		p.sendAlone(request)
+		p.end()
+	case len(request.Entries) > 0:
+		p.awaitBelow(inFlightMax, nil)
+		p.sending.Lock()
+		p.send(request)
+		p.sending.Unlock()
+		// The member syncs each message. Entries gather here meanwhile, instead of queueing up there.
+		p.awaitBelow(1, time.After(time.Duration(p.work.Load())*3/2))
+	case p.inFlight.Load() == 0:
+		p.sendAlone(request)
+	default: // a repetition; during a transfer of leadership, Raft makes them without a pause
+		p.awaitBelow(1, time.After(time.Millisecond))
+	}
+	return nil, nil
+}
+
+// isUnusual reports whether a message is long, changes the members, or is as full as Raft makes it. After a full one,
+// Raft would not send the rest of a backlog at once.
+func isUnusual(request *raft.AppendEntriesRequest) bool {
+	size := 0
+	for i, entry := range request.Entries {
+		if size += len(entry.Data); size > pipedBytesMax || entry.Type == raft.LogConfiguration || i+1 == cap(request.Entries) {
+			return true
+		}
+	}
+	return false
+}
+
+// awaitBelow waits until fewer messages are in flight, the time is up, or the pipeline ends.
+func (p *pipeline) awaitBelow(count int32, timeout <-chan time.Time) {
+	for p.inFlight.Load() >= count {
+		select {
+		case <-p.answered:
+		case <-timeout:
+			return
+		case <-p.ctx.Done():
+			return
+		}
+	}
+}
+
+// send checks for leadership after the message was made, for the reason that Transport.AppendEntries gives.
+func (p *pipeline) send(request *raft.AppendEntriesRequest) {
+	if p.ctx.Err() != nil || !p.transport.leads(request.Term) {
+		p.end()
+		return
+	}
+	commitCompared(request)
+	p.sent = summary(request)
+	p.inFlight.Add(1)
+	if _, err := p.line.AppendEntries(request, &raft.AppendEntriesResponse{}); err != nil {
+		p.end()
+	}
+}
+
+// sendAlone sends a message as without a pipeline, after all earlier ones are answered.
+func (p *pipeline) sendAlone(request *raft.AppendEntriesRequest) {
+	p.sending.Lock()
+	defer p.sending.Unlock()
+	p.awaitBelow(1, nil)
+	done := &exchange{request: request, began: time.Now()}
+	if p.ctx.Err() != nil || p.transport.AppendEntries(p.id, p.target, request, &done.answer) != nil {
+		p.end()
+		return
+	}
+	p.sent = summary(request)
+	p.deliver(done, p.ctx.Done())
+}
+
+// tell sends each new commit index behind the entries that are on their way.
+func (p *pipeline) tell() {
+	for {
+		select {
+		case <-p.ctx.Done():
+			return
+		case <-p.committed:
+		}
+		p.sending.Lock()
+		request := p.sent
+		request.LeaderCommitIndex = min(p.transport.commitIndex(), request.PrevLogEntry)
+		if request.LeaderCommitIndex > p.sent.LeaderCommitIndex && p.inFlight.Load() < inFlightMax {
+			p.send(&request)
+		}
+		p.sending.Unlock()
+	}
+}
+
+// receive passes the member's answers to Raft, each once this log has synced its entries too.
+func (p *pipeline) receive() {
+	defer p.deliver(&exchange{request: &raft.AppendEntriesRequest{}, began: time.Now()}, p.closed)
+	for t, previous := p.transport, time.Now(); ; {
+		var done raft.AppendFuture
+		select {
+		case <-p.ctx.Done():
+			return
+		case done = <-p.line.Consumer():
+		}
+		if done.Error() != nil {
+			return
+		}
+		request := done.Request()
+		if count := len(request.Entries); count > 0 {
+			work := max(0, min(time.Since(previous), time.Since(done.Start())-t.trip(p.id)))
+			p.work.Store((3*p.work.Load() + int64(work)) / 4)
+			previous = time.Now()
+			t.Await(request.Entries[count-1].Index)
+		}
+		if done.Response().Success {
+			t.heard(p.id, p.target, request, done.Start())
+		}
+		p.deliver(done, p.ctx.Done())
+		p.inFlight.Add(-1)
+		poke(p.answered)
+	}
+}
+
+// deliver gives Raft an answer. After a refusal or a higher term, Raft takes no further one.
+func (p *pipeline) deliver(done raft.AppendFuture, giveUp <-chan struct{}) {
+	select {
+	case p.answers <- done:
+	case <-giveUp:
+	}
+	if !done.Response().Success || done.Response().Term > done.Request().Term {
+		p.end()
+	}
+}
+
+// exchange is a raft.AppendFuture that has its answer.
+type exchange struct {
+	request *raft.AppendEntriesRequest
+	answer  raft.AppendEntriesResponse
+	began   time.Time
+}
+
+func (e *exchange) Error() error                          { return nil }
+func (e *exchange) Start() time.Time                      { return e.began }
+func (e *exchange) Request() *raft.AppendEntriesRequest   { return e.request }
+func (e *exchange) Response() *raft.AppendEntriesResponse { return &e.answer }
+
+func poke(channel chan struct{}) {
+	select {
+	case channel <- struct{}{}:
+	default:
+	}
+}
