@@ -2,6 +2,7 @@
 
 A round asks the engine for a read index and then waits until storage shows it. Concurrent readers share a round, but
 only one that starts after they arrive: an older read index could miss a write that was acknowledged in between.
+Rounds run one after another, which makes them few. Only if all are slow, as between distant members, do they overlap.
 
     index = await barrier.reach("linearizable", timeout_s)
     ... begin a read transaction: it sees `index` ...
@@ -10,6 +11,7 @@ only one that starts after they arrive: an older read index could miss a write t
 from __future__ import annotations
 
 import asyncio
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
@@ -17,6 +19,12 @@ from raftkv_core.errors import InvalidRequest, RequestError, StorageError, Unava
 from raftkv_core.interfaces.consensus import Level
 
 __all__ = ["ReadBarrier"]
+
+OVERLAP_MAX: Final = 4
+"""Rounds of one level that may run at once."""
+GAP_MIN_S: Final = 0.003
+"""Each of them needs this much of the time that the quickest recent round took."""
+RECENT_ROUNDS: Final = 32
 
 ReadIndex = Callable[[Level, float], Awaitable[int]]
 
@@ -40,7 +48,9 @@ class ReadBarrier:
         self._read_index = read_index
         self._visible = visible
         self._gathering: dict[Level, _Round] = {}
-        self._asking: set[Level] = set()
+        self._asking: Counter[Level] = Counter()
+        self._recent_s = deque([0.0], maxlen=RECENT_ROUNDS)
+        """How long the newest linearizable rounds took."""
         self._tasks: Final[set[asyncio.Task[None]]] = set()
         self._rounds = 0
         self._readers = 0
@@ -65,8 +75,9 @@ class ReadBarrier:
         joined = self._gathering.get(level)
         if joined is None:
             joined = self._gathering[level] = _Round(self._loop, deadline)
-            if level not in self._asking:
-                self._asking.add(level)
+            asking = self._asking[level]
+            if not asking or asking + 1 <= min(OVERLAP_MAX, min(self._recent_s) / GAP_MIN_S):
+                self._asking[level] += 1
                 self._spawn(self._ask(level))
         else:
             joined.deadline = max(joined.deadline, deadline)
@@ -87,8 +98,9 @@ class ReadBarrier:
         try:
             while (begun := self._gathering.pop(level, None)) is not None:
                 self._rounds += 1
+                began = self._loop.time()
                 try:
-                    index = await self._read_index(level, max(0.001, begun.deadline - self._loop.time()))
+                    index = await self._read_index(level, max(0.001, begun.deadline - began))
                 except RequestError as error:
                     _fail(begun, error)
                 except asyncio.CancelledError:
@@ -97,9 +109,11 @@ class ReadBarrier:
                 except Exception as error:  # noqa: BLE001 - a read fails, not the node
                     _fail(begun, Unavailable(f"the consensus engine failed in read_index: {error!r}"))
                 else:
+                    if level == "linearizable":
+                        self._recent_s.append(self._loop.time() - began)
                     await self._show(begun, index)
         finally:
-            self._asking.discard(level)
+            self._asking[level] -= 1
 
     async def _show(self, begun: _Round, index: int) -> None:
         shown = self._visible(index)

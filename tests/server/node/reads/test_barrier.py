@@ -188,3 +188,30 @@ def test_a_stale_read_has_no_barrier(virtual: Virtual) -> None:
             Bench().barrier.reach("stale", 1.0)
 
     virtual(work())
+
+
+@pytest.mark.parametrize(("quickest_s", "at_once"), [(0.001, 1), (0.007, 2), (0.1, 4)])
+def test_rounds_overlap_only_if_all_are_slow(virtual: Virtual, quickest_s: float, at_once: int) -> None:
+    """Each reader still gets the index of a round that began after it, in whatever order they end."""
+
+    async def work() -> None:
+        bench = Bench()
+        for seconds in [0.1] * 40 + [quickest_s, 0.1]:
+            reader = bench.reach()
+            await asyncio.sleep(seconds)
+            bench.asked.pop()[1].set_result(1)
+            await ticks()
+            bench.shown.pop()[1].set_result(None)
+            await reader
+        readers = []
+        for _ in range(6):
+            readers.append(bench.reach())
+            await ticks()
+        assert len(bench.asked) == at_once
+        for number in (*reversed(range(at_once)), at_once):
+            bench.asked[number][1].set_result(number)
+            await ticks()
+            bench.shown.pop()[1].set_result(None)
+        assert await asyncio.gather(*readers) == [min(number, at_once) for number in range(6)]
+
+    virtual(work())
