@@ -146,7 +146,7 @@ class WatchGroups:
             if not group.watches:
                 self._dissolve(store, watch.span, group)
                 group.task.cancel()
-                del group.task  # it keeps its cancellation, whose frames keep the group: a cycle for each range
+                del group.task  # one that has not begun keeps its cancellation, and with that the group
 
     async def deliver(self, page: ChangesPage, watches: Iterable[Watch], pacer: Pacer) -> None:
         """Send each watch the changes that it lacks. The page must not begin after the watch's revision."""
@@ -208,6 +208,8 @@ class WatchGroups:
                     continue
                 group.revision = page.revision
                 await self.deliver(page, _synced_watches(group, page), pacer)
+        except asyncio.CancelledError:  # the task would keep it, and its frames the task: a cycle for each range
+            return
         except Exception as error:  # noqa: BLE001 - each watch reports it to its client
             self._dissolve(store, span, group)
             for watch in group.watches:  # after a compaction, a watch that is further ahead may go on
