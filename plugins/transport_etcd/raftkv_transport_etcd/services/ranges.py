@@ -17,7 +17,8 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_transport_etcd.connections.heads import varint
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
-from raftkv_transport_etcd.services.rows import add_rows, check_range, encode_rows, fill, is_one_key
+from raftkv_transport_etcd.services.row_encoding import encode_rows
+from raftkv_transport_etcd.services.rows import add_rows, check_range, fill, is_one_key
 from raftkv_transport_etcd.services.rpc_types import LongRange
 from raftkv_transport_etcd.services.selection import Selection, SortMemory
 

@@ -20,7 +20,6 @@ __all__ = [
     "add_rows",
     "check_range",
     "decoded",
-    "encode_rows",
     "fill",
     "filtered",
     "is_in_key_order",
@@ -30,9 +29,6 @@ __all__ = [
 ]
 
 Row = tuple[bytes, Record]
-
-_ENCODED_AT_ONCE: Final = 32
-"""To serialize a message, protobuf touches six times its size in fresh memory. Small ones reuse the same pages."""
 
 ORDERS: Final[dict[int, Callable[[Row], Any]]] = {
     RangeRequest.KEY: lambda row: row[0],
@@ -124,16 +120,6 @@ def add_rows(
             row.value = value
         if lease:
             row.lease = lease
-
-
-def encode_rows(rows: Sequence[Row], *, keys_only: bool = False) -> bytes:
-    """Return a serialized `RangeResponse` that has only these rows. Joined, such messages are one with all rows."""
-    parts = []
-    for first in range(0, len(rows), _ENCODED_AT_ONCE):
-        response = RangeResponse()
-        add_rows(response.kvs, rows[first : first + _ENCODED_AT_ONCE], keys_only=keys_only)
-        parts.append(response.SerializeToString())
-    return b"".join(parts)
 
 
 def key_value(key: bytes, record: Record) -> KeyValue:
