@@ -41,12 +41,12 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 _libc.sbrk.restype = ctypes.c_size_t
 
 
-def preload(config: Config) -> bool:
-    """Import what the node's processes need, and return whether they may be forks. Call it before opening files.
+def preload(config: Config, own_fds: Collection[int] = ()) -> bool:
+    """Import what the node's processes need, and return whether they may be forks.
 
     They may not with an engine or transport of another distribution, which expects a new interpreter, or if the
     kernel does not let a fork change its command line. Ask `holds_more` too, once the plugins' checks have run."""
-    if holds_more():
+    if holds_more(own_fds):
         return False
     registry = keep_registry(config)
     selected = [("storage", config.storage), ("consensus", config.consensus)]

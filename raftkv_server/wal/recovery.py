@@ -34,7 +34,7 @@ from raftkv_server.wal.writer import WriterState
 
 __all__ = ["Recovered", "recover"]
 
-_WINDOW_BYTES = 4 << 20
+_WINDOW_BYTES = 1 << 20
 
 
 class Recovered(NamedTuple):

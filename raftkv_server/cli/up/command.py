@@ -39,6 +39,7 @@ from raftkv_server.cli.up.member import LocalMember
 from raftkv_server.cli.up.metrics import compare
 from raftkv_server.cli.up.view import Plain, Row, Table, open_view
 from raftkv_server.process.datadir import DirectoryLock, Layout
+from raftkv_server.process.forks import holds_more, preload
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
 from raftkv_server.process.python_build import this_python
 from raftkv_server.process.signals import Signals, exiting_on_sigterm
@@ -150,7 +151,7 @@ def up(
     if not any(data_dir.glob("node*")):
         _dry_run(wanted, registry, data_dir)
     with ExitStack() as held:
-        held.enter_context(closing(DirectoryLock.acquire(Layout(data_dir))))
+        lock = held.enter_context(closing(DirectoryLock.acquire(Layout(data_dir))))
         if fresh:
             _dry_run(wanted, registry, data_dir)
         if source is not None:
@@ -162,6 +163,10 @@ def up(
         again = len(laid_out) > 1 if restart is None else restart
         members = [held.enter_context(closing(LocalMember(node, registry, restart=again))) for node in laid_out]
         ports.check(laid_out, registry)
+        own_fds = [lock.descriptor, *(number for member in members for number in member.own_fds)]
+        if all(preload(node.config, own_fds) for node in laid_out) and not holds_more(own_fds):
+            for member in members:
+                member.use_forks()
         console = registry.find("plugin", "console")
         has_console = console is not None and console.status == "ok"
         status = _run(members, introduction(members, wanted, data_dir, registry), has_console=has_console)

@@ -72,6 +72,15 @@ class LocalMember:
         self.failures: list[str] = []
         """Messages about unexpected stops. The caller removes each one that it prints."""
 
+    @property
+    def own_fds(self) -> tuple[int, ...]:
+        """What it holds open before its start."""
+        return self._log.fileno(), *self._launch.node_fds
+
+    def use_forks(self) -> None:
+        """Start its processes as forks of this one, after `forks.preload`."""
+        self._supervisor.launch = replace(self._launch, forks=True)
+
     def start(self) -> None:
         self._listening = False
         self._ended_at = None

@@ -29,6 +29,7 @@ from raftkv_server.cli.up.member import ANSWER_S, LocalMember
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_http_port
 from raftkv_testing.registry import registry_of
+from tests.server.process.test_serve import COUNTS_IMPORTS
 from tests.support.screen import Screen
 from tools.testing.needs import PLUGINS
 
@@ -131,13 +132,20 @@ def test_a_dead_node_is_shown_as_down(up: Callable[..., Up]) -> None:
 
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.long
-def test_restart_brings_a_dead_node_back(up: Callable[..., Up]) -> None:
-    """With --restart a killed node is ready again, as another process."""
+def test_restart_brings_a_dead_node_back(
+    up: Callable[..., Up], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With --restart a killed node is ready again, as another process. Both are forks, which import nothing anew."""
+    plugin = tmp_path / "notes_imports.py"
+    plugin.write_text(COUNTS_IMPORTS)
+    monkeypatch.setenv("RAFTKV_PLUGINS__FILES", str(plugin))
     running = up("--storage", "memory", "--restart")
     running.said(r"^node1: ready")
     killed = running.kill_node()
     ready = running.said(r"(?s)node1: restarting.*node1: ready .*pid (\d+)$")
     assert int(ready[1]) != killed
+    assert "imported" in running.text
+    assert "imported" not in (running.root / "node1" / "node.log").read_text()
     assert running.end() == 0
 
 
