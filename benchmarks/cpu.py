@@ -10,7 +10,8 @@ by a quarter from one second to the next. Their rates are therefore lower than t
 
 With `--turns`, one cluster gets plain puts, and the other gets the Python client's, which can be repeated safely.
 With `--schemas`, one cluster has a hundred schemas, none of which concerns the puts.
-With `--quotas`, one cluster has a thousand quotas, and each put changes the use of one.
+With `--quotas`, one cluster has a thousand quotas, and each put changes the use of one. The clusters swap
+roles halfway, because two equal ones can differ by more than the quotas cost.
 """
 
 from __future__ import annotations
@@ -76,13 +77,13 @@ class Cluster(NamedTuple):
 
 
 def set_quotas(url: str, *, is_wanted: bool) -> None:
-    """Give the keys of the load a thousand quotas, or else give the log as many entries without an effect."""
+    """Give the keys of the load a thousand quotas, or remove them."""
     with Client(url) as db:
         for number in range(1_000):
             if is_wanted:
                 db.set_quota(f"bench/0{number:03}", keys_max=1_000, bytes_max=1 << 30)
             else:
-                db.remove_quota("bench/")
+                db.remove_quota(f"bench/0{number:03}")
 
 
 def show(results: dict[str, list[dict[str, float]]]) -> None:
@@ -130,7 +131,11 @@ def _measure(
             clusters[when] = Cluster(urls, process.pid)
             clusters[when].measure(WARM_UP_S, arguments.connections)
         pool = stack.enter_context(ThreadPoolExecutor())
-        for _ in range(arguments.rounds):
+        for number in range(arguments.rounds * (1 + arguments.quotas)):
+            if number == arguments.rounds:
+                clusters = dict(zip(clusters, reversed(clusters.values()), strict=True))
+                for when, cluster in clusters.items():
+                    set_quotas(cluster.urls[0], is_wanted=when == "now")
             measuring = {
                 when: pool.submit(
                     cluster.measure, arguments.seconds, arguments.connections, operations[when], threads
