@@ -38,7 +38,7 @@ def used_bytes(directory: Path) -> int:
     for folder, _folders, names in os.walk(directory):
         for name in names:
             with suppress(FileNotFoundError):
-                total += Path(folder, name).lstat().st_blocks * 512
+                total += os.lstat(f"{folder}/{name}").st_blocks * 512
     return total
 
 

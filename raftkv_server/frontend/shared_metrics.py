@@ -47,6 +47,8 @@ class SharedMetrics:
     def enter(self, worker: int) -> None:
         """Choose this worker's row. Call it in each worker before counting."""
         self._own = self._rows.of(worker)
+        self.is_reporter = not worker
+        """Whether this is the one worker that tells the node the totals."""
 
     def __getitem__(self, name: str) -> int:
         return self._own[self._columns[name]]

@@ -280,7 +280,7 @@ class StreamTransport(InProcessTransport):
                     client.writer.transport.abort()
 
     async def _report_metrics(self) -> None:
-        while True:
+        while self.figures.is_reporter:
             with suppress(RequestError):  # the node is down
                 await self.store.tell_figures(self.settings.transport, self.figures.totals())
             await asyncio.sleep(REPORT_INTERVAL_S)

@@ -40,6 +40,7 @@ from raftkv_core.registry import Registry
 from raftkv_core.values import Finding, History, Outcome, Quota
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server._util.resolved import node_registry, resolved_config
+from raftkv_server._util.threads import switch_threads_often
 from raftkv_server.auth import Administration
 from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_server.ipc import calls
@@ -87,6 +88,7 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     """
     if os.environ.get(PARENT_PID) == str(os.getppid()):
         follow_supervisor()
+    switch_threads_often()
     config = resolved_config(resolved_path)
     registry = node_registry(config.disabled)
     store = _open(config, registry)

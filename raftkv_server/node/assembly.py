@@ -670,7 +670,8 @@ class Assembly:
         self._publish_standing()
         self._leader_timer.on_role(role, leader)
         self.ticker.on_leadership(leads)
-        self.timekeeper.leads = self.token_expirer.leads = self.quota_monitor.leads = leads is not None
+        self.timekeeper.on_leadership(leads is not None)
+        self.token_expirer.leads = self.quota_monitor.leads = leads is not None
         self.space.on_leadership(leads is not None)
         self.expirer.on_leadership(leads is not None)
         self.genesis.on_leadership(leads)

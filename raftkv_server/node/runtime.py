@@ -14,7 +14,6 @@ durable, so that the next start has nothing to replay.
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from math import inf
@@ -34,6 +33,7 @@ from raftkv_core.errors import (
 )
 from raftkv_core.interfaces.transport import Finding, InProcessTransport, Store
 from raftkv_core.registry import Registry
+from raftkv_server._util.threads import switch_threads_often
 from raftkv_server.node.assembly import Assembly, EngineFactory, NodeEnvironment
 from raftkv_server.node.faults import Blame
 from raftkv_server.node.join import Joiner
@@ -50,18 +50,13 @@ STEP_S: Final = 3.0
 CANCEL_INTERVAL_S: Final = 0.5
 
 POLL_INTERVAL_S: Final = 0.1
-"""Interval at which the ticker checks its clock."""
+"""Interval at which a leader's ticker checks its clock."""
 
 HOUSEKEEPING_S: Final = 1.0
 MAINTAIN_S: Final = 60.0
 
 LEADER_WAIT_S: Final = 3.0
 """A node without a leader for this long is considered to be waiting for other members."""
-
-SWITCH_INTERVAL_S: Final = 0.0005
-"""Thread switch interval, shorter than the default of 5 ms. Otherwise a storage commit or a snapshot would delay the
-event loop, and the event loop would delay the log's thread."""
-
 
 RESTORE_HERE: Final = (
     "Members of a new cluster must start with the same data: run `raftkv restore` here too, with the backup that the "
@@ -132,7 +127,7 @@ class NodeRuntime:
 
         Raises ConfigError, PluginError, DataDirectoryError, StorageError or NodeFailed, with nothing left open.
         """
-        sys.setswitchinterval(SWITCH_INTERVAL_S)
+        switch_threads_often()
         self._on_waiting = on_waiting
         try:
             await self._start_or_read_only()
@@ -385,7 +380,10 @@ class NodeRuntime:
             self.parts.pause_detector.check()
             self.parts.ticker.poll()
             self.parts.timekeeper.poll()
-            await self._env.clock.sleep(POLL_INTERVAL_S)
+            if self.parts.timekeeper.leads:
+                await self._env.clock.sleep(POLL_INTERVAL_S)
+            else:
+                await self.parts.timekeeper.wait_for_lead()
 
     async def _housekeeping(self) -> None:
         maintained = self._env.clock.monotonic()

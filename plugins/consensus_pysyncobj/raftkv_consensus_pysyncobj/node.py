@@ -88,6 +88,10 @@ class RaftNode(ABC):
     def wake(self) -> None:
         """Schedule a turn of the engine, which checks everything that may have changed."""
 
+    @abstractmethod
+    def tick_often(self) -> None:
+        """Have a turn in each heartbeat's time, for as long as this node leads or anybody waits."""
+
     async def until(self, condition: Callable[[], bool], deadline: float) -> bool:
         """Wait until `condition` holds; False if `deadline` (monotonic) passes first. Checked whenever something
         happens."""
@@ -97,6 +101,7 @@ class RaftNode(ABC):
             return False
         future: asyncio.Future[bool] = self._loop.create_future()
         self._waits.append((condition, deadline, future))
+        self.tick_often()
         return await future
 
     def _check_waits(self) -> None:

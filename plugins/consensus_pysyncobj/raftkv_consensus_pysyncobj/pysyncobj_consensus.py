@@ -48,6 +48,8 @@ small entries. Applying thousands at once would silence the leader for longer th
 replay at the same time, as after a start with storage in memory.
 """
 SCAN_BYTES: Final = 1 << 20
+TIMER_S: Final = 0.001
+"""A timer may be this early. It would find nothing due, and need a second one."""
 DISK_STALL_TIMEOUTS: Final = 3
 """Election timeouts for which a leader's disk may stall before it steps down. A busy disk stalls for one of them now
 and then, and the next leader may well share it."""
@@ -76,6 +78,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         """The role, term and leader last reported to the core."""
         self._turn_is_due = False
         self._time_passed = False
+        self._ticks_often = False
         self._applied = 0
         """Committed entries up to this index have been applied."""
         self._applies = False
@@ -159,6 +162,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.wire.greeting.closed = ""
         election.reset_timer()
         self.context.spawn(self._ticks(), "ticks")
+        self.tick_often()  # for waits from before the start
         self._report_role()
 
     async def stop(self, *, transfer: bool, deadline_s: float) -> None:
@@ -189,14 +193,31 @@ class PySyncObjConsensus(RaftNode, Consensus):
     # ---------------------------------------------------------------- timers and events
 
     async def _ticks(self) -> None:
-        """Wake the engine at the next deadline, or after one heartbeat, as an event may have set an earlier
-        deadline."""
-        heartbeat = self.settings.heartbeat_ms / 1_000
+        """Wake a follower when its election is due. An event may draw a new timeout, but none below the shortest."""
+        shortest_s = self.settings.election_min_ms / 1_000
         while True:
-            left = self.replicator.next_deadline - self.context.clock.monotonic()
-            await self.context.clock.sleep(min(heartbeat, max(0.001, left)))
-            self._time_passed = True
-            self.wake()
+            if self.raft.leads:
+                await self.context.clock.sleep(shortest_s)
+            else:
+                await self._tick_within(shortest_s)
+
+    def tick_often(self) -> None:
+        if not self._ticks_often and self.started:
+            self._ticks_often = True
+            self.context.spawn(self._quick_ticks(), "heartbeats")
+
+    async def _quick_ticks(self) -> None:
+        while True:
+            await self._tick_within(self.settings.heartbeat_ms / 1_000)
+            if not (self.leads or self._waits):
+                self._ticks_often = False
+                return
+
+    async def _tick_within(self, limit_s: float) -> None:
+        left = self.replicator.next_deadline - self.context.clock.monotonic()
+        await self.context.clock.sleep(min(limit_s, max(0.0, left)) + TIMER_S)
+        self._time_passed = True
+        self.wake()
 
     def wake(self) -> None:
         if not self._turn_is_due:
@@ -303,6 +324,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         role = self._role if self._role == "stopped" else raft.election.role
         leader = None if role == "stopped" else raft.election.leader
         self.snapshots.led_by(leader)
+        if role == "leader":
+            self.tick_often()
         if leader is not None:
             self.statuses.led()
         self.machine.on_role(role, raft.term, leader)

@@ -6,6 +6,7 @@ quiet night does not get the time of the evening. Writes never wait for it.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from math import inf
 from typing import Final
@@ -26,8 +27,8 @@ _RAISING: Final = {5: commands.format_5, 6: commands.format_6}
 
 
 class Timekeeper:
-    """Call `poll` several times a second, on followers too: a new leader states when it saw the last changes of the
-    old one."""
+    """Call `poll` several times a second, and on followers after each `wait_for_lead`: a new leader states when it
+    saw the last changes of the old one."""
 
     def __init__(
         self,
@@ -45,6 +46,7 @@ class Timekeeper:
         self._now_s = now_s
         self._can_raise_format = can_raise_format
         self.leads = False
+        self._waiting = asyncio.Event()
         self.replay_index = 0
         """The last index of the log that an earlier process left."""
         self._is_replaying = True
@@ -54,6 +56,20 @@ class Timekeeper:
         self._seen_s = 0.0
         """When this process first saw the revision `_seen`."""
         self._due_s = -inf
+
+    def on_leadership(self, leads: bool) -> None:
+        """Note a change of role, term or leader."""
+        self.leads = leads
+        self._waiting.set()
+
+    async def wait_for_lead(self) -> None:
+        """Return at the next change of leadership, or when a follower should poll again."""
+        self._waiting.clear()
+        timer = asyncio.get_running_loop().call_later(INTERVAL_S / 2, self._waiting.set)
+        try:
+            await self._waiting.wait()
+        finally:
+            timer.cancel()
 
     def poll(self, *, is_stopping: bool = False) -> None:
         """Propose a time if changes lack one and it is due. A node that stops does not wait until then."""

@@ -95,10 +95,13 @@ class EtcdTransport(InProcessTransport):
                 connection.expire(now)
 
     async def _report_metrics(self) -> None:
+        urls = [self._settings.client_url]
         while True:
             with suppress(RequestError):  # the node is down
                 await self._store.tell_figures(self._settings.transport, self.figures.totals())
-                await self._store.advertise(self._settings.transport, [self._settings.client_url])
+                await self._store.advertise(self._settings.transport, urls)
+            if not self.figures.is_reporter:  # it may have started before that worker
+                return
             await asyncio.sleep(REPORT_INTERVAL_S)
 
 
