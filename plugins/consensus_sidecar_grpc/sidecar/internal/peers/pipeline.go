@@ -15,14 +15,14 @@ const (
 	distantTrip = 3 * time.Millisecond
 	// inFlightMax limits the unanswered messages of a pipeline.
 	inFlightMax = 32
-	// pipedBytesMax pass the slowest link within the usual timeout.
+	// pipedBytesMax pass the slowest link within the default timeout.
 	pipedBytesMax = 2 * slowestBytesPerSecond
 	// pipelineRest is the time between two pipelines to a member, as each takes a connection with it.
 	pipelineRest = time.Second
 )
 
-// pipeline sends entries and commit indexes to a distant member that keeps up. Anything unusual ends it, and Raft
-// then continues from the last answer, one message at a time.
+// pipeline sends entries and commit indexes to a distant member that keeps up. A failure or a backlog ends it, and
+// Raft then continues from the last answer, one message at a time.
 //
 // The library's own pipeline waits for ever if it is full when an answer fails (hashicorp/raft issue 612). Here it is
 // never full, and each wait for room ends with the pipeline.
@@ -91,11 +91,16 @@ func (p *pipeline) Close() error {
 // result.
 func (p *pipeline) AppendEntries(request *raft.AppendEntriesRequest, _ *raft.AppendEntriesResponse,
 ) (raft.AppendFuture, error) {
+	count := len(request.Entries)
+	// In a pipeline, Raft would not send the rest of a backlog at once. It gives a request room for its largest batch.
+	isBehind := count > 0 && count == cap(request.Entries) || len(fitting(request.Entries)) < count
 	switch {
-	case isUnusual(request) || p.transport.trip(p.id) < distantTrip/2:
+	case isBehind || p.transport.trip(p.id) < distantTrip/2:
 		p.sendAlone(request)
 		p.end()
-	case len(request.Entries) > 0:
+	case isUnusual(request):
+		p.sendAlone(request)
+	case count > 0:
 		p.awaitBelow(inFlightMax, nil)
 		p.sending.Lock()
 		p.send(request)
@@ -110,12 +115,11 @@ func (p *pipeline) AppendEntries(request *raft.AppendEntriesRequest, _ *raft.App
 	return nil, nil
 }
 
-// isUnusual reports whether a message is long, changes the members, or is as full as Raft makes it. After a full one,
-// Raft would not send the rest of a backlog at once.
+// isUnusual reports whether a message is long or changes the members.
 func isUnusual(request *raft.AppendEntriesRequest) bool {
 	size := 0
-	for i, entry := range request.Entries {
-		if size += len(entry.Data); size > pipedBytesMax || entry.Type == raft.LogConfiguration || i+1 == cap(request.Entries) {
+	for _, entry := range request.Entries {
+		if size += len(entry.Data); size > pipedBytesMax || entry.Type == raft.LogConfiguration {
 			return true
 		}
 	}

@@ -145,8 +145,8 @@ func TestDeposedLeaderPipesNothing(t *testing.T) {
 	}
 }
 
-// Such a message follows the earlier ones, and is the last.
-func TestUnusualMessagesEndThePipeline(t *testing.T) {
+// Such a message follows the earlier ones. Only a backlog ends the pipeline.
+func TestUnusualMessagesGoAlone(t *testing.T) {
 	full, change := entry(9, 1), entry(9, 1)
 	full.Entries, change.Entries[0].Type = full.Entries[:1:1], raft.LogConfiguration
 	for _, request := range []*raft.AppendEntriesRequest{entry(9, 1<<20), full, change} {
@@ -157,7 +157,13 @@ func TestUnusualMessagesEndThePipeline(t *testing.T) {
 		l.answered(7, true)
 		l.hear("8 1 0", true)
 		l.answered(8, true)
-		l.answered(0, false)
+		if request == full {
+			l.answered(0, false)
+		} else {
+			l.caller.Committed(9)
+			l.hear("9 0 9", true)
+			l.answered(9, true)
+		}
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -92,7 +93,7 @@ func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, 
 		ctx:  ctx,
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 			Stream:          layer,
-			MaxPool:         3 + QuestionsMax, // for heartbeats, entries, commit indexes and reads
+			MaxPool:         pooledMax,
 			MaxRPCsInFlight: 2 * inFlightMax,
 			Timeout:         timeout,
 			Logger:          logger,
@@ -266,7 +267,7 @@ func (t *Transport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, 
 		answer.Term = request.Term
 		return nil
 	}
-	return t.NetworkTransport.RequestPreVote(id, target, request, answer)
+	return pastClosed(func() error { return t.NetworkTransport.RequestPreVote(id, target, request, answer) })
 }
 
 // RequestVote asks a member for its vote, with the same exception.
@@ -277,7 +278,21 @@ func (t *Transport) RequestVote(id raft.ServerID, target raft.ServerAddress, req
 		answer.Term = request.Term
 		return nil
 	}
-	return t.NetworkTransport.RequestVote(id, target, request, answer)
+	return pastClosed(func() error { return t.NetworkTransport.RequestVote(id, target, request, answer) })
+}
+
+// pooledMax connections to a member stay open: for heartbeats, entries, commit indexes and reads.
+const pooledMax = 3 + QuestionsMax
+
+// pastClosed repeats a request while it meets connections that a member closed when it restarted. Raft asks for each
+// vote only once, so each of them would cost an election.
+func pastClosed(ask func() error) (err error) {
+	for range pooledMax + 1 {
+		if err = ask(); !errors.Is(err, io.EOF) && !errors.Is(err, syscall.ECONNRESET) && !errors.Is(err, syscall.EPIPE) {
+			break
+		}
+	}
+	return err
 }
 
 // TimeoutNow asks a member to lead. Raft asks no other member before it has an answer, so a suspended member would

@@ -54,7 +54,7 @@ func (s *sink) Accept(_ string, level hclog.Level, message string, arguments ...
 	case hclog.Warn:
 		translated = slog.LevelWarn
 	case hclog.Info:
-		if !strings.Contains(message, "pipelin") { // a pipeline ends with each large value, and begins again
+		if !strings.Contains(message, "pipelin") { // a pipeline ends with each backlog, and begins again
 			translated = slog.LevelInfo
 		}
 	}
