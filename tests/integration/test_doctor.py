@@ -187,7 +187,14 @@ def damaged_data(patient: Patient) -> Deployment:
     odd = patient.follower()
     (odd.data / "run/damaged").touch()
     assert odd.served("PUT", "/v1/kv/damaged", b"value").status == 204
-    found = patient.expect("digests")["digests"]
+    found: dict[str, Any] = {}
+
+    def is_named() -> bool:
+        """While one member stands at another entry, the other two are no majority, and doctor says to look again."""
+        found.update(patient.expect("digests")["digests"])
+        return found["node_id"] is not None
+
+    wait_for(is_named, "a look at which all members stand at one entry")
     assert (found["severity"], found["node_id"]) == ("critical", odd.node_id)
     return odd
 
