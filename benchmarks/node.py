@@ -28,6 +28,7 @@ import uvloop
 from raftkv_core import commands
 from raftkv_core.config import Config, LimitSettings, LogSettings, NodeSettings, Selected
 from raftkv_core.registry import Registry
+from raftkv_server._util import threads
 from raftkv_server.frontend import worker
 from raftkv_server.node import assembly, runtime
 from raftkv_server.node.writes import proposer
@@ -154,7 +155,7 @@ def main() -> None:
     if arguments.window is not None:
         vars(assembly)["Proposer"] = partial(proposer.Proposer, window=arguments.window)
     if arguments.switch_interval_ms is not None:
-        runtime.SWITCH_INTERVAL_S = arguments.switch_interval_ms / 1_000  # type: ignore[misc]
+        threads.SWITCH_INTERVAL_S = arguments.switch_interval_ms / 1_000  # type: ignore[misc]
     with tempfile.TemporaryDirectory(dir=arguments.directory) as folder:
         config = make_config(arguments, Path(folder) / "data")
         context = multiprocessing.get_context("fork")

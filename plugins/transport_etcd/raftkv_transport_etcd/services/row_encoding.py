@@ -1,4 +1,4 @@
-"""Serializes the rows of a long range, in less than half the time that a `KeyValue` message for each would take."""
+"""Serializes the rows of a long range directly, which is quicker than filling a `KeyValue` message for each."""
 
 from __future__ import annotations
 
