@@ -352,7 +352,7 @@ def _() -> Patches:
     "a node that has just started votes, though somebody may have a lease by what it answered before",
     seeds=10,
     founders=3,
-    think_s=2.0,
+    think_s=4.0,
     tick_ms=10_000,
     faults=("restart_backer",),
 )

@@ -241,6 +241,8 @@ async def test_what_is_committed_is_sent_at_a_pace(rig: Rig) -> None:
     term = await fall_behind(rig, parts=160, wait_s=1.0)
     sent = entries_to(rig, "node2")
     assert 0.9 * RATE < sum(len(data) for *_rest, data in sent) < 1.2 * RATE
+    rig.engine.replicator.throttle.sent("node2", RATE // 2)  # so that it must wait through several rounds
+    await node3_answers(rig, term, 0.5)
     assert len(rig.to("node2", Beat)) >= 5
     await node3_answers(rig, term, 1.5)
     indexes = [index for index, *_rest in entries_to(rig, "node2")]
