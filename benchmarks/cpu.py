@@ -81,9 +81,9 @@ def set_quotas(url: str, *, is_wanted: bool) -> None:
     with Client(url) as db:
         for number in range(1_000):
             if is_wanted:
-                db.set_quota(f"bench/0{number:03}", keys_max=1_000, bytes_max=1 << 30)
+                db.set_quota(f"bench/{number}/", keys_max=1_000, bytes_max=1 << 30)
             else:
-                db.remove_quota(f"bench/0{number:03}")
+                db.remove_quota(f"bench/{number}/")
 
 
 def show(results: dict[str, list[dict[str, float]]]) -> None:
@@ -129,7 +129,7 @@ def _measure(
             if arguments.quotas:
                 set_quotas(urls[0], is_wanted=when == "now")
             clusters[when] = Cluster(urls, process.pid)
-            clusters[when].measure(WARM_UP_S, arguments.connections)
+            clusters[when].measure(WARM_UP_S, arguments.connections, "vary" if arguments.quotas else "put")
         pool = stack.enter_context(ThreadPoolExecutor())
         for number in range(arguments.rounds * (1 + arguments.quotas)):
             if number == arguments.rounds:

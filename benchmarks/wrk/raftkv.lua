@@ -3,7 +3,7 @@
 -- `add` adds to one counter. `turn` sends puts that can be repeated safely, as the Python client does; each thread is one
 -- client, so it has one connection. `plain` sends plain puts, but with as much work in wrk as `turn`: that work takes
 -- caches and time away from the nodes, so both must have it.
--- `vary` sends puts whose values differ in length, so that nearly each changes the use of a quota.
+-- `vary` sends puts to a thousand folders, with values of several lengths, so that nearly each changes the use of a quota.
 -- A fifth argument is a token, which plain puts and gets then carry.
 local value = string.rep("v", 256)
 local values = {}
@@ -38,6 +38,7 @@ function request()
     return wrk.format("POST", "/v1/txn", {["Content-Type"] = "application/msgpack"}, transaction(number))
   end
   local path = string.format("/v1/kv/bench/%05d%s", number, suffix)
+  if vary then path = string.format("/v1/kv/bench/%d/%d", number % 1000, number) end
   if turn then
     if made == 1 and first then -- repeat the first request: wrk may have built it only as a test
       local again = first

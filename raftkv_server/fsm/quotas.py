@@ -41,6 +41,7 @@ WARNING_PERCENT: Final = 80
 
 _HEAD: Final = bytes((FORMAT, 0))
 _RECORD_HEAD_BYTES: Final = RECORD_HEAD.size
+_SLASH: Final = ord("/")
 _ENDLESS: Final = (1 << 63) - 1
 _UNITS: Final = ("keys", "bytes")
 
@@ -73,6 +74,8 @@ class Quotas:
         self._bounds: list[bytes] = []
         self._places: list[tuple[int, ...]] = [()]
         """The first places of the quotas between two bounds, outermost first."""
+        self._innermost: dict[bytes, tuple[int, ...]] = {}
+        """The same for each prefix that has no other quota below it."""
         ends: list[bytes | None] = []
         for number, prefix in enumerate((*self.prefixes, None)):
             while ends and (end := ends[-1]) is not None and (prefix is None or end <= prefix):
@@ -84,6 +87,12 @@ class Quotas:
                 self._bounds.append(prefix)
                 self._places.append((*self._places[-1], 2 * number))
                 self._enforce(2 * number, self._definitions[prefix])
+                if len(ends) > 1:
+                    self._innermost.pop(self.prefixes[self._places[-1][-2] // 2], None)
+                self._innermost[prefix] = self._places[-1]
+        self._slash_min = min(map(len, self._innermost), default=1) - 1
+        """Most quotas are on folders of one depth. Then a key's first slash from here on ends the prefix of its
+        quota, and one lookup replaces the search."""
 
     def _enforce(self, first: int, definition: _Definition) -> None:
         if definition.uncounted is not None:
@@ -105,7 +114,11 @@ class Quotas:
             keys, size = 0, value_bytes - len(old) + (value_start(old) if old[1] else _RECORD_HEAD_BYTES)
             if not size:
                 return True
-        places = self._counting(key) if self.uncounted else self._places[bisect_right(self._bounds, key)]
+        places: Sequence[int] | None
+        if self.uncounted:
+            places = self._counting(key)
+        elif (places := self._innermost.get(key[: key.find(_SLASH, self._slash_min) + 1])) is None:
+            places = self._places[bisect_right(self._bounds, key)]
         used = self._used
         if size > 0:  # as with every new key
             most = self._most

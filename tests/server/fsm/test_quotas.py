@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+from itertools import product
 from unittest import mock
 
 import pytest
@@ -36,6 +38,19 @@ def test_a_refusal_names_the_quota_and_its_use(begun: Node) -> None:
     assert outer.payload.startswith("the quota on 'red/' is full: 12 of 20 bytes are used, and this write adds 10.")
     assert [(each.status, each.revision) for each in others] == [(OK, 2), (OK, 3)]
     assert listed(begun) == [Quota(b"red/", 1, 12, None, 20, False), Quota(b"red/a/", 1, 12, 1, None, False)]
+
+
+def test_a_put_counts_for_exactly_the_prefixes_of_its_key(begun: Node) -> None:
+    """Folders of any depth, and other prefixes in and around them."""
+    keys = [bytes(each) for length in range(1, 5) for each in product(b"a/\xff", repeat=length)]
+    folders, choice = [b"", *(key for key in keys if key.endswith(b"/"))], random.Random(1)
+    for size in range(40):
+        prefixes = sorted({*choice.sample(folders, 1 + size % 8), *choice.sample(keys, size % 5)})
+        begun.do(*(c.quota_set(prefix, keys_max=1_000) for prefix in prefixes))
+        begun.do(*(c.put(key, bytes(size)) for key in keys))
+        wanted = [sum(len(key) + size for key in keys if key.startswith(prefix)) for prefix in prefixes]
+        assert [each.used_bytes for each in listed(begun)] == wanted
+        begun.do(*map(c.quota_remove, prefixes))
 
 
 def test_writes_that_do_not_grow_pass_beyond_the_limit(begun: Node) -> None:
