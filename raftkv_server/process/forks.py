@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import atexit
 import ctypes
+import gc
 import os
 import signal
 import struct
@@ -165,6 +166,7 @@ def _run(
 
 def _detach(pass_fds: Sequence[int], output: IO[bytes] | None) -> None:
     """Give up the supervisor's session, files and exit handlers."""
+    gc.freeze()  # a socket in its garbage would later close whatever has got the same number
     atexit._clear()
     os.setsid()
     signal.set_wakeup_fd(-1)

@@ -1,0 +1,32 @@
+"""What a fork takes over from its parent."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+PARENT = """
+import gc, os, socket, sys
+from raftkv_server.process.forks import Fork
+gc.disable()
+garbage = [socket.socket(socket.AF_UNIX)]
+garbage.append(garbage)
+del garbage
+sys.exit(Fork([sys.executable, "-m", "child"], dict(os.environ), (), None).wait())
+"""
+CHILD = """
+import gc, os
+own = [os.open(os.devnull, os.O_RDONLY) for _ in range(20)]
+gc.collect()
+for number in own:
+    os.fstat(number)
+"""
+
+
+def test_the_parents_garbage_closes_no_descriptor_of_a_fork(tmp_path: Path) -> None:
+    """`raftkv up` may hold such a socket after a node has died, and then forks the next one."""
+    (tmp_path / "child").mkdir()
+    (tmp_path / "child" / "__main__.py").write_text(CHILD)
+    ended = subprocess.run([sys.executable, "-c", PARENT], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr
