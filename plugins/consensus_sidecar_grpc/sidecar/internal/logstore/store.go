@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -126,7 +127,10 @@ func (s *Store) StoreLogs(logs []*raft.Log) error {
 	last := logs[len(logs)-1].Index
 	s.enqueue(written{logs, s.pass(logs)})
 	if s.mayWait(logs) {
-		go s.Await(last)
+		go func() {
+			runtime.Gosched() // send to the followers first: a sync keeps its core until Go notices that it blocks
+			s.Await(last)
+		}()
 	} else {
 		s.Await(last)
 	}
