@@ -14,10 +14,10 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-from benchmarks.peers import etcd, etcd_urls, raftkv
+from benchmarks.peers import etcd, etcd_urls, leader_first, raftkv, running, wait_until_answered
 from benchmarks.processes import cpu_seconds, processes
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_http_port
@@ -30,20 +30,32 @@ SETTLE_S = 5.0
 
 
 @contextmanager
-def store(name: str, folder: Path) -> Iterator[list[str]]:
+def store(name: str, folder: Path, *, keeps_up: bool = False) -> Iterator[list[str]]:
     """Run etcd, or RaftKV with the engine `name`. Yields the addresses for etcd's clients."""
     if name == "etcd":
         with etcd(folder, 3) as urls:
             yield urls
-    else:
-        port = free_http_port(3)
-        with raftkv(folder, "lmdb", 3, name, etcd_port=port) as (urls, _process):
-            yield etcd_urls(urls, port)
+        return
+    port = free_http_port(3)
+    with ExitStack() as stack:
+        urls, _process = stack.enter_context(raftkv(folder, "lmdb", 3, name, etcd_port=port))
+        if not keeps_up:
+            stack.close()
+            for config in sorted(folder.glob("*/node*/raftkv.toml")):
+                argv = [sys.executable, "-m", "raftkv_server.cli", "serve", "--config", str(config)]
+                process = stack.enter_context(running(argv, [], folder / "serve.log"))
+            for url in urls:
+                wait_until_answered(f"{url}/readyz", process)
+            urls = leader_first(urls)
+        yield etcd_urls(urls, port)
 
 
-def measure(name: str, idle_s: float, configmaps: int) -> tuple[float, float]:
+def measure(name: str, idle_s: float, configmaps: int, *, keeps_up: bool) -> tuple[float, float]:
     """Return the store's processor seconds while the control plane is idle, and while it creates ConfigMaps."""
-    with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as folder, store(name, Path(folder)) as urls:
+    with (
+        tempfile.TemporaryDirectory(prefix="raftkv-bench-") as folder,
+        store(name, Path(folder), keeps_up=keeps_up) as urls,
+    ):
         pids = processes(os.getpid())[1:]
         with Apiserver(Path(folder, "plane"), ",".join(urls)) as server, controllers(server):
             time.sleep(SETTLE_S)
@@ -61,6 +73,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3, help="the median counts")
     parser.add_argument("--idle-seconds", type=float, default=30.0)
     parser.add_argument("--configmaps", type=int, default=2_000, help="of 1 KiB, from four clients")
+    parser.add_argument("--up", action="store_true", help="run `raftkv up`, which polls them, not `raftkv serve`")
     arguments = parser.parse_args()
     if not shutil.which("kube-apiserver"):
         sys.exit("kube-apiserver is not on PATH; CONTRIBUTING.md says how to get Kubernetes' programs")
@@ -68,7 +81,7 @@ def main() -> None:
     rounds: dict[str, list[tuple[float, float]]] = {name: [] for name in ("etcd", *arguments.engines.split(","))}
     for _ in range(arguments.rounds):
         for name, measured in rounds.items():
-            measured.append(measure(name, arguments.idle_seconds, arguments.configmaps))
+            measured.append(measure(name, arguments.idle_seconds, arguments.configmaps, keeps_up=arguments.up))
     works = f"idle for {arguments.idle_seconds:g} s", f"{arguments.configmaps:,} ConfigMaps"
     for column, work in enumerate(works):
         medians = {name: statistics.median(each[column] for each in measured) for name, measured in rounds.items()}

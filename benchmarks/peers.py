@@ -133,7 +133,11 @@ def raftkv(
         environ["PYTHONPATH"] = os.pathsep.join(map(str, filter(None, paths)))
     urls = [f"http://127.0.0.1:{port + number}" for number in range(nodes)]
     with running(argv, [f"{url}/readyz" for url in urls], folder / f"{name}.log", environ, source) as process:
-        yield sorted(urls, key=lambda url: answer(f"{url}/v1/status")["role"] != "leader"), process
+        yield leader_first(urls), process
+
+
+def leader_first(urls: list[str]) -> list[str]:
+    return sorted(urls, key=lambda url: answer(f"{url}/v1/status")["role"] != "leader")
 
 
 def etcd_urls(urls: list[str], etcd_port: int) -> list[str]:
