@@ -13,10 +13,11 @@ from typing import Any, Final
 __all__ = ["Deadlines"]
 
 SWEEP_S: Final = 0.1
-"""Maximum time from a new future to the next check. It bounds how late a timeout fires."""
+"""Maximum time from one of many new futures to the next check. It bounds how late a timeout fires."""
+QUIET_FUTURES_MAX: Final = 8
 QUIET_SWEEP_S: Final = 1.0
-"""Maximum time between checks while no future is added, as in an idle worker with its one long poll. It bounds how
-long finished futures are kept."""
+"""Maximum time between checks with so few futures, or no new ones, as in an idle worker. It bounds how long finished
+futures are kept."""
 
 Watched = tuple[float, asyncio.Future[Any], Callable[[asyncio.Future[Any]], Exception]]
 
@@ -29,14 +30,17 @@ class Deadlines:
         self._watched: list[Watched] = []
         self._timer: asyncio.TimerHandle | None = None
         self._due = inf
-        self.watch: Callable[[Watched], None] = self._begin
+        self.watch: Callable[[Watched], None] = self._add
         """Watch `(deadline, future, error)`: if the future is not done at `deadline` (the loop's time), it gets the
-        exception `error(future)`. After the first call since a check, this is a plain `list.append`, for speed."""
+        exception `error(future)`. Once there are many, this is a plain `list.append`, for speed."""
 
-    def _begin(self, first: Watched) -> None:
-        self._watched.append(first)
-        self.watch = self._watched.append
-        self._arm(min(first[0], self._due, self._loop.time() + SWEEP_S))
+    def _add(self, entry: Watched) -> None:
+        self._watched.append(entry)
+        if is_busy := len(self._watched) > QUIET_FUTURES_MAX:
+            self.watch = self._watched.append
+        due = min(entry[0], self._loop.time() + (SWEEP_S if is_busy else QUIET_SWEEP_S))
+        if due < self._due:
+            self._arm(due)
 
     def _sweep(self) -> None:
         """Fail the futures that are overdue, and set the timer for the others."""
@@ -52,7 +56,7 @@ class Deadlines:
                 left.append(entry)
         self._watched[:] = left
         if left:
-            self.watch = self._begin
+            self.watch = self._add
             self._arm(min(now + QUIET_SWEEP_S, *[deadline for deadline, _future, _error in left]))
         else:
             self.close()
@@ -60,7 +64,7 @@ class Deadlines:
     def close(self) -> None:
         """Forget all watched futures. New ones can be added afterwards."""
         self._watched.clear()
-        self.watch, self._due = self._begin, inf
+        self.watch, self._due = self._add, inf
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

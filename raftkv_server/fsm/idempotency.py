@@ -211,7 +211,7 @@ class IdempotencyTable:
     @property
     def has_expired(self) -> bool:
         """Whether expired keys are left for the next tick."""
-        return bool(self._expiries.due(self._state.clock_ms, 1))
+        return bool(self._state.dedupe_keys and self._expiries.due(self._state.clock_ms, 1))
 
 
 def _request_hash(data: bytes) -> bytes:

@@ -17,7 +17,7 @@ __all__ = ["Ledger"]
 DRAWS_PER_S: Final = 20
 """A worker gets this part of a second's rate at a time. So much may lie unused in each."""
 WAIT_MIN_S: Final = 0.01
-SILENT_S: Final = 3.0
+SILENT_S: Final = 4.5
 """A worker that has not reported for this long has ended, and so have its watches."""
 
 _Caller = tuple[str, str]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from contextlib import suppress
+from math import inf
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
@@ -18,6 +19,8 @@ from raftkv_server.rates.top import ADDRESSES_MAX, shortened
 __all__ = ["Meter"]
 
 REPORT_INTERVAL_S: Final = 0.5
+REPEAT_INTERVAL_S: Final = 2.0
+"""Between reports that only say that the same watches are still open."""
 URGENT_S: Final = 0.02
 """How soon the node hears that a limited user's watch has ended."""
 SURVEY_KEEP_S: Final = 0.5
@@ -33,6 +36,7 @@ class Meter:
         self._callers: WeakValueDictionary[tuple[str, str], MeteredStore] = WeakValueDictionary()
         self._active: set[Tally] = set()
         self._timer: asyncio.TimerHandle | None = None
+        self._due = inf
         self._reports: set[asyncio.Task[None]] = set()
         self._survey: asyncio.Task[dict[str, dict[str, Any]]] | None = None
         self._survey_until = 0.0
@@ -63,14 +67,16 @@ class Meter:
 
     def _note(self, tally: Tally, is_urgent: bool) -> None:
         self._active.add(tally)
-        if (self._timer is None or is_urgent) and not self._is_closed:
-            loop = asyncio.get_running_loop()
-            due = loop.time() + (URGENT_S if is_urgent else REPORT_INTERVAL_S)
+        self._report_within(URGENT_S if is_urgent else REPORT_INTERVAL_S)
+
+    def _report_within(self, delay_s: float) -> None:
+        if self._is_closed:
+            return
+        loop = asyncio.get_running_loop()
+        if (due := loop.time() + delay_s) < self._due:
             if self._timer is not None:
-                if self._timer.when() <= due:
-                    return
                 self._timer.cancel()
-            self._timer = loop.call_at(due, self._begin_report)
+            self._timer, self._due = loop.call_at(due, self._begin_report), due
 
     def _begin_report(self) -> None:
         task = asyncio.ensure_future(self._report())
@@ -82,10 +88,9 @@ class Meter:
         uses = [tally.take() for tally in [*self._active]]
         if len(nameless := [use for use in uses if not use.name]) > ADDRESSES_MAX:  # or `top` would stall the node
             uses = [use for use in uses if use.name] + shortened(nameless)
-        watching = [tally for tally in self._active if tally.watches]
-        self._timer, self._active = None, set()
-        for tally in watching:
-            self._note(tally, is_urgent=False)
+        self._due, self._active = inf, {tally for tally in self._active if tally.watches}
+        if self._active:
+            self._report_within(REPEAT_INTERVAL_S)
         if hasattr(self._store, "tell_use"):  # a plugin's own `Store` may lack it
             with suppress(RequestError):  # the node is down, and forgets its counts anyway
                 await cast(Accountant, self._store).tell_use(self._id, uses)

@@ -1,6 +1,6 @@
 """The reads, writes and watches of one caller: counted for `raftkv top`, and held to its limits if it has any.
 
-Most callers have none. Their puts and gets are only added up, and now and then one is sampled for its prefix.
+Most callers have none. Their puts and reads are only added up, and now and then one is sampled for its prefix.
 """
 
 from __future__ import annotations
@@ -165,22 +165,29 @@ class MeteredStore:
     def get(self, key: bytes, **options: Any) -> Coroutine[Any, Any, tuple[Record | None, ReadInfo]]:
         if self.allowance is not None:
             return self._read_keys(key, 1, partial(self._store.get, key, **options))
-        tally = self._tally
-        tally.gets += 1
-        if tally.gets >= tally.gap:
-            tally.sample_gets(key)
+        self._tally.count_gets(key, 1)
         return self._store.get(key, **options)
 
     async def get_many(self, keys: Sequence[bytes], **options: Any) -> tuple[list[Record | None], ReadInfo]:
-        read = partial(self._store.get_many, keys, **options)
-        return await self._read_keys(keys[0] if keys else b"", len(keys) or 1, read)
+        first, count = keys[0] if keys else b"", len(keys) or 1
+        if self.allowance is not None:
+            return await self._read_keys(first, count, partial(self._store.get_many, keys, **options))
+        self._tally.count_gets(first, count)
+        return await self._store.get_many(keys, **options)
 
     async def range(self, start: bytes, end: bytes | None, **options: Any) -> Range:
+        if self.allowance is None:
+            page = await self._store.range(start, end, **options)
+            self._tally.count_gets(start, page.count or len(page.rows) or 1)
+            return page
         read = partial(self._store.range, start, end, **options)
         return await self.scan(start, read, lambda page: page.count or len(page.rows))
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         cost = cost_of(command)
+        if self.allowance is None and not cost.has_ranges:
+            self._tally.count_gets(cost.key, cost.reads or 1)
+            return await self._store.query(command, timeout_s=timeout_s)
 
         async def read() -> Outcome:
             await self._charge_ranges(cost.compared)

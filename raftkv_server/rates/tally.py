@@ -19,7 +19,7 @@ _FOLDERS: Final = re.compile(rb"(/?[^/]{1,64}/)?(?:[^/]{1,64}/)?")
 
 
 class Tally:
-    """Its owner adds to `puts`, `put_bytes` and `gets` itself, and gives a sample once a count reaches `gap`."""
+    """Its owner adds to `puts` and `put_bytes` itself, and gives a sample once `puts` reaches `gap`."""
 
     __slots__ = (
         "_get_key",
@@ -53,7 +53,16 @@ class Tally:
         self._sample(key, self.puts, self.put_bytes, 0)
         self.puts = self.put_bytes = 0
 
-    def sample_gets(self, key: bytes) -> None:
+    def count_gets(self, key: bytes, rows: int) -> None:
+        """Count rows that were read. The total is exact, and the prefixes are sampled."""
+        if rows >= GAP_MAX:  # as a sample, each long list would take the gets before it
+            self.add(key, 0, 0, rows)
+            return
+        self.gets += rows
+        if self.gets >= self.gap:
+            self._sample_gets(key)
+
+    def _sample_gets(self, key: bytes) -> None:
         self._get_key = key
         self._sample(key, 0, 0, self.gets)
         self.gets = 0
@@ -89,7 +98,7 @@ class Tally:
         if self.puts:
             self.sample_puts(self._put_key)
         if self.gets:
-            self.sample_gets(self._get_key)
+            self._sample_gets(self._get_key)
         use = Use(self.name, self.address, self._prefixes, self._refusals, self.watches)
         self._prefixes, self._refusals, self._samples, self.gap = {}, 0, 0, 1
         return use

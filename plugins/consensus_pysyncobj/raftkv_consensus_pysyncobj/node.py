@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Final
 
 from raftkv_consensus_pysyncobj.membership import Membership
@@ -214,6 +215,7 @@ class RaftNode(ABC):
         return self.addresses(node_id)[0] if link is None else link.address
 
 
+@lru_cache
 def _is_dialable(address: str) -> bool:
     """False for a wildcard address, which a node sends if it listens everywhere and no `raft_advertise` is set, and
     for any invalid text that a peer sends."""

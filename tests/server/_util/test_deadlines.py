@@ -70,3 +70,19 @@ def test_a_long_wait_seldom_wakes_the_process_and_delays_no_other() -> None:
         assert 60.0 <= loop.time() <= 60.0 + SWEEP_S
 
     run_virtual(work())
+
+
+def test_a_lone_call_each_second_needs_no_check_of_its_own() -> None:
+    """An idle worker's reports share the timer of its long poll."""
+
+    async def work() -> None:
+        loop = asyncio.get_running_loop()
+        deadlines = Deadlines(loop)
+        deadlines.watch((60.0, loop.create_future(), lambda _future: Unavailable("late")))
+        await asyncio.sleep(0.5)
+        timer = deadlines._timer
+        deadlines.watch((5.0, loop.create_future(), lambda _future: Unavailable("late")))
+        assert deadlines._timer is timer
+        deadlines.close()
+
+    run_virtual(work())
