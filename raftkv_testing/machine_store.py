@@ -336,6 +336,7 @@ class MachineStore:
         count: bool = False,
         reverse: bool = False,
         bytes_max: int | None = None,
+        columns: bool = False,
         timeout_s: float | None = None,  # noqa: ARG002 - part of the protocol
     ) -> Range:
         await self._enter(
@@ -360,6 +361,7 @@ class MachineStore:
                 count=count,
                 reverse=reverse,
                 bytes_max=bytes_max,
+                columns=columns,
             )
             return Range(rows, more, total, self._info(level, state.revision, state.index))
 

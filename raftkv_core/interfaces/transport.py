@@ -138,11 +138,13 @@ class DataStore(Protocol):
         count: bool = False,
         reverse: bool = False,
         bytes_max: int | None = None,
+        columns: bool = False,
         timeout_s: float | None = None,
     ) -> Range:
         """Return rows with start <= key < end. `start` b"" means the first key; `end` None means no upper bound.
 
         The page ends after `limit` rows, or with the row at which its keys and values reach `bytes_max` bytes.
+        With `columns`, its rows may be the quicker `paging.Columns`, which are read-only and lack attributes.
         """
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:

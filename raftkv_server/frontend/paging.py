@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv_core import commands
@@ -17,6 +18,7 @@ from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import DataStore, Range, Record
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
 from raftkv_server._util.prefixes import above_prefix
+from raftkv_server.fsm.storage.columns import Columns
 from raftkv_server.reads.ranges import KeyRange
 from raftkv_server.reads.store import QUICK_ROWS
 
@@ -24,6 +26,7 @@ __all__ = [
     "PAGE_BYTES",
     "PIECE_BYTES",
     "QUICK_ROWS",
+    "Columns",
     "Pages",
     "Row",
     "above",
@@ -32,7 +35,7 @@ __all__ = [
     "read_page",
 ]
 
-ROWS_MAX: Final = 2_000
+ROWS_MAX: Final = 4_000
 PAGE_BYTES: Final = 1 << 20
 """Size of the keys and values after which a page ends. With its last row, a page is within gRPC's usual 4 MiB."""
 PIECE_BYTES: Final = 4 << 20
@@ -120,7 +123,9 @@ class Pages:
         limit: int | None = None,
         keys_only: bool = False,
         reverse: bool = False,
+        columns: bool = False,
     ) -> None:
+        """With `columns`, long pages may be `Columns`."""
         self._store = store
         self._start, self._end = span
         self._revision = revision
@@ -129,6 +134,7 @@ class Pages:
         self._limit = limit
         self._keys_only = keys_only
         self._reverse = reverse
+        self._columns = columns
         self.revision = 0
         """The store's revision when the first page was read."""
         self.count = 0
@@ -163,7 +169,8 @@ class Pages:
         return (await self._read(0, count=True)).count or 0
 
     async def _read(self, limit: int, *, count: bool = False) -> Range:
-        page = await self._store.range(
+        read = partial(self._store.range, columns=True) if self._columns and limit > QUICK_ROWS else self._store.range
+        page = await read(
             self._start,
             self._end,
             level=self._level,

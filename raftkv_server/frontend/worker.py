@@ -379,6 +379,7 @@ class SocketStore(WorkerStore):
         count: bool = False,
         reverse: bool = False,
         bytes_max: int | None = None,
+        columns: bool = False,  # noqa: ARG002 - the node sends rows
         timeout_s: float | None = None,
     ) -> Range:
         call = calls.RangeCall(

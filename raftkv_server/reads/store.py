@@ -110,6 +110,7 @@ class ReadingStore:
         count: bool = False,
         reverse: bool = False,
         bytes_max: int | None = None,
+        columns: bool = False,
         timeout_s: float | None = None,
     ) -> Range:
         _check_bounds(start, end)
@@ -126,6 +127,7 @@ class ReadingStore:
                 count=count,
                 reverse=reverse,
                 bytes_max=bytes_max,
+                columns=columns,
                 counter=self._counter,
             ),
             level=level,

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.row_encoding import encode_rows
 from raftkv_transport_etcd.services.rows import key_value
@@ -25,4 +27,13 @@ def test_numbers_and_lengths_of_every_width(bits: int) -> None:
     """Each is tried on both sides of a power of two."""
     numbers = range(max(1, 2**bits - 60), min(2**bits + 2, 2**63))
     rows = [(b"k" * min(n, LONG_KEY_BYTES_MAX), Record(n, n, n, n, bytes(n % 40_000))) for n in numbers]
+    assert encode_rows(rows) == pb.RangeResponse(kvs=[key_value(*row) for row in rows]).SerializeToString()
+
+
+NUMBERS = st.integers(0, 3) | st.integers(0, 2**63 - 1) | st.integers(0, 62).map(lambda bits: 1 << bits)
+
+
+@given(st.lists(st.tuples(st.binary(min_size=1), st.builds(Record, NUMBERS, NUMBERS, NUMBERS, NUMBERS, st.binary()))))
+def test_no_row_affects_its_neighbours(rows) -> None:
+    """Rows are encoded together, whatever their widths, and whichever fields they lack."""
     assert encode_rows(rows) == pb.RangeResponse(kvs=[key_value(*row) for row in rows]).SerializeToString()

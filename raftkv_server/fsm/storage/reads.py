@@ -9,10 +9,10 @@ key, so callers on an event loop should run such reads in a thread.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from math import inf
-from typing import Final
+from typing import Final, cast
 
 from raftkv_core.commands.principal import user_of
 from raftkv_core.commands.records import (
@@ -37,6 +37,7 @@ from raftkv_core.limits import COMMAND_KEYS_MAX, FORMAT, KEY_BYTES_MAX
 from raftkv_core.values import Change, ChangesPage, Lease, Record, new
 from raftkv_server.fsm.leases import ID_BYTES, decode_lease, lease_key
 from raftkv_server.fsm.sizes import cannot_exist
+from raftkv_server.fsm.storage.columns import Columns
 from raftkv_server.fsm.storage.compaction import Get
 from raftkv_server.fsm.storage.counts import RangeCounter, keys_added
 from raftkv_server.fsm.storage.meta import State, read_meta, read_state
@@ -109,13 +110,14 @@ def range_rows(
     count: bool = False,
     reverse: bool = False,
     bytes_max: int | None = None,
+    columns: bool = False,
     counter: RangeCounter | None = None,
 ) -> tuple[list[tuple[bytes, Record]], bool, int | None]:
     """Return the rows with start <= key < end (None: to the last key), whether there are more, and the number of all
     rows if `count` is set.
 
-    With `keys_only` the values are b"". `Store.range` explains `bytes_max`. A `counter` that is kept between calls
-    makes counts quicker. Raises the same errors as `get`.
+    With `keys_only` the values are b"". `Store.range` explains `bytes_max` and `columns`. A `counter` that is kept
+    between calls makes counts quicker. Raises the same errors as `get`.
     """
     bounds = table_key(start), KEYS_END if end is None else table_key(end)
     if revision is not None and revision == _check_revision(txn, revision).revision:
@@ -126,7 +128,8 @@ def range_rows(
         rows = txn.scan("kv", *bounds, reverse=reverse)
     if revision is not None:
         rows = _rows_at(txn, rows, bounds, revision, reverse)
-    page = _decode_page(txn, islice(rows, limit), keys_only, inf if bytes_max is None else bytes_max)
+    wanted = islice(rows, limit), keys_only, sys.maxsize if bytes_max is None else bytes_max
+    page = cast("list[tuple[bytes, Record]]", Columns.from_stored(*wanted)) if columns else _decode_page(txn, *wanted)
     more = next(rows, None) is not None
     if not count or not more:
         return page, more, len(page) if count else None
@@ -136,7 +139,7 @@ def range_rows(
 
 
 def _decode_page(
-    txn: ReadTransaction, rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: float
+    txn: ReadTransaction, rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: int
 ) -> list[tuple[bytes, Record]]:
     """Decode rows, up to the one that uses up `bytes_left`. Rows without attributes need no call of `decode_record`,
     which would take a quarter of the time."""

@@ -204,6 +204,10 @@ def _check_range(
     if keys_only:
         records = [(key, record._replace(value=b"")) for key, record in records]
     assert rows == records
+    columns, _more, _total = reads.range_rows(
+        txn, start, end, revision=revision, limit=limit, keys_only=keys_only, reverse=reverse, columns=True
+    )
+    assert [*columns] == [(key, record._replace(attributes=None)) for key, record in records]
     assert more == (len(found) > limit)
     assert total == (len(found) if count else None)
 

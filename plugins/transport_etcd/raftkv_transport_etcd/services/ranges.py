@@ -25,7 +25,9 @@ from raftkv_transport_etcd.services.selection import Selection, SortMemory
 __all__ = ["Ranges"]
 
 SHORT_BYTES: Final = 256 << 10
-"""Rows up to this size are always kept, and sent in one step."""
+"""Rows up to this size are always kept."""
+MERGED_BYTES: Final = 32 << 10
+"""Rows up to this size are sent in one step. For more, parsing them again would cost more than that saves."""
 RANGE_BYTES_MAX: Final = (2 << 30) - (1 << 10)
 """protobuf's limit on a message, less room for the other fields."""
 
@@ -102,7 +104,7 @@ class Ranges:
             self._release(kept)
             raise
         summary = self._summary(selection)
-        if size <= SHORT_BYTES:
+        if size <= MERGED_BYTES and is_kept:
             while kept:
                 summary.MergeFromString(self._take(kept))
             return summary

@@ -1,37 +1,86 @@
-"""Serializes the rows of a long range directly, which is quicker than filling a `KeyValue` message for each."""
+"""Serializes the rows of a long range a column at a time, with no Python code for each row.
+
+One large integer holds a column, with 64 bits for each row, so one shift or mask works on all rows. A *plane* has one
+byte of each row's output, or NUL if that row needs fewer. NULs can simply be dropped afterwards: protobuf leaves a
+field of 0 out, and the varint of any other number has none.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from functools import cache
+import sys
+from array import array
+from collections.abc import Sequence
+from typing import Final
 
-from raftkv_transport_etcd.connections.heads import varint
+from raftkv_server.frontend.paging import Columns
 from raftkv_transport_etcd.services.rows import Row
 
 __all__ = ["encode_rows"]
 
+_ROW, _KEY, _CREATED, _MODIFIED, _VERSION, _VALUE, _LEASE = b"\x12\x0a\x10\x18\x20\x2a\x30"
+"""Tags of `RangeResponse.kvs`, and of the fields of `KeyValue`."""
+_SEPARATOR: Final = b"\x01\x02"
+"""In no row: a byte of 1 ends a varint, and 2 is no tag."""
+_LOWEST_BYTE: Final = 0 if sys.byteorder == "little" else 7
 
-@cache
-def _tables() -> tuple[list[bytes], list[bytes]]:
-    """Return the varints of all numbers of 14 bits, and the same bits as the beginning of a longer varint."""
-    numbers = range(0x4000)
-    return [*map(varint, numbers)], [bytes((number & 0x7F | 0x80, number >> 7 | 0x80)) for number in numbers]
 
-
-def encode_rows(rows: Iterable[Row], *, keys_only: bool = False) -> bytes:
+def encode_rows(rows: Sequence[Row], *, keys_only: bool = False) -> bytes:
     """Return a serialized `RangeResponse` that has only these rows. Joined, such messages are one with all rows."""
-    (short, low), long, join = _tables(), cache(varint), b"".join
-    parts: list[bytes] = []
-    for key, (created, modified, version, lease, value, _attributes) in rows:
-        row = join((
-            b"\x0a", short[len(key)], key,
-            b"\x10", short[created] if created < 0x4000 else low[created & 0x3FFF] + long(created >> 14),
-            b"\x18", short[modified] if modified < 0x4000 else low[modified & 0x3FFF] + long(modified >> 14),
-            b"\x20", short[version] if version < 0x4000 else long(version),
-        ))  # fmt: skip
-        if value and not keys_only:
-            row = join((row, b"\x2a", short[size] if (size := len(value)) < 0x4000 else long(size), value))
-        if lease:
-            row += b"\x30" + long(lease)
-        parts += b"\x12", short[size] if (size := len(row)) < 0x4000 else long(size), row
-    return join(parts)
+    page, encoder = Columns.from_rows(rows), _Encoder(len(rows))
+    created, modified, versions, leases = map(_as_integer, page.numbers)
+    key = encoder.add_lengths(_KEY, page.keys)
+    middle = encoder.add(_CREATED, created) + encoder.add(_MODIFIED, modified) + encoder.add(_VERSION, versions)
+    last = []
+    if not keys_only:
+        middle += encoder.add_lengths(_VALUE, page.values)
+        last.append(page.values)
+    if leases:
+        last.append(encoder.split(encoder.add(_LEASE, leases)))
+    columns = [encoder.split(encoder.add(_ROW, encoder.sizes) + key), page.keys, encoder.split(middle), *last]
+    parts = [b""] * (len(columns) * len(rows))
+    for at, column in enumerate(columns):
+        parts[at :: len(columns)] = column
+    return b"".join(parts)
+
+
+def _as_integer(numbers: array[int]) -> int:
+    return int.from_bytes(numbers, sys.byteorder)
+
+
+class _Encoder:
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._ones = _as_integer(array("Q", [1]) * count)
+        self._low_7, self._low_63 = 0x7F * self._ones, (self._ones << 63) - self._ones
+        self.sizes = 0
+        """The bytes of each row so far."""
+
+    def add(self, tag: int, numbers: int) -> list[int]:
+        """Return the planes of a field, given numbers below 2**63."""
+        present = self._mark_nonzero(numbers)
+        planes = [tag * present]
+        self.sizes += present
+        while numbers:
+            self.sizes += present
+            low = numbers & self._low_7
+            numbers = (numbers ^ low) >> 7
+            present = numbers and self._mark_nonzero(numbers)
+            planes.append(low | present << 7)
+        return planes
+
+    def add_lengths(self, tag: int, strings: list[bytes]) -> list[int]:
+        """Return the planes that precede the strings."""
+        lengths = _as_integer(array("Q", [*map(len, strings)]))
+        self.sizes += lengths
+        return self.add(tag, lengths)
+
+    def split(self, planes: list[int]) -> list[bytes]:
+        """Return the bytes of each row."""
+        empty = _SEPARATOR + bytes(len(planes))
+        table = bytearray(empty) * self._count
+        for at, plane in enumerate(planes, len(_SEPARATOR)):
+            table[at :: len(empty)] = plane.to_bytes(8 * self._count, sys.byteorder)[_LOWEST_BYTE::8]
+        return bytes(table).translate(None, b"\0").split(_SEPARATOR)[1:]
+
+    def _mark_nonzero(self, numbers: int) -> int:
+        return (numbers + self._low_63) >> 63 & self._ones

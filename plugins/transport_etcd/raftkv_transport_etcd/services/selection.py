@@ -84,14 +84,14 @@ class Selection:
             self.more = 0 < request.limit < self.count
 
     async def read_if_short(self) -> list[Row] | None:
-        """Return all rows if they are one page in the order of their keys, as most are. That saves the layers of an
+        """Return all rows if they are a few, in the order of their keys, as most are. That saves the layers of an
         iteration. Otherwise return None, and keep what was read for the iteration."""
         request = self._request
         if not self._is_in_key_order:
             return None
         pages = self._begin_scan()
         rows = await self._read(pages)
-        if not pages.is_over:
+        if not pages.is_over or len(rows) > paging.QUICK_ROWS:
             self._begun = pages, rows
             return None
         self.more = 0 < request.limit < self.count and not request.count_only
@@ -116,6 +116,7 @@ class Selection:
             limit=0 if request.count_only else limit,
             keys_only=self._defers_values or not self._needs_values,
             reverse=self._is_descending and request.sort_target == RangeRequest.KEY,
+            columns=self._is_in_key_order,
         )
 
     async def _read(self, pages: paging.Pages) -> list[Row]:

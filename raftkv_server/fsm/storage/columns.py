@@ -1,0 +1,89 @@
+"""A page of a range as one list for each field. Long lists spend most of their time on an object for each row."""
+
+from __future__ import annotations
+
+import sys
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import repeat
+from operator import itemgetter
+from typing import Final, overload
+
+from raftkv_core.commands.records import HAS_ATTRIBUTES, KEY_LENGTH, RECORD_HEAD, check_head
+from raftkv_core.errors import StorageError
+from raftkv_core.limits import FORMAT
+from raftkv_core.values import Record
+
+__all__ = ["Columns"]
+
+_NUMBERS: Final = 4
+_HEAD_BYTES: Final = 2 + 8 * _NUMBERS
+"""Format, flags and the numbers of `RECORD_HEAD`."""
+
+_Row = tuple[bytes, Record]
+
+
+class Columns(Sequence[_Row]):
+    """Reads like a list of rows whose records have no attributes."""
+
+    def __init__(self, keys: list[bytes], numbers: Sequence[array[int]], values: list[bytes]) -> None:
+        self.keys = keys
+        self.numbers = numbers
+        """Create revisions, mod revisions, versions and leases, as arrays of type Q."""
+        self.values = values
+
+    @classmethod
+    def from_rows(cls, rows: Sequence[_Row]) -> Columns:
+        """Return any rows as columns."""
+        if isinstance(rows, Columns):
+            return rows
+        records = [record for _key, record in rows]
+        numbers = [array("Q", map(itemgetter(field), records)) for field in range(_NUMBERS)]
+        return cls([key for key, _record in rows], numbers, [record.value for record in records])
+
+    @classmethod
+    def from_stored(cls, rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: int) -> Columns:
+        """Decode rows of the table `kv`, up to the one that uses up `bytes_left`. Raises StorageError."""
+        keys, heads, values = [], bytearray(), []
+        plain, attributes = RECORD_HEAD.size, RECORD_HEAD.size + KEY_LENGTH.size
+        for tkey, row in rows:
+            keys.append(key := tkey[1:])
+            heads += row[:_HEAD_BYTES]
+            bytes_left -= len(key)
+            if not keys_only:
+                has_attributes = len(row) > attributes and row[1]
+                value = row[attributes + (row[plain] << 8 | row[plain + 1]) if has_attributes else plain :]
+                values.append(value)
+                bytes_left -= len(value)
+            if bytes_left <= 0:
+                break
+        return cls(keys, _decode_heads(heads, len(keys)), values or [b""] * len(keys))
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def __iter__(self) -> Iterator[_Row]:
+        return zip(self.keys, map(Record._make, zip(*self.numbers, self.values, repeat(None))), strict=True)
+
+    @overload
+    def __getitem__(self, at: int) -> _Row: ...
+    @overload
+    def __getitem__(self, at: slice) -> Columns: ...
+    def __getitem__(self, at: int | slice) -> _Row | Columns:
+        if isinstance(at, slice):
+            return Columns(self.keys[at], [each[at] for each in self.numbers], self.values[at])
+        return self.keys[at], Record._make((*(each[at] for each in self.numbers), self.values[at], None))
+
+
+def _decode_heads(heads: bytearray, count: int) -> list[array[int]]:
+    if len(heads) != count * _HEAD_BYTES:
+        raise StorageError("the store is damaged: a record is too short; replace this node")
+    forms, flags = heads[::_HEAD_BYTES], heads[1::_HEAD_BYTES]
+    if forms.count(FORMAT) != count or flags.count(0) + flags.count(HAS_ATTRIBUTES) != count:
+        for form, flag in zip(forms, flags, strict=True):
+            check_head("record", bytes((form, flag & ~HAS_ATTRIBUTES)))
+    del heads[::_HEAD_BYTES], heads[:: _HEAD_BYTES - 1]
+    numbers = array("Q", heads)
+    if sys.byteorder == "little":
+        numbers.byteswap()
+    return [numbers[field::_NUMBERS] for field in range(_NUMBERS)]
