@@ -38,7 +38,7 @@ from tools.go.programs import run_program
 
 SETTLE_S: Final = 1.0
 """Time for a server to finish what an earlier step gave it: its start, the keys, the end of many watches."""
-MEMORY_GOAL_MIB: Final = 300
+MEMORY_GOAL_MIB: Final = 220
 MEMORY: Final = f"memory when idle; goal {MEMORY_GOAL_MIB} MiB"
 WATCHED: Final = GrpcWork("put while 5,000 watch other keys, 64 callers", "put", 64, goal=1.0, watches=5_000)
 CLIENT_GOALS: Final = {
@@ -111,7 +111,7 @@ CLUSTERS: Final = (
             GrpcWork("put", "put", 64),
             GrpcWork("get", "get", 8, goal=1.0),
             GrpcWork("get", "get", 64),
-            GrpcWork("watch event", "watch", 8, goal=0.9),
+            GrpcWork("watch event", "watch", 8, goal=1.0),
         ),
     ),
     Cluster(
