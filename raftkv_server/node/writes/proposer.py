@@ -1,9 +1,10 @@
 """Groups commands into log entries, and returns the outcomes of applied entries to their proposers.
 
-Group commit works without timers. If no entry is in flight, all queued commands become one entry at once. Otherwise
+A lone command never waits. If no entry is in flight, all queued commands become one entry at once. Otherwise
 another entry is sent when it is worth its cost: when it has at least half as many commands as are in flight, or many
 commands or bytes. So groups grow with the load, which costs every member less, and a slow network still carries
-several entries at a time.
+several entries at a time. There a command that just misses its group would wait a whole round trip, so a timer sends
+it after a small part of one.
 
 Commands that may take long to apply wait apart (`costly.py`), and travel in entries of their own.
 
@@ -72,6 +73,10 @@ GROUP_COMMANDS: Final = 32
 GROUP_BYTES: Final = 64 << 10
 """Or once the queue holds this much: then the cost of an entry is small compared with that of its commands."""
 
+DISTANT_S: Final = 0.008
+RECENT_ENTRIES: Final = 32
+"""If so many entries in a row take that long, and few commands wait, the cause is distance or a disk, not load."""
+
 RETRY_INTERVAL_S: Final = 0.05
 """Pause before proposing again after an entry was not applied."""
 
@@ -130,6 +135,9 @@ class Proposer:
         self._costly = CostlyQueue()
         self._resting: asyncio.TimerHandle | None = None
         """Ends the rest between costly entries."""
+        self._holding: asyncio.TimerHandle | None = None
+        """Sends a group that is still too small."""
+        self._recent_s = deque([0.0], maxlen=RECENT_ENTRIES)
         self._proposals: dict[int, Proposal] = {}
         self._in_doubt = 0
         """Number of proposals that do not count towards the window."""
@@ -248,7 +256,7 @@ class Proposer:
             self._pump_scheduled = True
             self._loop.call_soon(self._pump)
 
-    def _pump(self) -> None:
+    def _pump(self, *, is_overdue: bool = False) -> None:
         if self._pump_after:
             if self._loop.time() < self._pump_after:
                 self._loop.call_at(self._pump_after, self._pump)
@@ -260,16 +268,33 @@ class Proposer:
         queued = self.waiting_commands - self._in_flight_commands
         if self._history_id and (
             GROUP_RATIO * queued >= self._in_flight_commands - self._in_doubt_commands
+            or is_overdue
             or queued >= GROUP_COMMANDS
             or self._waiting_bytes - self._in_flight_bytes >= GROUP_BYTES
         ):  # otherwise the queue grows until an entry in flight ends
+            if self._holding is not None:
+                self._holding.cancel()
+                self._holding = None
             while self._queue and len(self._proposals) - self._in_doubt < self._window:
                 self._launch(self._history_id, take_entry(self._queue, self._header_bytes))
+        elif self._queue and self._holding is None and self.waiting_commands < GROUP_COMMANDS:
+            self._limit_hold()
         if self._costly.lines and self._history_id and self._resting is None:
             in_flight = [batch for proposal in self._proposals.values() for batch in proposal.batches]
             taken = self._costly.take(sum(batch.cost for batch in in_flight))
             while taken:  # their cost limits them; a full window would keep them waiting for ever
                 self._launch(self._history_id, take_entry(taken, self._header_bytes))
+
+    def _limit_hold(self) -> None:
+        """Spread the window over a round trip, unless it has room for each command."""
+        if self._history_id and (quickest_s := min(self._recent_s)) >= DISTANT_S:
+            hold_s = quickest_s / self._window if self.waiting_commands > self._window else 0.0
+            self._holding = self._loop.call_later(hold_s, self._end_hold)
+
+    def _end_hold(self) -> None:
+        self._holding = None
+        if not self._pump_after:
+            self._pump(is_overdue=True)
 
     def _rest(self, seconds: float) -> None:
         if self._resting is None:
@@ -338,6 +363,7 @@ class Proposer:
                 seconds = self._loop.time() - proposal.began
                 self._counts["entries"] += 1
                 self._counts["commands"] += len(proposal.commands)
+                self._recent_s.append(seconds)
                 self._entry_s_total += seconds
                 self._entry_s_max = max(self._entry_s_max, seconds)
                 if seconds > SLOW_S and proposal.batches[0].cost:
@@ -385,7 +411,7 @@ class Proposer:
     async def stop(self) -> None:
         """End all waits: queued commands are not applied, and the outcome of those in flight is unknown."""
         self._stopping = True
-        for timer in (self._sweep, self._resting):
+        for timer in (self._sweep, self._resting, self._holding):
             if timer is not None:
                 timer.cancel()
         queued, self._queue = self._queue, deque()

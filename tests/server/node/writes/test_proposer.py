@@ -15,7 +15,7 @@ from raftkv_core.errors import NoSpace, NotApplied, OutcomeUnknown, Overloaded, 
 from raftkv_core.interfaces.consensus import Position
 from raftkv_server.fsm.state import AppliedEntry
 from raftkv_server.node.writes.batches import Batch
-from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.node.writes.proposer import RECENT_ENTRIES, Proposer
 
 HISTORY = b"h" * 16
 
@@ -115,6 +115,27 @@ def test_commands_of_one_tick_share_an_entry(virtual: Virtual) -> None:
         await ticks()
         assert bench.engine.commands == [[b"aa", b"bb", b"cc"]]
         assert bench.engine.entries[0].history_id == HISTORY
+
+    virtual(work())
+
+
+@pytest.mark.parametrize(
+    ("trip_s", "in_flight", "is_sent"), [(0.02, 7, True), (0.02, 20, True), (0.002, 7, False), (0.02, 40, False)]
+)
+def test_a_late_command_waits_no_round_trip(virtual: Virtual, trip_s: float, in_flight: int, is_sent: bool) -> None:
+    """Between near members, and under load, it waits for a larger group."""
+
+    async def work() -> None:
+        bench = Bench()
+        for number in range(1, RECENT_ENTRIES + 1):
+            bench.add(b"aa")
+            await asyncio.sleep(trip_s)
+            bench.proposer.applied([bench.engine.applied(number)], Position(number, 1))
+        bench.add(*[b"bb"] * in_flight)
+        await ticks()
+        bench.add(b"late")
+        await asyncio.sleep(trip_s / 4)
+        assert (bench.engine.commands[-1] == [b"late"]) == is_sent
 
     virtual(work())
 
