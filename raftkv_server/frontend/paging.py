@@ -35,7 +35,7 @@ __all__ = [
     "read_page",
 ]
 
-ROWS_MAX: Final = 4_000
+ROWS_MAX: Final = 2_000
 PAGE_BYTES: Final = 1 << 20
 """Size of the keys and values after which a page ends. With its last row, a page is within gRPC's usual 4 MiB."""
 PIECE_BYTES: Final = 4 << 20

@@ -54,11 +54,11 @@ class Tally:
         self.puts = self.put_bytes = 0
 
     def count_gets(self, key: bytes, rows: int) -> None:
-        """Count rows that were read. The total is exact, and the prefixes are sampled."""
-        if rows >= GAP_MAX:  # as a sample, each long list would take the gets before it
+        """Count rows that were read. Only the prefixes of single rows are sampled."""
+        if rows > 1:  # as a sample, a list would take the gets before it
             self.add(key, 0, 0, rows)
             return
-        self.gets += rows
+        self.gets += 1
         if self.gets >= self.gap:
             self._sample_gets(key)
 

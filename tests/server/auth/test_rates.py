@@ -16,6 +16,7 @@ from raftkv_server.fsm.keys import wide
 from raftkv_server.locks import HolderInfo
 from raftkv_server.rates import allowance, meter, metered_store
 from raftkv_server.rates.ledger import SILENT_S, Ledger
+from raftkv_server.rates.tally import Tally
 from raftkv_server.rates.waivers import BURST, Waivers
 from tests.server.auth.test_sign_ins import Table, later
 
@@ -436,3 +437,14 @@ async def test_a_plugins_own_store_need_not_take_reports(teams):
     assert (await put(access.door().enter())).revision
     await access._meter._report()
     await access.close()
+
+
+@pytest.mark.parametrize(("rows", "gets"), [(2, 3), (10, 10), (50, 60)])
+def test_lists_between_gets_count_for_their_own_prefix(rows, gets):
+    """Or `top` would blame the wrong one when a caller repeats a pattern."""
+    tally = Tally("red", "", lambda *_: None)
+    for _ in range(100):
+        tally.count_gets(b"list/", rows)
+        for _ in range(gets):
+            tally.count_gets(b"get/a", 1)
+    assert tally.take().prefixes == {"list/": [0, 0, 100 * rows], "get/": [0, 0, 100 * gets]}
