@@ -119,6 +119,8 @@ def add(leader: Deployment, node_id: str, address: str, timeout_s: float) -> boo
 
 
 def agree(*nodes: Deployment) -> bool:
+    for node in nodes:
+        node.wait_ready(PATIENCE_S)  # a new member may vote before it listens for clients
     return len({(each["revision"], each["digest"]) for each in map(Deployment.status, nodes)}) == 1
 
 

@@ -89,6 +89,7 @@ def test_a_node_that_stands_still_costs_a_deadline(tmp_path: Path) -> None:
         [pid] = node.pids("node")
         with Load(node) as load:
             load.wait_for(50)
+            assert node.served("GET", "/v1/kv/nothing").status == 404  # stale reads need a first storage commit
             os.kill(pid, signal.SIGSTOP)
             try:
                 answer = node.request("PUT", "/v1/kv/slow", b"1")
