@@ -63,7 +63,14 @@ class SnapshotTransfer:
         """Send a snapshot to a peer whose next entry is no longer in the log."""
         if peer not in self._sending:
             self._sending.add(peer)
-            self._engine.context.spawn(self._send(peer), f"stream to {peer}")
+            self._engine.context.spawn(self._send_and_pause(peer), f"stream to {peer}")
+
+    async def _send_and_pause(self, peer: str) -> None:
+        try:
+            await self._send(peer)
+            await self._pause(peer)
+        finally:
+            self._sending.discard(peer)
 
     async def _send(self, peer: str) -> None:
         engine = self._engine
@@ -85,10 +92,6 @@ class SnapshotTransfer:
                 raise error
         except (*BROKEN, WireError, RaftkvError) as error:
             engine.context.logger.warning("a stream to a peer failed", peer=peer, reason=str(error) or repr(error))
-        finally:
-            with suppress(asyncio.CancelledError):
-                await self._pause(peer)
-            self._sending.discard(peer)
 
     async def _pause(self, peer: str) -> None:
         """Wait before the next snapshot, and longer if this one was not installed: the member may have no room. One
