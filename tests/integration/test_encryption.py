@@ -180,8 +180,8 @@ def test_a_running_cluster_changes_to_tls_and_its_traffic_then_shows_nothing(
         for step in ("both", "tls"):
             for node in members:
                 assert newcomer.served("GET", f"/v1/kv/{KEY.decode()}-{step}-{node.node_id}").body == LARGE
-    figures = newcomer.status()["figures"]["consensus"]
-    assert figures["streams_installed" if newcomer.engine == "pysyncobj" else "streams_taken"] >= 1
+    copies = "streams_installed" if newcomer.engine == "pysyncobj" else "streams_taken"  # reported once a second
+    wait_for(lambda: newcomer.status()["figures"]["consensus"][copies] >= 1, "the count of the copy")
     assert max(map(len, encrypted.sent_to(newcomer.raft_port))) > 3 * WRITES * len(LARGE), "the snapshot"
     assert encrypted.sent_to(members[0].management_port), "the request to join"
     for text in (KEY, VALUE, TOKEN, OLD_SECRET, NEW_SECRET):
