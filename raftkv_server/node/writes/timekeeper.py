@@ -70,6 +70,7 @@ class Timekeeper:
             await self._waiting.wait()
         finally:
             timer.cancel()
+        await self._clock.sleep(0)  # a simulated pause stops the node's clock, but not the loop's timers
 
     def poll(self, *, is_stopping: bool = False) -> None:
         """Propose a time if changes lack one and it is due. A node that stops does not wait until then."""
