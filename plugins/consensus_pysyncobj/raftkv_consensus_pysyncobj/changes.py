@@ -248,7 +248,7 @@ class Changes:
             if not engine.leads_in(term):
                 await self._check_leader(node_id, deadline)
                 return
-            reason = f"{node_id or 'no other member'} did not take over in time; {engine.me} is still the leader"
+            reason = f"{node_id or 'the other members'} did not take over in time; {engine.me} is still the leader"
             if asked:  # a suspended member may still take over when it resumes
                 raise OutcomeUnknown(f"{reason}; list the members to see the result")
             raise Unavailable(reason)

@@ -275,7 +275,7 @@ class SidecarConsensus(Consensus):
         except CallFailed as error:
             raise Unavailable(f"{error}; retry") from error
         if not answer.index:
-            raise Unavailable(f"{answer.reason}; retry")
+            raise Unavailable(answer.reason if "; retry" in answer.reason else f"{answer.reason}; retry")
         return int(answer.index)
 
     def set_watched(self, is_watched: bool) -> None:

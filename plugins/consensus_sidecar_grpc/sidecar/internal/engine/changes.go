@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 	"google.golang.org/grpc/status"
 
+	"raftkv/sidecar/internal/config"
 	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/peers"
 )
@@ -28,8 +29,8 @@ const (
 	newcomerWait = 10 * time.Second
 	// handOverWithin limits one attempt to hand over leadership. Nothing is written meanwhile.
 	handOverWithin = 5 * time.Second
-	// keepUpWait limits the wait for one of several candidates to catch up.
-	keepUpWait = 150 * time.Millisecond
+	// One of several candidates has half an election timeout to catch up, within these limits.
+	keepUpMin, keepUpMax = 150 * time.Millisecond, handOverWithin / 5
 	// catchUpRound: a new member has caught up once it takes all that it lacked within this time.
 	catchUpRound = time.Second
 )
@@ -82,6 +83,9 @@ func (e *Engine) askChange(ctx context.Context, leader peers.Address, request *p
 	if err != nil {
 		return nil, err
 	}
+	// A leader that hands over answers after it was replaced.
+	ctx, cancel := e.untilReplaced(ctx, leader, config.Milliseconds(e.config.PeerTimeoutMS))
+	defer cancel()
 	answer, err := peer.Change(ctx, &pb.ChangeRequest{
 		Change: request.GetChange(), TimeoutMs: uint64(left(ctx).Milliseconds()),
 	})
@@ -377,15 +381,16 @@ func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID strin
 }
 
 func (e *Engine) notTaken(nodeID string, reason error) *pb.ChangeResponse {
-	return notChanged(unavailable("%s did not take over in time (%v); %s goes on", orElse(nodeID, "no other member"), reason,
-		e.config.NodeID), "")
+	return notChanged(unavailable("%s did not take over in time (%v); %s goes on", orElse(nodeID, "the other members"),
+		reason, e.config.NodeID), "")
 }
 
 // handTo hands over to a member that has the whole log. Raft accepts no writes while it waits for that member, but
 // only its first attempt has a timeout: a second one to a member that takes no entries would wait for ever. So this
 // checks first that it has them. told reports whether the member may have received the request.
 func (e *Engine) handTo(ctx context.Context, raftNode *raft.Raft, server raft.Server) (told bool, err error) {
-	soon, cancel := context.WithTimeout(ctx, keepUpWait)
+	wait := min(max(config.Milliseconds(e.config.ElectionTimeoutMS)/2, keepUpMin), keepUpMax)
+	soon, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	if err := e.keepsUp(soon, raftNode, server); err != nil {
 		return false, err

@@ -6,20 +6,22 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"raftkv/sidecar/internal/config"
+	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/testnode"
 )
 
-// apart puts a relay in front of a member that delays each direction by at least 5 ms.
-func apart(t *testing.T) func(*config.Config) {
+// apart puts a relay in front of a member that calls delay before it passes data on.
+func apart(t *testing.T, delay func()) func(*config.Config) {
 	pass := func(from, to net.Conn) {
 		defer to.Close()
 		for data := make([]byte, 1<<20); ; {
 			count, err := from.Read(data)
-			time.Sleep(5 * time.Millisecond)
+			delay()
 			if _, failed := to.Write(data[:count]); err != nil || failed != nil {
 				return
 			}
@@ -49,7 +51,7 @@ func apart(t *testing.T) func(*config.Config) {
 // member's restart and a transfer.
 func TestDistantMembers(t *testing.T) {
 	t.Parallel()
-	c, leader := three(t, apart(t))
+	c, leader := three(t, apart(t, func() { time.Sleep(5 * time.Millisecond) }))
 	other := c.others(leader)[0]
 	for step, event := range []func(){
 		func() {},
@@ -77,5 +79,49 @@ func TestDistantMembers(t *testing.T) {
 			}()
 		}
 		clients.Wait()
+	}
+}
+
+func TestTransferToAnotherContinent(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, apart(t, func() { time.Sleep(80 * time.Millisecond) }))
+	next := c.others(leader)[0]
+	leader.mustChange(transferTo(next.config.NodeID))
+	waitFor(t, "the other member leads", func() bool { return c.leader() == next })
+}
+
+// The leader vanishes and its connections stay open. No timeout of these requests ends within the test.
+func TestRequestsLeaveALostLeader(t *testing.T) {
+	t.Parallel()
+	const hourMS = 3_600_000
+	var lost atomic.Value
+	c, leader := three(t, func(settings *config.Config) {
+		settings.PeerTimeoutMS = hourMS
+		apart(t, func() {
+			if lost.Load() == settings.NodeID {
+				<-t.Context().Done()
+			}
+		})(settings)
+	})
+	follower := c.others(leader)[0]
+	before := follower.mustSubmit("before")[0]
+	agree(t, c.members, "before")
+	forwarded := figure(follower, "forwarded")
+	lost.Store(leader.config.NodeID)
+	read, written := make(chan *pb.ReadIndexResponse, 1), make(chan *pb.SubmitResponse, 1)
+	go func() { read <- follower.engine.ReadIndex(t.Context(), hourMS) }()
+	go func() {
+		written <- follower.engine.Submit(t.Context(), &pb.SubmitRequest{Entries: [][]byte{{1}}, TimeoutMs: hourMS})
+	}()
+	waitFor(t, "the write is forwarded", func() bool { return figure(follower, "forwarded") > forwarded })
+	leader.stop()
+	waitFor(t, "the read ends", func() bool { return len(read) > 0 })
+	waitFor(t, "the write ends", func() bool { return len(written) > 0 })
+	if answer := <-read; answer.GetIndex() <= before.GetIndex() {
+		t.Error(answer)
+	}
+	result := (<-written).GetResults()[0]
+	if result.GetOutcome() != pb.Outcome_OUTCOME_UNKNOWN || result.GetPosition().GetTerm() != before.GetTerm() {
+		t.Error(result)
 	}
 }

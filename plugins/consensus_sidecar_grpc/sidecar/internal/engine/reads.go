@@ -84,6 +84,8 @@ func (e *Engine) askIndex(ctx context.Context, leader peers.Address) (uint64, er
 	}
 	asked, cancel := context.WithTimeout(ctx, config.Milliseconds(e.config.PeerTimeoutMS))
 	defer cancel()
+	asked, stop := e.untilReplaced(asked, leader, 0)
+	defer stop()
 	answer, err := peer.ReadIndex(asked, &pb.ReadIndexRequest{TimeoutMs: uint64(left(asked).Milliseconds())})
 	if err != nil {
 		return 0, unavailable("the leader, %s, did not answer: %v", leader.NodeID, err)

@@ -8,6 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 	"golang.org/x/sys/unix"
 
+	"raftkv/sidecar/internal/config"
 	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/entries"
 	"raftkv/sidecar/internal/logstore"
@@ -81,6 +82,28 @@ func (e *Engine) leads(raftNode *raft.Raft) (leadership, bool) {
 		return leadership{decoded, term, true}, raftNode.State() == raft.Leader && !e.handingOver.Load()
 	}
 	return leadership{address: decoded, term: term}, true
+}
+
+// replacedLook is how often a slow call to the leader checks for a new one.
+const replacedLook = 50 * time.Millisecond
+
+// untilReplaced returns a context for a call to the leader, which ends a grace period after another member leads. A
+// leader that is suspended or has lost its network closes no connection, so the call would use up its time.
+func (e *Engine) untilReplaced(ctx context.Context, asked peers.Address, grace time.Duration,
+) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	slow := time.AfterFunc(replacedLook, func() {
+		for ; ctx.Err() == nil; time.Sleep(replacedLook) {
+			if _, found, err := e.leader(ctx); err == nil && found.address.NodeID != asked.NodeID {
+				time.AfterFunc(grace, cancel)
+				return
+			}
+		}
+	})
+	return ctx, func() {
+		slow.Stop()
+		cancel()
+	}
 }
 
 // Submit appends entries, here or at the leader. Each has its own result.
@@ -196,6 +219,8 @@ func result(proposal *logstore.Proposal) *pb.SubmitResult {
 func (e *Engine) forward(ctx context.Context, peer peerpb.PeerClient, to leadership, submitted [][]byte,
 ) *pb.SubmitResponse {
 	e.counters.forwarded.Add(uint64(len(submitted)))
+	ctx, cancel := e.untilReplaced(ctx, to.address, config.Milliseconds(e.config.ElectionTimeoutMS)/4)
+	defer cancel()
 	answer, err := peer.Forward(ctx, &peerpb.ForwardRequest{
 		Entries: submitted, Term: to.term, TimeoutMs: uint64(left(ctx).Milliseconds()),
 	})
