@@ -33,8 +33,8 @@ from raftkv_server.reads.slow_reads import SlowReads, behind
 
 __all__ = ["ReadScheduler", "ReadViews", "copy_error"]
 
-ROUNDS_MAX: Final = 2
-"""Limit on barriers in flight per level. The second gathers the readers that arrive after the first began."""
+ROUNDS_MAX: Final = 4
+"""Limit on barriers in flight per level: as many as the node overlaps between distant members."""
 
 ResultT = TypeVar("ResultT")
 ReadFunction = Callable[[ReadTransaction], Any]

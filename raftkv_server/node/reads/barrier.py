@@ -22,8 +22,8 @@ __all__ = ["ReadBarrier"]
 
 OVERLAP_MAX: Final = 4
 """Rounds of one level that may run at once."""
-GAP_MIN_S: Final = 0.003
-"""Each of them needs this much of the time that the quickest recent round took."""
+DISTANT_S: Final = 0.001
+"""They do so if the quickest recent round took this long."""
 RECENT_ROUNDS: Final = 32
 
 ReadIndex = Callable[[Level, float], Awaitable[int]]
@@ -76,7 +76,7 @@ class ReadBarrier:
         if joined is None:
             joined = self._gathering[level] = _Round(self._loop, deadline)
             asking = self._asking[level]
-            if not asking or asking + 1 <= min(OVERLAP_MAX, min(self._recent_s) / GAP_MIN_S):
+            if not asking or (asking < OVERLAP_MAX and min(self._recent_s) >= DISTANT_S):
                 self._asking[level] += 1
                 self._spawn(self._ask(level))
         else:

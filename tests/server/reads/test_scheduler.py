@@ -120,23 +120,24 @@ def test_readers_of_a_tick_share_a_barrier_and_a_transaction(run: Run, bench_of:
     run(work())
 
 
-def test_two_rounds_at_most_are_under_way(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_four_rounds_at_most_are_under_way(run: Run, bench_of: Callable[[], Bench]) -> None:
     """Later readers gather; none joins a round that began before it came."""
 
     async def work() -> None:
         bench = bench_of()
         readers = []
-        for _ in range(4):
+        for _ in range(6):
             readers.append(bench.get())
             await ticks()
-        assert len(bench.barriers) == 2
+        assert len(bench.barriers) == 4
         bench.put(b"2")
         bench.barriers[0][1].set_result(2)
         await ticks()
-        assert len(bench.barriers) == 3
-        bench.barriers[1][1].set_result(2)
-        bench.barriers[2][1].set_result(3)
-        assert [value for value, _info in await asyncio.gather(*readers)] == [b"2"] * 4
+        assert len(bench.barriers) == 5
+        for _level, barrier in bench.barriers[1:4]:
+            barrier.set_result(2)
+        bench.barriers[4][1].set_result(3)
+        assert [value for value, _info in await asyncio.gather(*readers)] == [b"2"] * 6
         await bench.reading.close()
 
     run(work())

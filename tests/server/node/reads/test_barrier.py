@@ -190,7 +190,7 @@ def test_a_stale_read_has_no_barrier(virtual: Virtual) -> None:
     virtual(work())
 
 
-@pytest.mark.parametrize(("quickest_s", "at_once"), [(0.001, 1), (0.007, 2), (0.1, 4)])
+@pytest.mark.parametrize(("quickest_s", "at_once"), [(0.0009, 1), (0.0011, 4), (0.007, 4), (0.1, 4)])
 def test_rounds_overlap_only_if_all_are_slow(virtual: Virtual, quickest_s: float, at_once: int) -> None:
     """Each reader still gets the index of a round that began after it, in whatever order they end."""
 

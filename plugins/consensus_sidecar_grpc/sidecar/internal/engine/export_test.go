@@ -1,7 +1,9 @@
 package engine
 
-// HasDistant reports whether this member knows that another one is far from it.
+import "time"
+
+// HasDistant reports whether this member knows that another one is far enough for a pipeline.
 func (e *Engine) HasDistant() bool {
 	running, err := e.now()
-	return err == nil && running.transport.HasDistant()
+	return err == nil && running.transport.HasDistant(3*time.Millisecond)
 }

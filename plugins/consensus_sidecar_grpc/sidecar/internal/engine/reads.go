@@ -113,6 +113,9 @@ func (r *reads) lead(ctx context.Context) (uint64, error) {
 	}
 }
 
+// overlapTrip is the round trip from which rounds overlap. They sync nothing, so that pays sooner than a pipeline.
+const overlapTrip = time.Millisecond
+
 // run decides rounds until the context ends. With distant members, a round begins while others wait for answers.
 func (r *reads) run(ctx context.Context, running *running) {
 	newLane := func() *lane { return &lane{engine: r.engine, asked: map[raft.ServerID]*question{}} }
@@ -130,7 +133,7 @@ func (r *reads) run(ctx context.Context, running *running) {
 			return
 		case <-r.wake:
 		}
-		if !running.transport.HasDistant() {
+		if !running.transport.HasDistant(overlapTrip) {
 			own.serve(ctx, running, r.take())
 			continue
 		}

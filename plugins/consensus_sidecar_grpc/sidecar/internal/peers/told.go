@@ -42,12 +42,12 @@ func (t *Transport) commitIndex() uint64 {
 	return t.committed
 }
 
-// HasDistant reports whether the leader is far from a member that answers.
-func (t *Transport) HasDistant() bool {
+// HasDistant reports whether the round trip to a member that answers takes at least a time.
+func (t *Transport) HasDistant(trip time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, member := range t.told {
-		if member.trip >= distantTrip && time.Since(member.beatAt) < repeatFactor*t.Patience {
+		if member.trip >= trip && time.Since(member.beatAt) < repeatFactor*t.Patience {
 			return true
 		}
 	}
