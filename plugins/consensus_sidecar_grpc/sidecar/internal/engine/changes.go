@@ -29,8 +29,8 @@ const (
 	newcomerWait = 10 * time.Second
 	// handOverWithin limits one attempt to hand over leadership. Nothing is written meanwhile.
 	handOverWithin = 5 * time.Second
-	// One of several candidates has half an election timeout to catch up, within these limits.
-	keepUpMin, keepUpMax = 150 * time.Millisecond, handOverWithin / 5
+	// One of several candidates has at least keepUpMin to catch up.
+	keepUpMin = 150 * time.Millisecond
 	// catchUpRound: a new member has caught up once it takes all that it lacked within this time.
 	catchUpRound = time.Second
 )
@@ -143,7 +143,10 @@ func (e *Engine) lead(ctx context.Context, request *pb.ChangeRequest) (*pb.Chang
 		return notChanged(unavailable("%s", answer.GetReason()), ""), nil
 	}
 	if member := request.GetAdd(); member != nil { // before the lock, so that other changes may proceed meanwhile
-		if err := e.awaitNewcomer(ctx, member); err != nil {
+		switch err := e.awaitNewcomer(ctx, member); {
+		case raftNode.State() != raft.Leader:
+			return nil, fmt.Errorf("%s %w", e.config.NodeID, errMoved)
+		case err != nil:
 			return notChanged(err, ""), nil
 		}
 	}
@@ -212,7 +215,7 @@ func (e *Engine) commit(ctx context.Context, future raft.IndexFuture) (uint64, *
 	}
 }
 
-// awaitNewcomer waits until a node that is to be added answers or refuses.
+// awaitNewcomer waits until a node that is to be added answers or refuses, or another member leads.
 func (e *Engine) awaitNewcomer(ctx context.Context, member *pb.Member) error {
 	address := peers.Address{HostPort: member.GetAddress(), NodeID: member.GetNodeId()}
 	if known, ok := find(e.servers(), address.NodeID); ok && known.Suffrage == raft.Voter {
@@ -220,6 +223,8 @@ func (e *Engine) awaitNewcomer(ctx context.Context, member *pb.Member) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, newcomerWait)
 	defer cancel()
+	ctx, stop := e.untilReplaced(ctx, peers.Address{NodeID: e.config.NodeID}, 0)
+	defer stop()
 	var reason error
 	for {
 		_, err := e.port.Stand(ctx, address)
@@ -389,8 +394,7 @@ func (e *Engine) notTaken(nodeID string, reason error) *pb.ChangeResponse {
 // only its first attempt has a timeout: a second one to a member that takes no entries would wait for ever. So this
 // checks first that it has them. told reports whether the member may have received the request.
 func (e *Engine) handTo(ctx context.Context, raftNode *raft.Raft, server raft.Server) (told bool, err error) {
-	wait := min(max(config.Milliseconds(e.config.ElectionTimeoutMS)/2, keepUpMin), keepUpMax)
-	soon, cancel := context.WithTimeout(ctx, wait)
+	soon, cancel := context.WithTimeout(ctx, keepUpWait(config.Milliseconds(e.config.ElectionTimeoutMS), left(ctx)))
 	defer cancel()
 	if err := e.keepsUp(soon, raftNode, server); err != nil {
 		return false, err
@@ -411,6 +415,11 @@ func (e *Engine) handTo(ctx context.Context, raftNode *raft.Raft, server raft.Se
 		return false, err
 	}
 	return true, err
+}
+
+// keepUpWait is long enough for a distant candidate, and leaves time for others if it is suspended.
+func keepUpWait(election, remaining time.Duration) time.Duration {
+	return max(keepUpMin, min(election/2, remaining/3))
 }
 
 // keepsUp waits until a member has the log as it is now; errMoved if this node leads no more.

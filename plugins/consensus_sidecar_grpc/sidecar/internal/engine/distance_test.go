@@ -12,6 +12,7 @@ import (
 
 	"raftkv/sidecar/internal/config"
 	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/engine"
 	"raftkv/sidecar/internal/testnode"
 )
 
@@ -95,7 +96,7 @@ func TestRequestsLeaveALostLeader(t *testing.T) {
 	t.Parallel()
 	const hourMS = 3_600_000
 	var lost atomic.Value
-	c, leader := three(t, func(settings *config.Config) {
+	c, first := three(t, func(settings *config.Config) {
 		settings.PeerTimeoutMS = hourMS
 		apart(t, func() {
 			if lost.Load() == settings.NodeID {
@@ -103,25 +104,67 @@ func TestRequestsLeaveALostLeader(t *testing.T) {
 			}
 		})(settings)
 	})
-	follower := c.others(leader)[0]
-	before := follower.mustSubmit("before")[0]
+	before := first.mustSubmit("before")[0]
 	agree(t, c.members, "before")
+	leader := c.leader()
+	follower, term := c.others(leader)[0], leader.engine.Standing().GetTerm()
+	waitFor(t, "the follower knows its leader", func() bool { return follows(follower, leader.config.NodeID, term) })
 	forwarded := figure(follower, "forwarded")
 	lost.Store(leader.config.NodeID)
 	read, written := make(chan *pb.ReadIndexResponse, 1), make(chan *pb.SubmitResponse, 1)
+	listed := make(chan []*pb.MemberStatus, 1)
+	go func() { listed <- follower.engine.ListMembers(t.Context(), hourMS) }()
 	go func() { read <- follower.engine.ReadIndex(t.Context(), hourMS) }()
 	go func() {
 		written <- follower.engine.Submit(t.Context(), &pb.SubmitRequest{Entries: [][]byte{{1}}, TimeoutMs: hourMS})
 	}()
 	waitFor(t, "the write is forwarded", func() bool { return figure(follower, "forwarded") > forwarded })
 	leader.stop()
+	waitFor(t, "the list ends", func() bool { return len(listed) > 0 })
 	waitFor(t, "the read ends", func() bool { return len(read) > 0 })
 	waitFor(t, "the write ends", func() bool { return len(written) > 0 })
 	if answer := <-read; answer.GetIndex() <= before.GetIndex() {
 		t.Error(answer)
 	}
 	result := (<-written).GetResults()[0]
-	if result.GetOutcome() != pb.Outcome_OUTCOME_UNKNOWN || result.GetPosition().GetTerm() != before.GetTerm() {
+	if result.GetOutcome() != pb.Outcome_OUTCOME_UNKNOWN || result.GetPosition().GetTerm() != term {
 		t.Error(result)
+	}
+}
+
+func TestOneCandidateLeavesTimeForOthers(t *testing.T) {
+	t.Parallel()
+	for _, ms := range []struct{ election, remaining, wait time.Duration }{
+		{500, 5_000, 250}, {3_000, 5_000, 1_500}, {3_000, 750, 250}, {100, 5_000, 150},
+	} {
+		wait := engine.KeepUpWait(ms.election*time.Millisecond, ms.remaining*time.Millisecond)
+		if wait != ms.wait*time.Millisecond {
+			t.Error(ms, wait)
+		}
+	}
+}
+
+// A leader that waits for a newcomer tells the asking member at once that it was replaced, so the outcome is known.
+func TestAddAcrossATransfer(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, func(settings *config.Config) { settings.PeerTimeoutMS = 7_000 })
+	others, absent := c.others(leader), newMember(t, "n4", nil)
+	listener, err := net.Listen("tcp", absent.config.Bind)
+	if err != nil {
+		t.Fatal(err)
+	}
+	added := make(chan *pb.ChangeResponse, 1)
+	go func() {
+		defer listener.Close()
+		added <- others[0].change(addOf(absent))
+	}()
+	asked, err := listener.Accept()
+	if err != nil {
+		t.Fatal(<-added)
+	}
+	defer asked.Close()
+	leader.mustChange(transferTo(others[1].config.NodeID))
+	if answer := <-added; answer.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED {
+		t.Fatal(answer)
 	}
 }

@@ -7,3 +7,6 @@ func (e *Engine) HasDistant() bool {
 	running, err := e.now()
 	return err == nil && running.transport.HasDistant(3*time.Millisecond)
 }
+
+// KeepUpWait is keepUpWait.
+var KeepUpWait = keepUpWait

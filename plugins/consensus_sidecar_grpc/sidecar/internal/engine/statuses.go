@@ -233,6 +233,8 @@ func (e *Engine) ListMembers(ctx context.Context, timeoutMS uint64) []*pb.Member
 		e.probeAll(ctx, listWait)
 	} else if err == nil {
 		if peer, err := e.calls.Peer(found.address); err == nil {
+			ctx, stop := e.untilReplaced(ctx, found.address, 0)
+			defer stop()
 			answer, err := peer.ListMembers(ctx, &pb.ListMembersRequest{TimeoutMs: uint64(left(ctx).Milliseconds())})
 			if err == nil {
 				return answer.GetMembers()
