@@ -151,6 +151,8 @@ def test_the_keyboard_is_enough(open_tab: Callable[[str], Tab], store: Store) ->
     assert store.get("typed") == b"by hand"
     reach("Delete")
     expect(tab.page.get_by_role("button", name="Cancel")).to_be_focused()
+    # A busy browser handles the next keys before it reports that the question has closed.
+    tab.page.evaluate("addEventListener('close', (event) => event.stopPropagation(), {capture: true, once: true})")
     keyboard.press("Escape")
     expect(tab.page.get_by_role("dialog")).to_have_count(0)
     expect(tab.page.get_by_role("button", name="Delete")).to_be_focused()

@@ -4,7 +4,7 @@ import { request } from "../lib/api.js";
 import { fromText, percentEncoded, shown } from "../lib/bytes.js";
 import { el } from "../lib/dom.js";
 import { query } from "../lib/routes.js";
-import { attempt, button, form, input, labelled, submit, toast } from "./widgets.js";
+import { attempt, button, form, input, labelled, showDialog, submit, toast } from "./widgets.js";
 
 const UNITS = ["", "KiB", "MiB", "GiB", "TiB"];
 const QUOTA_LIMITS = { bytes_max: "Size", keys_max: "Keys" };
@@ -74,9 +74,7 @@ function edit({ title, hint, subject, labels, limits, save, remove }) {
       el("div", { class: "actions" }, actions),
     ),
   );
-  document.querySelector(".page").append(dialog);
-  dialog.showModal();
-  return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.remove())));
+  return showDialog(dialog);
 }
 
 export function prefixName(prefix) {

@@ -220,12 +220,14 @@ export function confirm(title, verb, ...children) {
       button(verb, () => dialog.close("yes"), "danger solid"),
     ),
   );
+  return showDialog(dialog).then(() => dialog.returnValue === "yes");
+}
+
+/** Resolves as soon as it closes. Its event "close" may come after the next key, which a busy button would drop. */
+export function showDialog(dialog) {
   document.querySelector(".page").append(dialog);
   dialog.showModal();
   return new Promise((resolve) => {
-    dialog.addEventListener("close", () => {
-      dialog.remove();
-      resolve(dialog.returnValue === "yes");
-    });
+    new MutationObserver(() => resolve(dialog.remove())).observe(dialog, { attributeFilter: ["open"] });
   });
 }
