@@ -234,6 +234,8 @@ class Operations:
         left, gone = [node for node in (one, two, three) if node is not leader], leader
         bounded = "/v1/kv/acknowledged?level=stale&max_lag_ms=200&timeout_s=1"
         wait_for(lambda: left[0].request("GET", bounded).body == b"1", "a bounded read of a follower")
+        # Until its storage first shows the data, a node without a majority answers `no_data`.
+        wait_for(lambda: leader.request("GET", bounded).body == b"1", "a bounded read of the leader")
         for node in left:
             node.kill_all()
         before = leader.status()["figures"]["consensus"]["last_index"]
@@ -242,7 +244,8 @@ class Operations:
         after = leader.status()["figures"]["consensus"]["last_index"]
         logged = answer.json()["outcome"] == "unknown" and after > before
         wait_for(lambda: leader.request("GET", bounded).status == 503, "a refusal")
-        assert leader.request("GET", bounded).json()["code"] == "too_far_behind"
+        refusal = leader.request("GET", bounded).json()
+        assert refusal["code"] == "too_far_behind", refusal
         assert leader.request("GET", "/v1/kv/acknowledged?level=stale").body == b"1"
         running = raftkv("recover", "--config", gone.config, "--force-new-cluster", "--yes")
         assert (running.returncode, "in use by process" in running.stderr) == (3, True)

@@ -508,7 +508,7 @@ def test_a_killed_node_is_seen_to_come_back(tmp_path: Path, engine: str, options
             put(int(leader[-1]) % 3, f"after{number}")
         live.resize(80)
         after = live.wait(
-            lambda rows: in_step(rows) and "management" not in rows["node1"], "it is back, in a narrow window"
+            lambda rows: "management" not in rows["node1"] and in_step(rows), "it is back, in a narrow window"
         )
         assert int(after[leader]["term"]) > int(before[leader]["term"])
         tables = [line for line in live.screen.shown if line.startswith("node  ")]
