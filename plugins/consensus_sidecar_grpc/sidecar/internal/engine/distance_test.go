@@ -110,6 +110,7 @@ func TestRequestsLeaveALostLeader(t *testing.T) {
 	follower, term := c.others(leader)[0], leader.engine.Standing().GetTerm()
 	waitFor(t, "the follower knows its leader", func() bool { return follows(follower, leader.config.NodeID, term) })
 	forwarded := figure(follower, "forwarded")
+	follower.mustSubmit("opens the connection")
 	lost.Store(leader.config.NodeID)
 	read, written := make(chan *pb.ReadIndexResponse, 1), make(chan *pb.SubmitResponse, 1)
 	listed := make(chan []*pb.MemberStatus, 1)
