@@ -107,10 +107,14 @@ func (p *pipeline) AppendEntries(request *raft.AppendEntriesRequest, _ *raft.App
 		p.sending.Unlock()
 		// The member syncs each message. Entries gather here meanwhile, instead of queueing up there.
 		p.awaitBelow(1, time.After(time.Duration(p.work.Load())*3/2))
-	case p.inFlight.Load() == 0:
-		p.sendAlone(request)
-	default: // a repetition; during a transfer of leadership, Raft makes them without a pause
+	case p.inFlight.Load() > 0: // a repetition; during a transfer of leadership, Raft makes them without a pause
 		p.awaitBelow(1, time.After(time.Millisecond))
+	case p.transport.isKnown(p.id, request): // the transport answers it itself
+		p.sendAlone(request)
+	default: // new entries must not wait for its answer
+		p.sending.Lock()
+		p.send(request)
+		p.sending.Unlock()
 	}
 	return nil, nil
 }

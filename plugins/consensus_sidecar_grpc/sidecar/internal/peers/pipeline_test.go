@@ -99,6 +99,17 @@ func TestPipelineKeepsTheOrder(t *testing.T) {
 	}
 }
 
+// An entry is sent while the repetition before it is unanswered.
+func TestRepetitionsDelayNoEntry(t *testing.T) {
+	l := distant(t)
+	l.send(&raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 3, LeaderCommitIndex: 7})
+	l.send(entry(8, 1))
+	for _, wanted := range []string{"7 0 7", "7 1 0"} {
+		l.hear(wanted, true)
+		l.answered(7, true)
+	}
+}
+
 func TestPipelineWaitsForTheLeadersDisk(t *testing.T) {
 	l := distant(t)
 	asked := make(chan uint64)
