@@ -112,6 +112,10 @@ def test_files_that_a_restart_would_trip_over(tmp_path: Path, engine: str) -> No
     with cluster.started(), losing_no_write(cluster):
         leader, (one, other) = cluster.leader(), cluster.followers()
         doctor(leader)
+        wait_for(
+            lambda: all(member["reachable"] for node in (leader, one, other) for member in node.status()["members"]),
+            "open connections between all members",
+        )
 
         new.issue(one.folder / "tls")  # a change of the authority that leaves one follower out
         for node in (leader, one):
