@@ -1,16 +1,17 @@
-"""What a release is asked, and how `format-5/` was made: its data directories, a backup, and its answers.
+"""What a release is asked, and how `format-6/` was made: its data directories, its backups, and its answers.
 
 The tests here ask today's code the same. To make the files again, run this with the release's own code, from a
 checkout of it that has its packages installed:
 
-    git worktree add --detach ../release a201a8f
+    git worktree add --detach ../release 192b25f
     cd ../release && make dev && make sidecar
-    .venv/bin/python .../tests/released/release.py .../tests/released/format-5
+    .venv/bin/python .../tests/released/release.py .../tests/released/format-6
 
 Each directory is packed as its node left it, without `run/`, which is made anew at each start. Then the release opens
 it once more, and its answers are noted. `format-1/` is of b2d7fa3, made by this file as 4fcc963 has it;
 `format-2/` is of 4610ecd, made by this file as 1ef6be5 has it; `format-3/` is of 1ef6be5, made by this file as
-35d2be9 has it; `format-4/` is of 35d2be9, made by this file as a201a8f has it.
+35d2be9 has it; `format-4/` is of 35d2be9, made by this file as a201a8f has it; `format-5/` is of a201a8f, made by
+this file as 192b25f has it.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ Request = tuple[str, str, str, Mapping[str, str]]
 
 ADMIN = "the-token-of-the-file"
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
-FORMAT = 5
+FORMAT = 6
 """That of the release which this file records."""
 
 
@@ -213,6 +214,24 @@ def write_with_times(node: Node, round_: str) -> None:
     )
 
 
+def write_with_limits(node: Node, round_: str) -> None:
+    """What format 6 brought: quotas, of which one is full, limits on a name, and the right to take backups."""
+    requests: list[Request] = [
+        ("PUT", f"/v1/quotas?prefix={round_}/", '{"keys_max": 100, "bytes_max": 5000}', JSON),
+        ("PUT", "/v1/quotas?prefix=full/", '{"keys_max": 1}', JSON),
+        ("PUT", "/v1/kv/full/a", round_, {}),
+        ("PUT", "/v1/quotas?prefix=gone/", '{"bytes_max": 1}', JSON),
+        ("DELETE", "/v1/quotas?prefix=gone/", "", {}),
+    ]
+    for request in requests:
+        assert ask(node, request).status < 300, request
+    node.manage("PATCH", f"/v1/limits/{round_}", {"writes": 5_000, "reads": 90_000, "watches": 7, "leases": 9})
+    node.manage("PATCH", f"/v1/limits/{round_}", {"watches": None})
+    for name in (round_, f"{round_}-backups"):
+        node.manage("POST", f"/v1/names/{name}", {"backup": True})
+    node.manage("DELETE", f"/v1/names/{round_}?backup=true")
+
+
 def write(node: Node, round_: str) -> None:
     """Some of everything."""
     text = {"Content-Type": "text/plain"}
@@ -224,6 +243,7 @@ def write(node: Node, round_: str) -> None:
     compact_at_deletes(node)
     write_by_name(node, round_)
     write_with_times(node, round_)
+    write_with_limits(node, round_)
     requests: list[Request] = [
         ("PUT", "/v1/kv/%FF%00%2F", "\x00\x01", {}),
         *(("PUT", f"/v1/kv/range/{key}", round_, {}) for key in "abc"),
@@ -261,6 +281,8 @@ def answers(node: Node, rounds: Sequence[str], *, form: int = FORMAT) -> dict[st
     if form >= 5:
         keys = (LONG_KEY, "undone", f"{rounds[-1]}/c")
         more["versions"] = [node.request("GET", f"/v1/history/{key}").json() for key in keys]
+    if form >= 6:
+        more |= answers_on_quotas(node)
     assert node.status()["revision"] == revision, "a retry was carried out again"
     facts = ("cluster_id", "history_id", "node_id", "revision", "compacted_revision", "digest")
     return {
@@ -313,6 +335,14 @@ def answers_on_names(node: Node) -> dict[str, Any]:
         "names": node.manage("GET", "/v1/names")["names"],
         "by names": reads,
         "advertised": [member["clientURLs"] for member in members],
+    }
+
+
+def answers_on_quotas(node: Deployment) -> dict[str, Any]:
+    """The same of what format 6 brought. Limits and the right to take backups are among the names."""
+    return {
+        "quotas": node.request("GET", "/v1/quotas").json()["quotas"],
+        "beyond a quota": said(node.request("PUT", "/v1/kv/full/b", b"x")),
     }
 
 
@@ -425,6 +455,17 @@ CONVERSATION: list[Request] = [
     ("GET", "/v1/whoami", "", {}),
     ("PUT", f"/v1/kv/{'k' * 481}", "1", {}),
     ("GET", f"/v1/kv/{'k' * 481}", "", {}),
+    # From here on: what the fifth did not have.
+    ("PUT", "/v1/quotas?prefix=q/", '{"keys_max": 1, "bytes_max": 100}', JSON),
+    ("PUT", "/v1/quotas?prefix=q/", '{"bytes_max": null}', JSON),
+    ("PUT", "/v1/quotas?prefix=q/", '{"kyes_max": 1}', JSON),
+    ("PUT", "/v1/kv/q/1", "needle", {}),
+    ("PUT", "/v1/kv/q/2", "2", {}),
+    ("GET", "/v1/quotas", "", {}),
+    ("GET", "/v1/usage?prefix=q/", "", {}),
+    ("DELETE", "/v1/quotas?prefix=q/", "", {}),
+    ("DELETE", "/v1/quotas?prefix=q/", "", {}),
+    ("GET", "/v1/search?contains=needle&values=true", "", {}),
 ]
 """To a new node, in this order."""
 
@@ -462,6 +503,13 @@ MANAGEMENT: list[Request] = [
     # From here on: what the fourth did not have.
     ("POST", "/v1/names/brief", '{"ttl_s": 600, "token": false}', JSON),
     ("POST", "/v1/upgrade", "", {}),
+    # From here on: what the fifth did not have.
+    ("POST", "/v1/names/saver", '{"backup": true, "read": ["a"], "token": false}', JSON),
+    ("PATCH", "/v1/limits/saver", '{"writes": 200, "leases": 10}', JSON),
+    ("PATCH", "/v1/limits/saver", '{"writes": null}', JSON),
+    ("PATCH", "/v1/limits/saver", '{"writes": -1}', JSON),
+    ("PATCH", "/v1/limits/nobody", '{"writes": 200}', JSON),
+    ("DELETE", "/v1/names/saver?backup=true", "", {}),
 ]
 
 
@@ -474,6 +522,8 @@ def talk(node: Deployment) -> dict[str, list[Any]]:
             headers = {name: text for name, text in answer.headers.items() if name not in {"date", "content-length"}}
             if "raftkv-epoch" in headers:
                 headers["raftkv-epoch"] = "an id"
+            if int(headers.get("raftkv-format", 0)) >= FORMAT:
+                headers["raftkv-format"] = "the newest"
             told[f"{number} {request[0]} {request[1]}"] = [answer.status, headers, said(answer)]
     return told
 
@@ -632,16 +682,45 @@ def raftkv(*words: str | Path) -> None:
     subprocess.run([sys.executable, "-m", "raftkv_server.cli", *map(str, words)], check=True)
 
 
-def pack(node: Deployment, archive: Path) -> None:
+def pack(folder: Path, archive: Path) -> None:
     nobody = ("--owner=0", "--group=0", "--numeric-owner")
-    subprocess.run(["tar", "-cJf", archive, *nobody, "--exclude=./run", "-C", node.data, "."], check=True)
+    subprocess.run(["tar", "-cJf", archive, *nobody, "--exclude=./run", "-C", folder, "."], check=True)
 
 
 def noted(node: Node, archive: Path, rounds: Sequence[str]) -> dict[str, Any]:
     """Packs what the node left behind, and has the release open it."""
-    pack(node, archive)
+    pack(node.data, archive)
     with node.started():
         return answers(node, rounds)
+
+
+def back_up_to_target(folder: Path, archive: Path) -> dict[str, Any]:
+    """Packs a target of the service `backup` and its key: a full backup of one round, and the changes of another."""
+    from pyrage import x25519
+
+    key, target = x25519.Identity.generate(), folder / "packed/target"
+    target.mkdir(parents=True)
+    target.with_name("backup.key").write_text(f"{key}\n")
+    node = Node(folder / "node", storage="lmdb", extra=SETTINGS.replace("history_revisions = 40\n", ""))
+    with node.started():
+        write(node, "one")
+    service = f'[service.backup]\ntarget = "{target}"\nrecipients = ["{key.to_public()}"]\ninterval_s = 1\n'
+    node.config.write_text(f'{node.config.read_text()}[service]\nuse = ["backup"]\n{service}')
+
+    def is_saved() -> bool:
+        status = node.status()
+        return status["figures"].get("services", {}).get("backup", {}).get("saved_revision") == status["revision"]
+
+    with node.started():
+        wait_for(is_saved, "the full backup")
+        for write_part in (write_by_name, write_with_times, write_with_limits):
+            write_part(node, "two")
+        assert ask(node, ("DELETE", "/v1/kv/key1", "", {})).status < 300
+        wait_for(is_saved, "the upload of the changes")
+        told = answers(node, ["one"])
+    assert len([*target.glob("*/full/*")]) == 1, "the changes must be in no full backup"
+    pack(target.parent, archive)
+    return told
 
 
 INTERRUPTED = """
@@ -659,6 +738,7 @@ def main(into: Path) -> None:
     told: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
+        told["target"] = back_up_to_target(folder / "target", into / "target.tar.xz")
         for storage in ("lmdb", "memory"):
             node = Node(folder / storage, storage=storage, extra=SETTINGS + LAZY)
             with node.started():
@@ -689,7 +769,7 @@ def main(into: Path) -> None:
         told["lmdb-pysyncobj-sealed"] = noted(node, into / "lmdb-pysyncobj-sealed.tar.xz", ["one"])
         migrate = ["migrate", "--config", node.config, "--to", "pysyncobj", "--yes"]
         assert subprocess.run([sys.executable, "-c", INTERRUPTED, *migrate], check=False).returncode == 9
-        pack(node, into / "lmdb-pysyncobj-migrating.tar.xz")
+        pack(node.data, into / "lmdb-pysyncobj-migrating.tar.xz")
         raftkv(*migrate)
         with node.started():
             told["lmdb-pysyncobj-migrating"] = answers(node, ["one"])

@@ -1,6 +1,6 @@
 """Lists the public classes, methods and arguments of a release, a line each; runs with the code of any release.
 
-    ../release/.venv/bin/python -I tests/released/signatures.py ../release > tests/released/format-5/signatures.txt
+    ../release/.venv/bin/python -I tests/released/signatures.py ../release > tests/released/format-6/signatures.txt
 
 The public modules are those of the release's `docs/public-api.md`. Before that page, they were those of
 `offered.txt`. A line has the form that `offered.txt` describes, and each default is written as `...`.

@@ -13,6 +13,7 @@ from raftkv_core.machine.settings import SETTINGS
 
 from raftkv_core.commands.principal import encode_principal as author_of
 from raftkv_core.commands.principal import principal_head as head_of
+from raftkv_core.commands.rules import LIMITS
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD as TURN_HEAD
 from tests.server.fsm.harness import HISTORY
 
@@ -58,6 +59,15 @@ RELEASED: dict[int, dict[int, tuple[str, int | None]]] = {
         32: ("NAME_ADD_UNTIL", 9),
         33: ("RAISE_LIMITS", 1),
     },
+    6: {
+        34: ("FORMAT_6", 0),
+        35: ("QUOTA_SET", 3),
+        36: ("QUOTA_REMOVE", 1),
+        37: ("QUOTA_COUNT", 1),
+        38: ("NAME_LIMIT", 2),
+        39: ("NAME_ADD_BACKUP", 9),
+        40: ("NAME_REMOVE_BACKUP", 7),
+    },
 }
 """By format and number: an operation's name, and its number of arguments; None if it is no command by itself."""
 NEWEST = max(RELEASED)
@@ -98,6 +108,7 @@ def test_released_commands_have_the_parts_that_they_had() -> None:
     assert counts(arguments.OPERATIONS_LEASED) == {**counts(arguments.OPERATIONS), 16: 2, 17: 6}
     assert counts(arguments.OPERATIONS_WIDE) == {**counts(arguments.OPERATIONS_LEASED), 20: 3, 21: 6, 22: 3, 23: 4}
     assert ([*Target], [*Operator]) == ([1, 2, 3, 4, 5], [1, 2, 3, 4])
+    assert LIMITS.keys() == {"writes", "write_bytes", "reads", "watches", "leases"}
     assert SETTINGS.keys() == {
         *("format", "history_revisions", "history_bytes", "tick_ms"),
         *("dedupe_ttl_ms", "dedupe_keys", "dedupe_bytes", "dedupe_outcome_bytes"),

@@ -54,6 +54,7 @@ def accepts(function: Any, parameters: str) -> bool:
     if next(iter(now), "") == "self":
         del now["self"]
     renamed = getattr(function.__init__ if inspect.isclass(function) else function, "renamed", {})
+    renamed = {old: new for old, new in renamed.items() if new not in then}  # a later release had both names
     then = {renamed.get(name, name): each for name, each in then.items()}
     positional = [each for each in then.values() if each.kind in {each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD}]
     in_place = [each for each in now.values() if each.kind != each.KEYWORD_ONLY][: len(positional)]
@@ -172,6 +173,7 @@ def test_commands_take_their_arguments_and_options() -> None:
 @pytest.mark.http
 @pytest.mark.lmdb
 @pytest.mark.pysyncobj
+@pytest.mark.schema
 @pytest.mark.sidecar
 @pytest.mark.parametrize("line", OFFERED["configuration"])
 def test_configurations_are_accepted(line: str) -> None:
@@ -183,6 +185,15 @@ def test_configurations_are_accepted(line: str) -> None:
     for value in values or [""]:
         found = load_config(None, environ={**chosen, variable: value}, options={}, registry=REGISTRY)
         assert found.origins[key] == (f"environment {variable}" if value else "default")
+
+
+@pytest.mark.backup
+@pytest.mark.http
+@pytest.mark.jwt
+def test_configurations_of_extensions_are_accepted() -> None:
+    """The service `backup` and the sign-in `jwt`, with all their options."""
+    found = load_config(HERE / "format-6/extensions.toml", environ={}, options={}, registry=REGISTRY)
+    assert [found.config.extensions[kind][0].name for kind in ("service", "sign_in")] == ["backup", "jwt"]
 
 
 @pytest.mark.parametrize(
@@ -202,6 +213,7 @@ CORRECTED = {
     "format-3": {},
     "format-4": {},
     "format-5": {},
+    "format-6": {},
 }
 """What was wrong and is another now, by release."""
 
@@ -227,9 +239,10 @@ def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
         now = talk_etcd(node)
     quota = now["49 maintenance/status"][-1][0]["dbSizeQuota"]
     assert int(quota) > 0
-    then = json.loads((HERE / "format-5/etcd-conversation.json").read_text())
-    then["49 maintenance/status"][-1][0].update(dbSizeQuota=quota)
-    assert now == then
+    for release in ("format-6", "format-5"):
+        then = json.loads((HERE / release / "etcd-conversation.json").read_text())
+        then["49 maintenance/status"][-1][0].update(dbSizeQuota=quota)
+        assert now == then, release
     then = json.loads((HERE / "format-4/etcd-conversation.json").read_text())
     then["49 maintenance/status"][-1][0].update(
         version="3.6.11", storageVersion="3.6.0", dbSizeQuota=quota, downgradeInfo={}

@@ -17,8 +17,15 @@ import msgspec
 import pytest
 
 from raftkv_core.interfaces.consensus import Identity, MemberStatus
+from raftkv_core.values import Finding
 
 HERE = Path(__file__).parent
+
+
+def test_every_field_of_a_finding_is_text() -> None:
+    """A leader of 0.1.4 ignores the whole status of a member that catches up, if one of its findings has more."""
+    assert {type(value) for value in Finding("check", "note", "summary", "remedy")} == {str}
+
 
 # ---------------------------------------------------------------- pysyncobj
 

@@ -62,7 +62,8 @@ class Sender:
 
     def __init__(self, seed: int, form: int) -> None:
         self._random = Random(seed)
-        self._makers = [self._of_format_2, self._of_format_3, self._of_format_4, self._of_format_5][: form - 1]
+        makers = [self._of_format_2, self._of_format_3, self._of_format_4, self._of_format_5, self._of_format_6]
+        self._makers = makers[: form - 1]
         self._turn = 0, 0
         self._clock_ms = self._time = 0
         self._expiries = [(1, 0)]
@@ -87,6 +88,21 @@ class Sender:
             said[1] = b"client%d;turn=%d" % self._turn
             return b"\x92\x13" + bytes(msgpack.packb(said))
         return bytes(msgpack.packb(said))
+
+    def _of_format_6(self) -> list[Any]:
+        pick, number = self._random.choice, self._random.randrange(9)
+        prefix = pick([b"", b"a", b"ab", b"d"])
+        return pick(
+            [
+                [34, None],
+                [35, None, prefix, pick([None, -1, number]), pick([None, -1, 20 * number])],
+                [36, None, prefix],
+                [37, None, prefix],
+                [38, None, pick(["team", "other"]), {pick(["leases", "writes"]): pick([None, number])}],
+                [39, None, "other", [], ["a*"], False, False, "", bytes([number]) * 32, number, pick([0, 9])],
+                [40, None, "other", [], [], False, False, False, b""],
+            ]
+        )
 
     def _of_format_5(self) -> list[Any]:
         pick, number = self._random.choice, self._random.randrange(9)
@@ -186,7 +202,7 @@ class Sender:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 9))])
-@pytest.mark.parametrize("released", [2, 3, 4, 5], indirect=True)
+@pytest.mark.parametrize("released", [2, 3, 4, 5, 6], indirect=True)
 def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: int) -> None:
     """Outcomes, revisions, digests and what is compacted, after each of a thousand entries."""
     code, form = released

@@ -12,14 +12,24 @@ import pytest
 from raftkv_core.testing.deployment import DEADLINE_S
 
 from tests.released.archives import unpack
-from tests.released.release import ADMIN, EVERYTHING, Node, answers, for_gateway, read, within
+from tests.released.release import (
+    ADMIN,
+    EVERYTHING,
+    Node,
+    answers,
+    answers_on_names,
+    answers_on_quotas,
+    for_gateway,
+    read,
+    within,
+)
 from tests.robustness.invariants import unsound
 from tests.support.commands import said_here
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
 
 HERE = Path(__file__).parent
-RELEASES = ("format-1", "format-2", "format-3", "format-4", "format-5")
+RELEASES = ("format-1", "format-2", "format-3", "format-4", "format-5", "format-6")
 NOTED: dict[str, dict[str, Any]] = {
     f"{release}/{name}": noted
     for release in RELEASES
@@ -28,7 +38,7 @@ NOTED: dict[str, dict[str, Any]] = {
 ENGINES = ("pysyncobj", "sidecar")
 SEALED = "lmdb-pysyncobj-sealed"
 MIGRATING = "lmdb-pysyncobj-migrating"
-QUICK = {"format-5/lmdb-pysyncobj"}
+QUICK = {"format-6/lmdb-pysyncobj"}
 
 
 def raftkv(*words: str | Path) -> None:
@@ -53,7 +63,7 @@ def unpacked(name: str, folder: Path) -> Node:
 
 def going_on() -> list[Any]:
     """The data directories that a node takes writes on."""
-    names = sorted(name for name in NOTED if not name.endswith(("/backup", SEALED)))
+    names = sorted(name for name in NOTED if not name.endswith(("/backup", "/target", SEALED)))
     marks = {engine: getattr(pytest.mark, engine) for engine in ENGINES}
     return [
         pytest.param(
@@ -100,9 +110,26 @@ def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> Non
         (newest,) = (answer for path, answer in noted["reads"].items() if "count=true" in path)
         assert read(node, "/v1/kv?limit=1000")["rows"] == newest["rows"]
         now = answers_as(name, node)
-        kept = ("again", "leases", "leases again", "names", "by names")
+        kept = ("again", "leases", "leases again", "names", "by names", "quotas", "beyond a quota")
         assert all(within(noted[told], now[told]) for told in kept if told in noted)
         assert node.request("PUT", "/v1/kv/new", b"today").status == 204
+
+
+@pytest.mark.backup
+def test_a_backup_target_is_restored(tmp_path: Path) -> None:
+    """The full backup and the changes after it give the keys, names and quotas that the release had."""
+    name = "format-6/target"
+    noted, file = NOTED[name], tmp_path / "fetched"
+    unpack(HERE / f"{name}.tar.xz", tmp_path)
+    raftkv("backups", "fetch", file, "--target", tmp_path / "target", "--key-file", tmp_path / "backup.key")
+    node = Node(tmp_path / "node", storage="lmdb")
+    raftkv("restore", file, "--config", node.config)
+    with node.started():
+        assert read(node, "/v1/kv?limit=1000")["rows"] == noted["reads"]["/v1/kv?limit=1000&count=true"]["rows"]
+        node.tokens = noted["tokens"]
+        now = answers_on_names(node) | answers_on_quotas(node)
+        for told in ("names", "by names", "quotas", "beyond a quota"):
+            assert within(noted[told], now[told]), told
 
 
 @pytest.mark.pysyncobj

@@ -34,6 +34,7 @@ NEW: Mapping[str, New] = {
     "code-3": (),
     "code-4": (),
     "code-5": (),
+    "code-6": (),
 }
 """Method, path and body of requests that only later releases support."""
 
@@ -75,6 +76,15 @@ def ask_for_what_is_corrected(run: Run) -> None:
         assert answer.status == 200, answer
         answer = call(node, "kv/txn", {"success": [put, *[read] * 17]})
         assert answer.status == 200 or answer.headers["raftkv-code"] == "too_large", answer
+        if node.status().get("format", 0) >= 6:
+            fill_a_quota(node)
+
+
+def fill_a_quota(node: Node) -> None:
+    """Members of both releases must refuse the same write, or their data differs."""
+    assert node.served("PUT", "/v1/quotas?prefix=full/", b'{"keys_max": 1}', JSON).status < 300
+    assert node.served("PUT", "/v1/kv/full/a", b"x").status == 204
+    assert node.served("PUT", "/v1/kv/full/b", b"x").json()["code"] == "quota_exceeded"
 
 
 def call(node: Node, method: str, message: Any) -> Answer:
@@ -194,13 +204,13 @@ def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
 @pytest.mark.long
 def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, report: Report) -> None:
     """As in the middle of an upgrade: clients notice nothing, and the nodes agree."""
-    new = NEW["code-5"]
+    new = NEW["code-6"]
 
     def upgrade(run: Run) -> None:
         restart(run, run.cluster.followers()[0], (), new)
         ask_for_what_is_new(run, new)
 
-    then = released("code-5", tmp_path / "released", engine)
+    then = released("code-6", tmp_path / "released", engine)
     outcome = run(tmp_path, upgrade, engine=engine, enter=then)
     report(outcome)
     assert outcome.faults == []
@@ -209,6 +219,8 @@ def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, repo
 @pytest.mark.parametrize(
     ("code", "engine", "storage"),
     [
+        pytest.param("code-6", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
+        pytest.param("code-6", "sidecar", "lmdb", marks=pytest.mark.sidecar),
         pytest.param("code-5", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
         pytest.param("code-5", "sidecar", "lmdb", marks=pytest.mark.sidecar),
         pytest.param("code-4", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
@@ -240,10 +252,11 @@ def test_a_cluster_is_upgraded_node_by_node(
         restart(run, first, (), new)
         ask_for_what_is_new(run, new)
         wait_for(lambda: revoke_many_keys(first) == 1, "a revoke in one revision", PATIENCE_S)
-        assert first.status()["format"] == 5
+        assert first.status()["format"] == (6 if code == "code-6" else 5)
         finish = partial(first.request, "POST", "/v1/upgrade", port=first.management_port)
         wait_for(lambda: finish().status == 204, "the end of the upgrade", PATIENCE_S)
-        wait_for(lambda: all(node.status()["format"] == 6 for node in nodes), "format 6", PATIENCE_S)
+        newest = first.status()["format_max"]
+        wait_for(lambda: all(node.status()["format"] == newest for node in nodes), "the newest format", PATIENCE_S)
 
     outcome = run(tmp_path, upgrade, engine=engine, storage=storage, enter=then, etcd=code >= "code-4")
     report(outcome)

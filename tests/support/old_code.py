@@ -1,12 +1,12 @@
 """Lets a node run the code of a release.
 
-`tests/released/code-5.tar.xz` is the last release's code, because a clone may lack the commit. It was made so:
+`tests/released/code-6.tar.xz` is the last release's code, because a clone may lack the commit. It was made so:
 
-    git archive a201a8f pyproject.toml raftkv_core raftkv_server raftkv_client 'plugins/*/raftkv_*' \\
+    git archive 192b25f pyproject.toml raftkv_core raftkv_server raftkv_client 'plugins/*/raftkv_*' \\
         plugins/consensus_sidecar_grpc/sidecar ':!*_test.go' ':!*/THIRD-PARTY-LICENSES.txt' \\
-        | xz -9e > tests/released/code-5.tar.xz
+        | xz -9e > tests/released/code-6.tar.xz
 
-`code-4.tar.xz` is of 35d2be9, `code-3.tar.xz` is of 1ef6be5, and `code-2.tar.xz` of 4610ecd.
+`code-5.tar.xz` is of a201a8f, `code-4.tar.xz` of 35d2be9, `code-3.tar.xz` of 1ef6be5, and `code-2.tar.xz` of 4610ecd.
 """
 
 from __future__ import annotations
