@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from raftkv_core.interfaces.transport import DataStore, InProcessTransport, Store
     from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
 
-__version__ = "0.1.4"
+__version__ = "0.1.5"
 
 __all__ = [
     "ROW_BYTES_MAX",

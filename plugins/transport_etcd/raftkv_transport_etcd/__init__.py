@@ -8,8 +8,6 @@ services/      etcd's methods, on a `Store`
 failures.py    errors as etcd's clients expect them
 """
 
-import raftkv_core  # noqa: F401 - serves the old paths of this package
-
-__version__ = "0.1.4"
+from raftkv_core import __version__  # this import also serves the old paths of this package
 
 __all__ = ["__version__"]
