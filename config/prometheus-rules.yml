@@ -86,7 +86,7 @@ groups:
 
       # The alert gets the finding's severity as its label.
       - alert: RaftkvFinding
-        expr: raftkv_node_findings{severity!="note", check!~"quota|backup_late"} > 0
+        expr: raftkv_node_findings{severity!="note", check!~"alarm|backup_late|certificates|digests|disk_space|quota"} > 0
         for: 2m
         annotations: {summary: "{{ $labels.instance }}: the check {{ $labels.check }} fails; run `raftkv doctor`"}
 

@@ -175,7 +175,8 @@ class NamesNews(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """Something about one node that an operator should know, in plain text. Only admins see the texts."""
+    """Something about one node that an operator should know, in plain text. Only admins see the texts, unless it is
+    an alarm."""
 
     check: str
     """A fixed name in snake_case; it becomes a label of the metric `raftkv_node_findings`."""
@@ -190,6 +191,9 @@ class Finding(NamedTuple):
     """The command that belongs to the remedy. Words in capitals stand for what the operator must choose."""
     member: str = ""
     """The other member that it concerns, if any. While that one is down, `raftkv doctor` reports only that."""
+    listed_in: Literal["", "alarms", "warnings"] = ""
+    """The field of the node's status that repeats the summary. Anybody may read `alarms`, so their texts must name
+    no file or key. `warnings` are risks of the configuration: only admins learn of them, and they raise no alert."""
 
 
 class Record(NamedTuple):

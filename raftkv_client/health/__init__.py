@@ -14,6 +14,7 @@ from typing import Any
 
 from raftkv_client.health import backups, cluster_checks, node_checks, reported
 from raftkv_client.health.copies import copy_to
+from raftkv_client.health.older_releases import add_findings
 from raftkv_client.health.survey import SEVERITIES, Finding, Member, Survey, figure, log_syncs, size
 
 __all__ = ["Finding", "Survey", "report", "size"]
@@ -24,8 +25,9 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
     check that could not be made is a warning."""
     findings = [*more]
     if survey.statuses:
-        parts = (cluster_checks, node_checks, backups, reported)
-        findings[:0] = [each for part in parts for each in part.findings(survey)]
+        survey = add_findings(survey)
+        made = [each for part in (cluster_checks, node_checks, backups) for each in part.findings(survey)]
+        findings[:0] = [*made, *reported.findings(survey, made)]
     if needs_all:
         findings = [each._replace(severity="warning") if each.check == "not_checked" else each for each in findings]
     checks = list(dict.fromkeys(finding.check for finding in findings))

@@ -8,14 +8,12 @@ from typing import Final
 
 from raftkv_client.health.survey import Finding, Survey, listed
 
-__all__ = ["DIFFERS", "findings"]
+__all__ = ["findings"]
 
 LAG_ENTRIES_MAX: Final = 10_000
 BEHIND_S_MAX: Final = 60.0
 """Both as in the alert `RaftkvMemberLags`."""
 NEWEST_FORMAT: Final = 6
-DIFFERS: Final = "the data of "
-"""How the nodes' own alarm about digests begins."""
 
 
 def findings(survey: Survey) -> Iterator[Finding]:
@@ -107,9 +105,8 @@ def _lag(survey: Survey) -> Iterator[Finding]:
 def _digests(survey: Survey) -> Iterator[Finding]:
     """Nodes compare digests only at every 1,024th entry, which an idle cluster never reaches. But then its members
     stand at the same entry, so their current digests must be equal."""
-    found = [
-        alarm for each in survey.answers.values() for alarm in each.get("alarms", ()) if alarm.startswith(DIFFERS)
-    ]
+    told = (each for status in survey.answers.values() for each in status["findings"])
+    found = [(each["summary"], each["member"]) for each in told if each["check"] == "digests"]
     at_index: dict[tuple[str, int], dict[str, str]] = defaultdict(dict)
     for node_id, status in survey.answers.items():
         if status.get("digest"):
@@ -119,23 +116,20 @@ def _digests(survey: Survey) -> Iterator[Finding]:
         if count < len(digests):
             is_majority = count > len(survey.voters) // 2
             odd = [node_id for node_id, digest in digests.items() if digest != commonest or not is_majority]
-            found.append(f"{DIFFERS}{' and '.join(odd)} differs at index {index}")
-    for summary in found:
-        words = summary.removeprefix(DIFFERS).partition(" differs at ")[0].split(" and ")
-        named = [node_id for node_id in survey.voters if node_id in words]
-        if not named:  # the alarm outlives a member that was replaced, until the next comparison
-            continue
-        if len(words) == 1:
-            remedy = "Stop that node, keep its data directory for inspection, start a new node and replace it"
-            yield Finding(
-                "digests", "critical", named[0], summary, remedy, f"raftkv members replace {named[0]} NEW_ID"
+            found.append(
+                (f"the data of {' and '.join(odd)} differs at index {index}", odd[0] if len(odd) == 1 else "")
             )
-        else:
+    for summary, member in found:
+        if member in survey.voters:
+            remedy = "Stop that node, keep its data directory for inspection, start a new node and replace it"
+            yield Finding("digests", "critical", member, summary, remedy, f"raftkv members replace {member} NEW_ID")
+            return
+        if not member:
             remedy = (
                 "Start all members and look again. Replace those outside a majority; without one, restore a backup"
             )
             yield Finding("digests", "critical", None, summary, remedy)
-        return
+            return
 
 
 def _releases(survey: Survey) -> Iterator[Finding]:

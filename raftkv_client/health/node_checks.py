@@ -1,11 +1,10 @@
-"""Checks of each node's own status: readiness, disk, certificates, listeners, and its other alarms and warnings."""
+"""Checks of each node's own status: readiness, disk and listeners."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Final
 
-from raftkv_client.health.cluster_checks import DIFFERS
 from raftkv_client.health.survey import Finding, Status, Survey, figure, listed, log_syncs, size
 
 __all__ = ["findings"]
@@ -18,21 +17,13 @@ WAITING_S_MAX: Final = 1.0
 SYNCS_MIN: Final = 20
 """Fewer syncs say little about a disk."""
 
-_GROWTH_REFUSED: Final = "only deletes and locks are accepted"
-_TLS: Final = "TLS: "
-_MEMBERS_IN_CLEAR: Final = "TLS: clients use it, but members"
-_LAST_ADMIN: Final = "the last admin's token"
-"""These four begin sentences in a node's alarms and warnings."""
-
 
 def findings(survey: Survey) -> Iterator[Finding]:
     """Run all checks of this module for each node that sent its status."""
     for node_id, status in survey.answers.items():
         yield from _readiness(node_id, status, survey)
-        for check in (_space, _sync_times, _listeners, _warnings):
+        for check in (_space, _sync_times, _listeners):
             yield from check(node_id, status)
-    yield from _last_admin(survey)
-    yield from _alarms(survey)
     yield from _gaps(survey)
 
 
@@ -102,51 +93,6 @@ def _close(listener: str) -> tuple[str, str]:
         "restart the nodes one at a time",
         "raftkv token add NAME --admin",
     )
-
-
-def _warnings(node_id: str, status: Status) -> Iterator[Finding]:
-    """Pass on the risks that the node found in its configuration, except those that other checks report."""
-    reported = [_LAST_ADMIN, *status.get("insecure_listeners", ())]
-    if any(each["name"] == "raft" for each in status.get("exposed_listeners", ())):
-        reported.append(_MEMBERS_IN_CLEAR)
-    for warning in status.get("warnings", ()):
-        if not any(text in warning for text in reported):
-            remedy, command = "Correct it on that machine, and check the result there", "raftkv config check FILE"
-            yield Finding("configuration", "warning", node_id, f"{warning} (on {node_id})", remedy, command)
-
-
-def _last_admin(survey: Survey) -> Iterator[Finding]:
-    """All members know the same tokens, so one finding is enough."""
-    warnings = (warning for status in survey.answers.values() for warning in status.get("warnings", ()))
-    if summary := next((warning for warning in warnings if warning.startswith(_LAST_ADMIN)), None):
-        remedy = "Make another one. After that date, this needs --config on a member's machine"
-        yield Finding("admin_token", "warning", None, summary, remedy, "raftkv token add NAME --admin")
-
-
-def _alarms(survey: Survey) -> Iterator[Finding]:
-    """Pass on the alarms that no other check reports; once, if several nodes raise the same."""
-    is_space_reported = any(status.get("space", {}).get("low") for status in survey.answers.values())
-    raised: dict[str, list[str]] = {}
-    for node_id, status in survey.answers.items():
-        for alarm in status.get("alarms", ()):
-            raised.setdefault(alarm, []).append(node_id)
-    for alarm, nodes in raised.items():
-        one = nodes[0] if len(nodes) == 1 else None
-        if alarm.startswith(_GROWTH_REFUSED):
-            if not is_space_reported:
-                yield Finding("disk_space", "critical", None, alarm, "Give that node more space, or delete keys")
-        elif alarm.startswith(_TLS):
-            ends = [each["left_s"] for node in nodes for each in survey.statuses[node]["tls"]["certificates"]]
-            yield Finding(
-                "certificates",
-                "critical" if min(ends, default=1) <= 0 else "warning",
-                one,
-                f"{listed(nodes)}: {alarm.removeprefix(_TLS)}",
-                "Replace the files; no restart is needed. If `raftkv init` made them, it also renews them",
-                "raftkv init FOLDER --renew",
-            )
-        elif not alarm.startswith(DIFFERS):
-            yield Finding("alarm", "warning", one, f"{listed(nodes)}: {alarm}", "The node's log says more")
 
 
 def _gaps(survey: Survey) -> Iterator[Finding]:

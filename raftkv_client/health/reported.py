@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from raftkv_client.health.survey import Finding, Survey, listed
 
 __all__ = ["findings"]
 
 
-def findings(survey: Survey) -> Iterator[Finding]:
-    """Put the node's id before each summary. What several nodes report alike is one finding."""
+def findings(survey: Survey, made: Iterable[Finding]) -> Iterator[Finding]:
+    """Put the node's id before each summary. What several nodes report alike is one finding. An alarm or a
+    warning is left out if the same check has `made` such a finding from the statuses, as that one says more."""
+    covered = {(finding.check, finding.severity) for finding in made}
     reporters: dict[Finding, list[str]] = {}
     for node_id, status in survey.answers.items():
-        for each in status.get("findings", ()):
+        for each in status["findings"]:
+            if each.get("listed_in") and (each["check"], each["severity"]) in covered:
+                continue
             if each.get("member") in survey.away and each["member"] not in survey.answers:
                 continue
             finding = Finding(each["check"], each["severity"], None, each["summary"], each["remedy"], each["command"])

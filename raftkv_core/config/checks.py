@@ -21,11 +21,13 @@ from raftkv_core.errors import ConfigError, InvalidRequest
 from raftkv_core.hookspecs import Listener
 from raftkv_core.limits import NODE_ID_BYTES_MAX, NODE_ID_PATTERN
 from raftkv_core.registry import Registry
+from raftkv_core.values import Finding
 
 __all__ = [
     "capabilities",
     "check_config",
     "check_machine",
+    "config_finding",
     "config_warnings",
     "insecure_listeners",
     "listeners",
@@ -394,6 +396,12 @@ def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
                 yield f"other members cannot connect to {at}; give {member} a reachable address in cluster.members"
     if not config.log.sync:
         yield "log.sync = false: a power loss loses the newest acknowledged writes"
+
+
+def config_finding(warning: str) -> Finding:
+    """Return a risk of the configuration as a finding of the node."""
+    remedy = "Correct it on that machine, and check the result there"
+    return Finding("configuration", "warning", warning, remedy, "raftkv config check FILE", listed_in="warnings")
 
 
 def _shown(address: Address) -> str:

@@ -392,21 +392,24 @@ class LimitedStore:
 
     def _visible(self, status: dict[str, Any]) -> dict[str, Any]:
         """Only admins get the digest, as it would let a caller test guesses at other values, and the warnings and
-        listeners, which name ports that ask for no token. Findings may name files and keys, so their alert gets
-        only check and severity."""
+        listeners, which name ports that ask for no token. Findings other than alarms may name files and keys, so
+        their alert gets only check and severity."""
         caller = self._current()
         status.pop("usage", None)  # that is for `top`
         if caller.is_admin:
             return status
         hidden = {"digest": "", "warnings": [], "exposed_listeners": []}
+        findings = status.get("findings", ())
+        alarms = [each for each in findings if each.get("listed_in") == "alarms"]
         if not caller.sees_metrics:
-            return {**status, **hidden, "figures": {}, "findings": [], "limited_names": []}
+            return {**status, **hidden, "figures": {}, "findings": alarms, "limited_names": []}
         unnamed = {"remedy": "Only an admin may see more; use an admin's token", "command": "raftkv doctor"}
-        findings = [
+        others = [
             {**each, **unnamed, "summary": f"the check `{each['check']}` has a finding"}
-            for each in status.get("findings", ())
+            for each in findings
+            if not each.get("listed_in")
         ]
-        return {**status, **hidden, "findings": findings}
+        return {**status, **hidden, "findings": alarms + others}
 
     def standing(self) -> Standing:
         return self._store.standing()

@@ -119,7 +119,7 @@ def check(
     tls = TlsMonitor(config, registry)
     if expired := tls.expired():
         raise ConfigError(". ".join(expired))
-    for warning in (*resolution.warnings, *tls.alarms(), *tls.warnings()):
+    for warning in (*resolution.warnings, *(finding.summary for finding in tls.findings())):
         typer.echo(f"warning: {warning}", err=True)
     transports = ", ".join(transport.name for transport in config.transports) or "none"
     typer.echo(

@@ -51,7 +51,8 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
     roles.add_metric([str(status.get("role"))], 1)
     yield roles
     findings = GaugeMetricFamily("raftkv_node_findings", "What `raftkv doctor` reports", labels=["check", "severity"])
-    for labels, count in Counter((each["check"], each["severity"]) for each in status.get("findings", ())).items():
+    alerting = (each for each in status.get("findings", ()) if each.get("listed_in") != "warnings")
+    for labels, count in Counter((each["check"], each["severity"]) for each in alerting).items():
         findings.add_metric(labels, count)
     yield findings
     yield from _members(status.get("members", ()))

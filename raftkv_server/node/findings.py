@@ -10,11 +10,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
+from typing import Literal
 
 from raftkv_core.values import Finding
 from raftkv_server.process.incidents import LASTING, WINDOW_S, IncidentPipe
 
-__all__ = ["Findings"]
+__all__ = ["Findings", "summaries"]
+
+
+def summaries(findings: Iterable[Finding], field: Literal["alarms", "warnings"]) -> list[str]:
+    """Return the sentences for that field of the status."""
+    return [finding.summary for finding in findings if finding.listed_in == field]
 
 
 class Findings:

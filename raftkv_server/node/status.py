@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import sha256
@@ -18,7 +18,7 @@ from raftkv_core._util.schema import is_secret
 from raftkv_core.addresses import Address
 from raftkv_core.commands.principal import LABELS_FORMAT
 from raftkv_core.config import Config, read_tokens
-from raftkv_core.config.checks import capabilities, insecure_listeners, listeners
+from raftkv_core.config.checks import capabilities, config_finding, insecure_listeners, listeners
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.limits import FORMATS_REPORTED
@@ -30,7 +30,7 @@ from raftkv_server.fsm.sizes import largest, reported
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.times import TIMES_FORM
 from raftkv_server.node.catch_up import CatchUpMonitor
-from raftkv_server.node.findings import Findings
+from raftkv_server.node.findings import Findings, summaries
 from raftkv_server.node.history_reach import HistoryReach
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.restart_check import RestartCheck
@@ -138,6 +138,8 @@ class NodeStatus:
         self.told: dict[str, dict[str, Mapping[str, float]]] = {"transports": {}}
         """The metrics that each transport, and each service, reported."""
         self.findings = Findings()
+        self.findings.watch(self.digest_check.findings, self._write_findings)
+        self.findings.watch(self._config_findings, self.tls.findings, self._admin_findings)
         self.findings.watch(self.space.file_findings)
         self.findings.watch(self.history.findings, self.restart_check.findings)
         self.findings.watch(self.catch_up.findings, self._copy_findings)
@@ -200,22 +202,35 @@ class NodeStatus:
         reports, members = self.machine.members, (member.node_id for member in self.engine.members())
         return [{"node_id": each, **largest(reported(reports[each].formats))} for each in members if each in reports]
 
-    def _alarms(self) -> list[str]:
-        alarms = self.digest_check.alarms()
+    def _write_findings(self) -> Iterator[Finding]:
+        """Raise an alarm if writes are refused, or soon will be."""
         if self.machine.is_sealed:
-            alarms.append(SEALED)
+            yield Finding("alarm", "warning", SEALED, "Finish the change of engine", listed_in="alarms")
         elif why := self.space.growth_refused():
-            alarms.append(f"only deletes and locks are accepted: {why}")
-        elif alarm := self.space.history_alarm():
-            alarms.append(alarm)
-        return alarms + self.tls.alarms()
+            summary, remedy = (
+                f"only deletes and locks are accepted: {why}",
+                "Give that node more space, or delete keys",
+            )
+            yield Finding("disk_space", "critical", summary, remedy, listed_in="alarms")
+        elif fills := self.space.history_alarm():
+            yield Finding("alarm", "warning", fills, "Compact the history", "raftkv compact", listed_in="alarms")
 
-    def _last_admin(self) -> list[str]:
-        """This is no alarm, because anybody may read those."""
+    def _config_findings(self) -> Iterator[Finding]:
+        for finding in map(config_finding, self.warnings):
+            is_open = any(listener in finding.summary for listener in self.insecure_listeners)
+            yield finding._replace(check="open_listener", severity="critical") if is_open else finding
+
+    def _admin_findings(self) -> Iterator[Finding]:
         end_s = self.machine.users.admins_end_s()
-        if end_s is None or end_s - self.now_s() >= ADMIN_NOTICE_S or not self.needs_named_admin():
-            return []
-        return [f"the last admin's token expires on {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(end_s))}"]
+        if end_s is not None and end_s - self.now_s() < ADMIN_NOTICE_S and self.needs_named_admin():
+            yield Finding(
+                "admin_token",
+                "warning",
+                f"the last admin's token expires on {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(end_s))}",
+                "Make another one. After that date, this needs --config on a member's machine",
+                "raftkv token add NAME --admin",
+                listed_in="warnings",
+            )
 
     def examined(self) -> dict[str, Any]:
         """Return the status for a look at the whole cluster, and begin a check for a restart if one is due."""
@@ -226,6 +241,7 @@ class NodeStatus:
     def __call__(self) -> dict[str, Any]:
         machine, status, config = self.machine, self.engine.status(), self.config
         reasons = self.reasons()
+        findings = [*status.findings, *self.findings()]
         return {
             "node_id": config.node.id,
             "cluster_id": machine.cluster_id.hex(),
@@ -259,9 +275,9 @@ class NodeStatus:
             "ready": not reasons,
             "reasons": reasons,
             "sealed": self._sealed(),
-            "alarms": self._alarms(),
-            "warnings": [*self.warnings, *self.tls.warnings(), *self._last_admin()],
-            "findings": [each._asdict() for each in (*status.findings, *self.findings())],
+            "findings": [each._asdict() for each in findings],
+            "alarms": summaries(findings, "alarms"),
+            "warnings": summaries(findings, "warnings"),
             "restart_check": self.restart_check.state,
             "members": msgspec.to_builtins(self.engine.member_statuses()),
             "copies": [copy for copy in (self.incoming.status(), *self.catch_up.copies) if copy],

@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv_core.addresses import Address
 from raftkv_core.config import Config
-from raftkv_core.config.checks import capabilities, listeners
+from raftkv_core.config.checks import capabilities, config_finding, listeners
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
+from raftkv_core.values import Finding
 from raftkv_server.tls.files import LISTENER_KEYS, MEMBER_KEYS, TlsFiles
 from raftkv_server.tls.reloading import Reloading
 
@@ -90,7 +91,7 @@ class TlsMonitor:
         now = self._now_s()
         errors = [f"[{table}] {error}" for table, error in self._errors.items()]
         self._logged_at = {text: at for text, at in self._logged_at.items() if now - at < LOG_INTERVAL_S}
-        for text in (*self.alarms(), *errors, *self.warnings()):
+        for text in (*(finding.summary for finding in self.findings()), *errors):
             if text not in self._logged_at:
                 self._logged_at[text] = now
                 logger.warning(text)
@@ -114,9 +115,28 @@ class TlsMonitor:
             if end <= self._now_s()
         ]
 
-    def alarms(self) -> list[str]:
-        """Describe what has expired, expires soon or cannot be loaded. Anybody may read alarms, so they name no
-        paths."""
+    def findings(self) -> Iterator[Finding]:
+        """Yield alarms for what has expired, expires soon or cannot be loaded, and warnings for other faults."""
+        remedy = "Replace the files; no restart is needed. If `raftkv init` made them, it also renews them"
+        alarm = partial(
+            Finding, "certificates", remedy=remedy, command="raftkv init FOLDER --renew", listed_in="alarms"
+        )
+        yield from (alarm("critical", summary) for summary in self.expired())
+        yield from (alarm("warning", summary) for summary in self._due_for_replacement())
+        yield from map(config_finding, self._risks())
+        if self._members == "clear" and self._clients_have_tls:
+            yield self._members_in_clear()
+
+    def _members_in_clear(self) -> Finding:
+        can = MEMBER_KEYS.certificate in self._config.consensus.settings
+        remedy = f"set {', '.join(MEMBER_KEYS)} in [{self._engine}]" if can else "keep them on a private network"
+        finding = config_finding(
+            f"TLS: clients use it, but members send keys and values to each other in clear text; {remedy}"
+        )
+        is_local = Address.parse(self._config.node.raft_bind).is_loopback
+        return finding if is_local else finding._replace(check="clear_text")
+
+    def _due_for_replacement(self) -> list[str]:
         soon = [
             f"TLS: {setting} expires on {_date(end)}; replace it, no restart is needed"
             for setting, end in self._ending()
@@ -127,9 +147,9 @@ class TlsMonitor:
             "`raftkv config check` says why"
             for table in self._errors
         ]
-        return [*self.expired(), *soon, *unusable]
+        return soon + unusable
 
-    def warnings(self) -> list[str]:
+    def _risks(self) -> list[str]:
         """Describe faults of the certificates, and settings that leave the members' traffic open."""
         found = [f"TLS: {table}.{fault}" for table, each in self._found.items() for fault in each.faults]
         found += [
@@ -137,17 +157,10 @@ class TlsMonitor:
             for table, each in self._found.items()
             if each.begins > self._now_s()
         ]
-        engine = self._engine
         if self._members == "both":
             found.append(
-                f"TLS: {engine}.tls_accept_clear_text lets members talk in clear text; once all of them have "
+                f"TLS: {self._engine}.tls_accept_clear_text lets members talk in clear text; once all of them have "
                 "certificates, remove it and restart them one by one"
-            )
-        elif self._members == "clear" and self._clients_have_tls:
-            can = MEMBER_KEYS.certificate in self._config.consensus.settings
-            remedy = f"set {', '.join(MEMBER_KEYS)} in [{engine}]" if can else "keep them on a private network"
-            found.append(
-                f"TLS: clients use it, but members send keys and values to each other in clear text; {remedy}"
             )
         if not self._config.cluster.secret_file:
             found += [

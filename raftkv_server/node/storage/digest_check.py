@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftkv_core import commands
 from raftkv_core.commands import Outcome
 from raftkv_core.errors import Unavailable
+from raftkv_core.values import Finding
 from raftkv_server.fsm.apply import Check
 from raftkv_server.fsm.state import StateMachine
 
@@ -89,11 +90,19 @@ class DigestCheck:
         """Make the error that a faulty node answers with."""
         return Unavailable(f"{self.faulty}; ask another node", code="faulty")
 
-    def alarms(self) -> list[str]:
-        """Describe the members that differ, for the status."""
-        if not self._differing:
-            return []
-        return [f"the data of {' and '.join(self._differing)} differs at index {self._found.index}"]
+    def findings(self) -> Iterator[Finding]:
+        """Raise an alarm while any of the nodes that differ is still a member."""
+        differing = self._differing
+        if any(node_id in self._members() for node_id in differing):
+            yield Finding(
+                "digests",
+                "critical",
+                f"the data of {' and '.join(differing)} differs at index {self._found.index}",
+                "Compare all members before you replace one",
+                "raftkv doctor",
+                member=differing[0] if len(differing) == 1 else "",
+                listed_in="alarms",
+            )
 
     @property
     def _differing(self) -> list[str]:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv_core.interfaces.consensus import MemberStatus
+from raftkv_core.values import Finding
 from tests.support.commands import run_here
 
 pytestmark = pytest.mark.http
@@ -80,6 +81,10 @@ def test_the_alarm_about_digests_is_reported_once(served: Any) -> None:
     for status in cluster.statuses.values():
         status["alarms"] = ["the data of replaced differs at index 1024"]
     assert cluster.findings() == []
+    alarm = Finding("digests", "critical", "any words", "Look", member="node3", listed_in="alarms")
+    for status in cluster.statuses.values():
+        status.update(alarms=[alarm.summary], findings=[alarm._asdict()])
+    assert cluster.findings() == [("digests", "critical", "node3")]
 
 
 @pytest.mark.parametrize(("count", "code", "severities"), [(1, 0, ["note"]), (2, 1, ["warning"]), (4, 0, ["note"])])

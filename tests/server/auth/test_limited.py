@@ -281,11 +281,19 @@ async def test_figures_and_the_digest_need_their_rights(teams):
     """Figures need `metrics`, digest and warnings need `admin`, and `metrics` gives no access to keys."""
     teams.store.facts |= {"digest": "abc", "warnings": ["a port is open"]}
     teams.store.facts["findings"] = [Finding("files", "warning", "/etc/key is lost", "Restore /etc/key")._asdict()]
+    teams.store.facts["findings"] += [
+        Finding("port", "warning", "a port is open", "Close it", listed_in="warnings")._asdict(),
+        Finding("disk", "critical", "the disk is full", "Add one", listed_in="alarms")._asdict(),
+    ]
     watcher, boss = await teams.add("watcher", metrics=True), await teams.add("boss", admin=True)
     seen = await asyncio.gather(*(store.status() for store in (teams.red, watcher, boss)))
     assert [(bool(each["figures"]), each["digest"]) for each in seen] == [(False, ""), (True, ""), (True, "abc")]
     assert [each["warnings"] for each in seen] == [[], [], ["a port is open"]]
-    assert [[finding["check"] for finding in each["findings"]] for each in seen] == [[], ["files"], ["files"]]
+    assert [[finding["check"] for finding in each["findings"]] for each in seen] == [
+        ["disk"],
+        ["disk", "files"],
+        ["files", "port", "disk"],
+    ]
     assert ["/etc/key" in str(each) for each in seen] == [False, False, True]
     watcher.require("metrics")
     for store, right in ((teams.red, "metrics"), (watcher, "admin"), (watcher, "read")):

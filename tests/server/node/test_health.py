@@ -53,9 +53,21 @@ def judged(statuses: Any, members: Any = ()) -> Findings:
     return {(each["check"], each["severity"]): each["summary"] for each in found if each["severity"] != "note"}
 
 
+def as_released(status: Any) -> Any:
+    """Release 0.1.4 sends its alarms and warnings only as sentences."""
+    return {**status, "findings": [each for each in status["findings"] if not each["listed_in"]]}
+
+
+def in_other_words(status: Any) -> Any:
+    findings = [{**each, "summary": each["summary"][::-1]} for each in status["findings"]]
+    sentences = {field: [text[::-1] for text in status[field]] for field in ("alarms", "warnings")}
+    return {**status, **sentences, "findings": findings}
+
+
 @pytest.fixture
 def examine(tmp_path: Path, logger: Any, run: Any, eventually: Any) -> Examine:
-    """`examine(toml, stage)` starts a node, awaits `stage(parts)`, and returns the findings."""
+    """`examine(toml, stage)` starts a node, awaits `stage(parts)`, and returns the findings. They must not depend
+    on the node's words, and must be the same for an older release."""
 
     async def examined(lines: str, stage: Callable[[Any], Awaitable[Any]] | None) -> Findings:
         config = configuration(tmp_path, lines)
@@ -68,7 +80,11 @@ def examine(tmp_path: Path, logger: Any, run: Any, eventually: Any) -> Examine:
                     await stage(node.parts)
                 # A sync that is under way would be a finding on a slow machine.
                 await eventually(lambda: not node.parts.engine.status().figures["waiting_s"])
-                return judged(await node.parts.store.statuses(), await node.parts.store.members())
+                statuses, members = await node.parts.store.statuses(), await node.parts.store.members()
+                found = judged(statuses, members)
+                assert judged({"node1": as_released(statuses["node1"])}, members) == found
+                assert judged({"node1": in_other_words(statuses["node1"])}, members).keys() == found.keys()
+                return found
             finally:
                 stop = asyncio.Event()
                 stop.set()
@@ -139,8 +155,8 @@ def test_members_that_accept_clear_text(tmp_path: Path) -> None:
     """Some of their connections may be in clear text until the setting goes, even if all of them have TLS."""
     lines = 'consensus.use = "pysyncobj"\nconsensus.pysyncobj.tls_accept_clear_text = true\n'
     lines += "".join(f'consensus.pysyncobj.{key} = "{path}"\n' for key, path in Authority().issue(tmp_path).items())
-    warnings = TlsMonitor(configuration(tmp_path, lines), Registry.discover()).warnings()
-    found = judged({"node1": {"leader": "node1", "warnings": warnings}})
+    findings = TlsMonitor(configuration(tmp_path, lines), Registry.discover()).findings()
+    found = judged({"node1": {"leader": "node1", "findings": [each._asdict() for each in findings]}})
     assert "tls_accept_clear_text lets members talk in clear text" in found["configuration", "warning"]
 
 
@@ -182,7 +198,7 @@ def test_an_emptied_token_file_lets_no_admin_in(examine: Examine, tmp_path: Path
 def test_other_warnings_and_alarms_are_passed_on(examine: Examine) -> None:
     """A log that is not synced, and a sealed store."""
     found = examine("log.sync = false", lambda parts: parts.sealing.seal(60))
-    assert list(found) == [("configuration", "warning"), ("alarm", "warning")]
+    assert list(found) == [("alarm", "warning"), ("configuration", "warning")]
     assert "log.sync = false" in found["configuration", "warning"]
     assert "sealed" in found["alarm", "warning"]
 
@@ -197,6 +213,13 @@ def test_a_finding_of_any_check_reaches_the_doctor_and_the_metrics(examine: Exam
         assert b'raftkv_node_findings{check="water",severity="critical"} 1.0' in body
 
     assert examine("", tell) == {("water", "critical"): "node1: it is dry"}
+
+
+def test_warnings_raise_no_alert() -> None:
+    """An operator who chose `sync = false` is not woken for it."""
+    findings = [Finding(field, "warning", "", "", listed_in=field)._asdict() for field in ("alarms", "warnings")]
+    _type, body = encode_metrics(list(node_metrics({"findings": findings})))
+    assert (b'check="alarms"' in body, b'check="warnings"' in body) == (True, False)
 
 
 def test_an_event_is_a_finding_for_a_while() -> None:

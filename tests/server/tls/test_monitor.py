@@ -13,6 +13,7 @@ from structlog.testing import CapturingLogger
 from raftkv_core.config import load_config
 from raftkv_core.registry import Registry
 from raftkv_server.cli import main
+from raftkv_server.node.findings import summaries
 from raftkv_server.tls.monitor import LOG_INTERVAL_S, TlsMonitor
 from tests.support.certificates import Authority
 
@@ -56,7 +57,13 @@ def test_good_files_and_no_files_need_no_action(tmp_path: Path, monitor: Any) ->
     """The status tells the two apart, and only TLS has the metric."""
     files = AUTHORITY.issue(tmp_path)
     secure, plain = monitor(files, files), monitor(None, None)
-    assert secure.alarms() == secure.warnings() == plain.alarms() == plain.warnings() == []
+    assert (
+        summaries(secure.findings(), "alarms")
+        == summaries(secure.findings(), "warnings")
+        == summaries(plain.findings(), "alarms")
+        == summaries(plain.findings(), "warnings")
+        == []
+    )
     assert (secure.status()["members"], plain.status()["members"]) == ("tls", "clear")
     assert [each["setting"] for each in secure.status()["certificates"]] == [MEMBER, AUTHORITY_KEY, LISTENER]
     assert secure.metrics() == {
@@ -72,14 +79,14 @@ def test_an_authority_for_both_clients_and_members_needs_the_secret(tmp_path: Pa
     clients.write_bytes(Authority("other").pem)
     more = f"transport.http.tls_client_ca_file = '{clients}'"
     node = monitor(files, files, more)
-    assert node.warnings() == []
+    assert summaries(node.findings(), "warnings") == []
     for authority in (AUTHORITY, Authority("below", parent=AUTHORITY)):
         clients.write_bytes(authority.pem)
         node.poll(CapturingLogger())
-        (warning,) = node.warnings()
+        (warning,) = summaries(node.findings(), "warnings")
         assert "transport.http.tls_client_ca_file" in warning
         assert "set cluster.secret_file" in warning
-    assert monitor(files, files, f"{more}\ncluster.secret_file = 'secret'").warnings() == []
+    assert summaries(monitor(files, files, f"{more}\ncluster.secret_file = 'secret'").findings(), "warnings") == []
 
 
 def test_the_end_is_announced_14_days_ahead_until_the_renewal(tmp_path: Path, monitor: Any) -> None:
@@ -87,19 +94,19 @@ def test_the_end_is_announced_14_days_ahead_until_the_renewal(tmp_path: Path, mo
     now, logger = [time.time()], CapturingLogger()
     node = monitor(AUTHORITY.issue(tmp_path, days=14.1), AUTHORITY.issue(tmp_path / "member"), now_s=lambda: now[0])
     node.poll(logger)
-    assert node.alarms() == logger.calls == []
+    assert summaries(node.findings(), "alarms") == logger.calls == []
     for step_s, lines in ((0.2 * DAY_S, 1), (LOG_INTERVAL_S - 1, 1), (2, 2)):
         now[0] += step_s
         node.poll(logger)
-        assert [call.args[0] for call in logger.calls] == node.alarms() * lines
-    assert node.alarms()[0].startswith(f"TLS: {LISTENER} expires on")
+        assert [call.args[0] for call in logger.calls] == summaries(node.findings(), "alarms") * lines
+    assert summaries(node.findings(), "alarms")[0].startswith(f"TLS: {LISTENER} expires on")
     now[0] += 14 * DAY_S
-    assert node.alarms()[0].startswith(f"TLS: {LISTENER} expired on")
+    assert summaries(node.findings(), "alarms")[0].startswith(f"TLS: {LISTENER} expired on")
     assert node.metrics()["certificate_left_seconds"] < 0
     assert node.metrics()["certificates_ending"] == 1
     AUTHORITY.issue(tmp_path)
     node.poll(logger)
-    assert node.alarms() == []
+    assert summaries(node.findings(), "alarms") == []
     assert logger.calls[-1].args == ("new TLS files are in use",)
 
 
@@ -107,10 +114,10 @@ def test_a_short_lived_certificate_takes_a_shorter_notice(tmp_path: Path, monito
     """Its authority's end is still announced 14 days ahead."""
     now, notice = [time.time()], "security.certificate_notice_s = 3600"
     node = monitor(None, AUTHORITY.issue(tmp_path, days=1), notice, lambda: now[0])
-    assert (node.alarms(), node.metrics()["certificates_ending"]) == ([], 0)
+    assert (summaries(node.findings(), "alarms"), node.metrics()["certificates_ending"]) == ([], 0)
     now[0] += DAY_S - 1_800
-    assert (len(node.alarms()), node.metrics()["certificates_ending"]) == (1, 1)
-    (alarm,) = monitor(None, Authority(days=13).issue(tmp_path, days=1), notice).alarms()
+    assert (len(summaries(node.findings(), "alarms")), node.metrics()["certificates_ending"]) == (1, 1)
+    (alarm,) = summaries(monitor(None, Authority(days=13).issue(tmp_path, days=1), notice).findings(), "alarms")
     assert f"{AUTHORITY_KEY} expires on" in alarm
 
 
@@ -119,11 +126,11 @@ def test_the_end_of_an_authority_counts_only_if_it_is_needed(tmp_path: Path, mon
     ending = Authority("ending", days=3)
     files = AUTHORITY.issue(tmp_path)
     Path(files["tls_authority_file"]).write_bytes(ending.pem + AUTHORITY.pem)
-    assert monitor(None, files).alarms() == []
+    assert summaries(monitor(None, files).findings(), "alarms") == []
     issuer = Authority("issuer", parent=ending)
     files = issuer.issue(tmp_path)
     Path(files["tls_authority_file"]).write_bytes(issuer.pem + ending.pem)
-    (alarm,) = monitor(None, files).alarms()
+    (alarm,) = summaries(monitor(None, files).findings(), "alarms")
     assert "consensus.pysyncobj.tls_authority_file expires on" in alarm
 
 
@@ -134,7 +141,7 @@ def test_half_replaced_files_raise_an_alarm_without_paths(tmp_path: Path, monito
     AUTHORITY.issue(tmp_path)
     (tmp_path / "key.pem").write_bytes(key)
     node.poll(logger)
-    (alarm,) = node.alarms()
+    (alarm,) = summaries(node.findings(), "alarms")
     assert "are unusable" in alarm
     assert str(tmp_path) not in alarm
     assert "does not match its key" in logger.calls[-1].args[0]
@@ -165,7 +172,7 @@ def test_a_listeners_certificate_should_have_a_name_of_the_node(
     tmp_path: Path, monitor: Any, hosts: list[str], settings: str, lacks: bool
 ) -> None:
     """Nothing is said if the configuration does not tell the name."""
-    warnings = monitor(AUTHORITY.issue(tmp_path, hosts), None, settings).warnings()
+    warnings = summaries(monitor(AUTHORITY.issue(tmp_path, hosts), None, settings).findings(), "warnings")
     assert any(f"{LISTENER} lacks this node's name" in each for each in warnings) == lacks
 
 
@@ -173,7 +180,7 @@ def test_what_members_will_refuse_is_a_warning(tmp_path: Path, monitor: Any) -> 
     """Another name, another authority, a certificate for servers only, and one from the future."""
     files = Authority("other").issue(tmp_path, ["localhost"], server_only=True)
     Path(files["tls_authority_file"]).write_bytes(AUTHORITY.pem)
-    warnings = monitor(None, files, now_s=lambda: time.time() - 400 * DAY_S).warnings()
+    warnings = summaries(monitor(None, files, now_s=lambda: time.time() - 400 * DAY_S).findings(), "warnings")
     expected = ("lacks this node's name, 127.0.0.1", "is not signed by", "clientAuth", "is not valid before")
     assert all(text in warning for text, warning in zip(expected, warnings, strict=True)), warnings
 
@@ -181,11 +188,11 @@ def test_what_members_will_refuse_is_a_warning(tmp_path: Path, monitor: Any) -> 
 def test_settings_that_leave_members_open_are_warnings(tmp_path: Path, monitor: Any) -> None:
     """TLS for clients only, and the two settings that are meant for the time of a change."""
     files = AUTHORITY.issue(tmp_path)
-    (warning,) = monitor(files, None).warnings()
+    (warning,) = summaries(monitor(files, None).findings(), "warnings")
     assert "members send keys and values to each other in clear text; set tls_certificate_file" in warning
     changing = "consensus.pysyncobj.tls_accept_clear_text = true\ncluster.previous_secret_file = 'old'"
     node = monitor(files, files, changing)
-    both, secret = node.warnings()
+    both, secret = summaries(node.findings(), "warnings")
     assert ("tls_accept_clear_text" in both, "previous_secret_file" in secret) == (True, True)
     assert node.status()["members"] == "both"
 

@@ -13,6 +13,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Op, Outcome
 from raftkv_core.errors import Unavailable
 from raftkv_server.fsm.apply import Check
+from raftkv_server.node.findings import summaries
 from raftkv_server.node.storage.digest_check import DigestCheck
 
 Virtual = Callable[[Any], Any]
@@ -137,7 +138,7 @@ def test_members_that_agree_raise_no_alarm(bench: Bench) -> None:
     assert bench.check.agreed_index == 0, "one has not said anything yet"
     bench.hear(1_024, SOUND, first=3)
     assert bench.check.agreed_index == 1_024
-    assert (bench.check.alarms(), bench.check.faulty, bench.told) == ([], "", [])
+    assert (summaries(bench.check.findings(), "alarms"), bench.check.faulty, bench.told) == ([], "", [])
     bench.check.refuse()
 
 
@@ -146,17 +147,17 @@ def test_who_differs_from_a_majority_is_faulty_for_good(bench: Bench) -> None:
     changes nothing."""
     bench.hear(1_024, OTHER, SOUND)
     assert not bench.check.faulty, "two of three differ: nobody knows yet which of them is wrong"
-    assert bench.check.alarms() == ["the data of node1 and node2 differs at index 1024"]
+    assert summaries(bench.check.findings(), "alarms") == ["the data of node1 and node2 differs at index 1024"]
     bench.hear(1_024, SOUND, first=3)
     assert "(node1) differs from that of a majority of the members at index 1024" in bench.check.faulty
-    assert bench.check.alarms() == ["the data of node1 differs at index 1024"]
+    assert summaries(bench.check.findings(), "alarms") == ["the data of node1 differs at index 1024"]
     assert bench.told == [bench.check.faulty]
     assert bench.logger.said("members hold different data")
     with pytest.raises(Unavailable, match="ask another node") as caught:
         bench.check.refuse()
     assert (caught.value.code, caught.value.outcome) == ("faulty", "not_applied")
     bench.hear(2_048, SOUND, SOUND, SOUND)
-    assert bench.check.alarms() == []
+    assert summaries(bench.check.findings(), "alarms") == []
     assert bench.check.faulty
 
     again = bench.begin()
@@ -169,15 +170,15 @@ def test_who_differs_from_a_majority_is_faulty_for_good(bench: Bench) -> None:
 def test_the_others_raise_an_alarm_until_all_agree(bench: Bench) -> None:
     """The alarm also ends when another node replaces the faulty one."""
     bench.hear(1_024, SOUND, SOUND, THIRD)
-    assert bench.check.alarms() == ["the data of node3 differs at index 1024"]
+    assert summaries(bench.check.findings(), "alarms") == ["the data of node3 differs at index 1024"]
     assert (bench.check.faulty, bench.told, bench.marked) == ("", [], [])
     bench.check.refuse()
     bench.hear(2_048, SOUND, SOUND)
-    assert bench.check.alarms(), "node3 has not said anything of this index"
+    assert summaries(bench.check.findings(), "alarms"), "node3 has not said anything of this index"
     bench.members = ["node1", "node2", "node4"]
     bench.hear(3_072, SOUND, SOUND)
     bench.hear(3_072, SOUND, first=4)
-    assert bench.check.alarms() == []
+    assert summaries(bench.check.findings(), "alarms") == []
 
 
 @pytest.mark.parametrize(("members", "said"), [(2, [SOUND, OTHER]), (3, [SOUND, OTHER, THIRD])])
@@ -185,7 +186,9 @@ def test_without_a_majority_nobody_is_faulty(logger: Any, members: int, said: li
     """Every node raises the alarm and keeps running."""
     bench = Bench(logger, members)
     bench.hear(1_024, *said)
-    assert bench.check.alarms() == [f"the data of {' and '.join(bench.members)} differs at index 1024"]
+    assert summaries(bench.check.findings(), "alarms") == [
+        f"the data of {' and '.join(bench.members)} differs at index 1024"
+    ]
     assert not bench.check.faulty
 
 
@@ -209,14 +212,14 @@ def test_a_majority_may_show_late(logger: Any) -> None:
     assert not bench.check.faulty
     bench.hear(1_024, SOUND, first=5)
     assert bench.check.faulty
-    assert bench.check.alarms() == ["the data of node1 and node2 differs at index 1024"]
+    assert summaries(bench.check.findings(), "alarms") == ["the data of node1 and node2 differs at index 1024"]
 
 
 def test_news_of_long_ago_does_not_hide_what_came_later(bench: Bench) -> None:
     """A node that catches up sends late checks of older indexes."""
     bench.hear(2_048, SOUND, SOUND, OTHER)
     bench.hear(1_024, SOUND, SOUND, SOUND)
-    assert bench.check.alarms() == ["the data of node3 differs at index 2048"]
+    assert summaries(bench.check.findings(), "alarms") == ["the data of node3 differs at index 2048"]
     assert bench.check.agreed_index == 0
 
 
@@ -225,7 +228,7 @@ def test_what_differed_before_all_agreed_is_over(bench: Bench) -> None:
     bench.hear(1_024, SOUND, SOUND)
     bench.hear(2_048, SOUND, SOUND, SOUND)
     bench.hear(1_024, OTHER, first=3)
-    assert bench.check.alarms() == []
+    assert summaries(bench.check.findings(), "alarms") == []
 
 
 def test_a_mark_that_cannot_be_written_is_said(bench: Bench) -> None:
