@@ -254,7 +254,8 @@ class CliClient(Client):
             return transfer.run(attempts(self._operations.nodes, call, self._operations.timeout))
 
     def ask_once(self, method: str, target: str, body: bytes = b"") -> Response:
-        """Send a request to the current node, without retries. `body`: JSON. Raises the error that it answers."""
+        """Send a request to the current node, and again only with a renewed token. `body`: JSON. Raises the error
+        that it answers."""
         answer = self.exchange_once(method, target, body)
         if answer.status >= 300:
             raise client.error_of(answer.status, bytes(answer.body))
@@ -266,7 +267,11 @@ class CliClient(Client):
         headers = {"content-type": "application/json"} if body else {}
         call = Call(Request(method, target, headers, body), read=lambda _answer: None, timeout=None)
         try:
-            return self._pool.exchange(node, call.request.encode(node.head), self._operations.timeout)
+            while True:
+                head = node.head
+                answer = self._pool.exchange(node, call.request.encode(head), self._operations.timeout)
+                if answer.status != 401 or not self._operations.nodes.has_new_token(node, head):
+                    return answer
         except OSError as error:
             raise no_answer_error(node, error, call) from error
 

@@ -137,7 +137,8 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
             left = min(ATTEMPT_MAX_S, max(until - call.sent, 0.001))
             is_last = len(nodes.all) == 1 or left <= 1
             attempt_timeout = left if is_last else min(left, call.waits + min(ATTEMPT_S, left / 2))
-            request = call.request.encode(node.head + sequence.head if sequence else node.head)
+            head = node.head
+            request = call.request.encode(head + sequence.head if sequence else head)
             try:
                 answer: Response = yield node, request, attempt_timeout, rivals
             except Overtaken as raised:
@@ -163,7 +164,7 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
                     return call.absent[error.code]
                 if error.code == "held":  # the node has already waited as long as requested
                     raise error
-                if error.code == "unauthorized" and nodes.has_new_token():
+                if error.code == "unauthorized" and nodes.has_new_token(node, head):
                     continue
                 # A store that has forgotten the id has applied no attempt since, and refuses any still under way.
                 if error.code == "turn_passed" and (not is_unknown or clock() - began < _dedupe_s(answer)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -98,14 +99,12 @@ class Nodes:
         if self.current is node:
             self.current = to or self.all[(self.all.index(node) + 1) % len(self.all)]
 
-    def has_new_token(self) -> bool:
-        """Read the token file again, in case the token was rotated. Returns whether it changed."""
-        before = self._token
-        try:
+    def has_new_token(self, node: Node, refused_head: str) -> bool:
+        """Read the token file again, and return whether the token is now another than a refused request had. Another
+        call may have read the new one while that request was under way."""
+        with suppress(OSError, ValueError):  # the file is being replaced, or gone: the last token stays
             self._read_token()
-        except (OSError, ValueError):
-            return False
-        return self._token != before
+        return node.head != refused_head
 
     def _read_token(self) -> None:
         if self._token_file:

@@ -6,6 +6,7 @@ import json
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ import pytest
 from raftkv_client.connections.attempts import Call, Pause, attempts
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.wire import NotSent, Request, Response
-from raftkv_client.errors import Held, OutcomeUnknown, PreconditionFailed, RequestError, Unavailable
+from raftkv_client.errors import Held, OutcomeUnknown, PreconditionFailed, RequestError, Unauthorized, Unavailable
 
 AWAY = NotSent("connection refused")
 SILENT = ConnectionResetError("reset")
@@ -311,3 +312,19 @@ def test_a_caller_over_its_rate_waits_at_its_node() -> None:
         execute([SILENT, limited(2)])
     patient = Call(Request("PUT", "/"), lambda got: got.status, timeout=10, is_patient=True)
     assert execute([limited(60)] * 9 + [DONE], call=patient)[0] == 204
+
+
+def test_every_call_under_way_takes_a_renewed_token(tmp_path: Path) -> None:
+    """Not only the first that is refused, and also if the file is gone by then. A refusal of the new one is final."""
+    file = tmp_path / "token"
+    file.write_text("old")
+    nodes = Nodes("http://a:1", None, str(file), None)
+    calls = [attempts(nodes, Call(Request("GET", "/"), id, timeout=10), 0.0, lambda: 0.0) for _ in range(3)]
+    assert all(b"Bearer old" in next(call)[1] for call in calls)
+    file.write_text("new")
+    for call in calls:
+        if call is calls[-1]:
+            file.unlink()
+        assert b"Bearer new" in call.send(answer(401, "unauthorized"))[1]
+        with pytest.raises(Unauthorized):
+            call.send(answer(401, "unauthorized"))
