@@ -102,7 +102,11 @@ def test_each_recipe_works(tmp_path: Path, engine: str) -> None:
                 (tmp_path / "recipe.md").write_text(text)
                 reader.follow(tmp_path / "recipe.md")
 
-            follow("A key deleted by mistake", ('"10 min ago"', revision), ('"yesterday 18:00"', moment))
+            follow(
+                "A key deleted by mistake",
+                ('--at "10 min ago"', f"--revision {revision}"),
+                ('"yesterday 18:00"', moment),
+            )
             assert len(json.loads(site.run("raftkv backups list --json"))) == 1, "`raftkv up` has uploaded"
             destroy(site.hosts["kv3"])
             follow("A dead node")

@@ -57,6 +57,19 @@ def test_answers_as_json(run: Run) -> None:
     }
 
 
+@pytest.mark.parametrize("value", [b"5432", b"", b"\xff\n"])
+def test_one_key_is_brought_back_alone(run: Run, value: bytes) -> None:
+    """The manual's recipe restores value and content type, and leaves the keys that begin with its name alone."""
+    run("put", "user/10", "yesterday")
+    run("put", "user/1", "-", "--content-type", "x/y", stdin=value)
+    run("put", "user/10", "today")
+    run("delete", "user/1")
+    imported = run("import", stdin=run("get", "user/1", "--revision", "2", "--json").stdout)
+    assert (imported.returncode, imported.stderr) == (0, b"")
+    assert [run("get", key).stdout for key in ("user/1", "user/10")] == [value, b"today"]
+    assert json.loads(run("get", "user/1", "--json").stdout)["content_type"] == "x/y"
+
+
 def test_counting(run: Run) -> None:
     """A counter starts at 0 and goes up and down. Other values stay unchanged."""
     assert [run("incr", "n", *delta).stdout for delta in ((), ("41",), ("--", "-2"))] == [b"1\n", b"42\n", b"40\n"]
