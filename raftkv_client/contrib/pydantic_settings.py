@@ -12,7 +12,6 @@ live = LiveSettings(Settings)
 
 from __future__ import annotations
 
-import json
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import closing, nullcontext
@@ -20,10 +19,13 @@ from contextvars import ContextVar
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from pydantic import ValidationError
-from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
+from pydantic.fields import FieldInfo
+from pydantic_settings import BaseSettings, EnvSettingsSource
+from pydantic_settings.sources.types import EnvNoneType
 from pydantic_settings.sources.utils import parse_env_vars
 
 from raftkv_client.client import Client
+from raftkv_client.contrib.typed_document import TypedDocument
 from raftkv_client.snapshots import Snapshot
 from raftkv_client.steps.mirror import log
 from raftkv_client.view import View
@@ -34,7 +36,7 @@ S = TypeVar("S", bound=BaseSettings)
 F = TypeVar("F", bound=Callable[[Any], object])
 
 _NULL: Final = "\0null"
-"""Stands for JSON's null among the texts."""
+"""Stands for JSON's null, because None tells the library that a field has no value."""
 _READER: Final[ContextVar[Callable[[Client | None, str], Mapping[str, bytes]] | None]] = ContextVar(
     "reader", default=None
 )
@@ -46,7 +48,8 @@ class SettingsSource(EnvSettingsSource):
     the model `database`, and lists and dictionaries are JSON. Raises RequestError if the store cannot be read.
 
     client: by default one from RAFTKV_URL and the other variables.
-    typed: every value is JSON, as `raftkv import --typed` stores it.
+    typed: every value is JSON, as `raftkv import --typed` stores it. It keeps its type, and the names in a
+        dictionary keep their case.
     """
 
     def __init__(
@@ -65,18 +68,22 @@ class SettingsSource(EnvSettingsSource):
 
     def _load_env_vars(self) -> Mapping[str, str | None]:
         values = (_READER.get() or _read)(self._client, self._prefix)
-        texts = {name: self._text(name, value) for name, value in values.items()}
-        return parse_env_vars(texts, self.case_sensitive, self.env_ignore_empty, self.env_parse_none_str)
-
-    def _text(self, name: str, value: bytes) -> str:
-        text = value.decode("utf-8", "surrogateescape")  # pydantic refuses such text, but only in a field
+        # pydantic refuses text that was no UTF-8, but only in a field.
+        texts = {name: value.decode("utf-8", "surrogateescape") for name, value in values.items()}
         if not self._is_typed:
-            return text
-        try:
-            parsed = json.loads(text)
-        except ValueError as error:
-            raise SettingsError(f"{self._prefix}{name} is not JSON ({error}); text needs quotes") from None
-        return _NULL if parsed is None else parsed if isinstance(parsed, str) else text
+            return parse_env_vars(texts, self.case_sensitive, self.env_ignore_empty, self.env_parse_none_str)
+        self._document = TypedDocument(self._prefix, texts, self.config)
+        # The library finds a field's path by its name and aliases, and passes it to `prepare_field_value`.
+        return {path: path for path in self._document.paths()}
+
+    def prepare_field_value(self, field_name: str, field: FieldInfo, value: Any, value_is_complex: bool) -> Any:
+        if self._is_typed and value is not None:
+            value = self._document.read(value, field.annotation)
+            if value is None:
+                return EnvNoneType(_NULL)
+            if not isinstance(value, str) or value_is_complex or self._field_is_complex(field)[0]:
+                return value
+        return super().prepare_field_value(field_name, field, value, value_is_complex)
 
 
 def _read(client: Client | None, prefix: str) -> Mapping[str, bytes]:

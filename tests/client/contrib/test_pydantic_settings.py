@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
+from decimal import Decimal
+from http import HTTPStatus
+from typing import Annotated, Any
 
 import pytest
-from pydantic import BaseModel, PositiveInt, ValidationError
+from pydantic import BaseModel, Field, PositiveInt, StrictInt, ValidationError, create_model
 from pydantic_settings import BaseSettings, SettingsError
 
 from raftkv_client import Client
@@ -56,6 +58,45 @@ def test_typed_values_are_json(db: Client, stored: str, banner: str | None) -> N
     db.put("shop/banner", "Summer sale")
     with pytest.raises(SettingsError, match="shop/banner is not JSON"):
         settings()
+
+
+class Pool(BaseModel):
+    max_size: StrictInt = Field(1, alias="maxSize")
+    options: dict[str, Any] = {}
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "wanted"),
+    [
+        (
+            dict[str, Any],
+            {"x/beta": "false", "x/a/b": "5", "x/no": "null"},
+            {"a": {"b": 5}, "beta": False, "no": None},
+        ),
+        (dict[str, float], {"X/EUR": "1.0", "X/eur": "2.0", "xy": "3"}, {"EUR": 1.0, "eur": 2.0}),
+        (dict, {"x": '{"A": 1}', "x/version": '"1.10"', "x/z": "{}"}, {"A": 1, "version": "1.10", "z": {}}),
+        (Pool | None, {"x/MAXSIZE": "2", "x/Options/Echo": "false"}, Pool(maxSize=2, options={"Echo": False})),
+        (dict[str, Database], {"x/EU/PORT": "1", "x/EU/host": "7"}, {"EU": Database(host="7", port=1)}),
+        (Any, {"x/a": "0"}, {"a": 0}),
+        (bool | str, {"x": "false"}, False),
+        (bool | str, {"x": '"false"'}, "false"),
+        (list[int] | str, {"x": '"[1]"'}, "[1]"),
+        (Annotated[StrictInt, Field(validation_alias="db/port")], {"db/port": "4"}, 4),
+        (str | None, {"x": "1.10"}, "1.10"),
+        (Decimal, {"x": "1.10"}, Decimal("1.10")),
+        (dict[str, HTTPStatus], {"x/a": '"OK"', "x/b": '""'}, {"a": HTTPStatus.OK}),
+    ],
+)
+def test_typed_values_keep_their_types(db: Client, kind: Any, stored: dict[str, str], wanted: Any) -> None:
+    """At any depth. Fields match in any case, a dictionary's names stay, and a field for text takes a number."""
+
+    class Base(BaseSettings, env_parse_enums=True, env_ignore_empty=True):
+        @classmethod
+        def settings_customise_sources(cls, settings_cls, **_sources):
+            return (SettingsSource(settings_cls, "", db, typed=True),)
+
+    db.put_many(stored)
+    assert repr(create_model("Settings", __base__=Base, x=(kind, ...))().x) == repr(wanted)
 
 
 def test_an_invalid_change_keeps_the_last_valid_settings(db: Client, caplog: pytest.LogCaptureFixture) -> None:
