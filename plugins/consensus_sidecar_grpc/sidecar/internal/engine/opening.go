@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -49,9 +48,6 @@ func Open(c *config.Config, wire *frames.Wire, logger *slog.Logger, faults repor
 	e.reads = newReads(e)
 	e.budget.Store(&pb.LogBudget{CopyBytes: firstCopyBytes})
 	if err := e.openLog(folder); err != nil {
-		if errors.Is(err, fs.ErrNotExist) { // a file of the log is missing, and a retry does not help
-			err = refused("%v", err)
-		}
 		return nil, errors.Join(err, locked.Close())
 	}
 	if err := e.openPort(wire); err != nil {
@@ -110,8 +106,8 @@ func (e *Engine) dropSuperseded() error {
 	case err != nil || last == 0:
 		return err
 	case first > base.Index+1:
-		return refused("the log begins at %d, and the store was only promised up to %d: entries are missing; "+
-			"replace the node", first, base.Index)
+		return refused("the log begins at %d, and the store was only promised up to %d: entries are missing; %s",
+			first, base.Index, report.Replace)
 	case last >= base.Index && e.termAt(base.Index) == base.Term:
 		return nil
 	}

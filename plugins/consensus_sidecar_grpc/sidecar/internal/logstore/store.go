@@ -1,5 +1,5 @@
-// Package logstore wraps Raft's log on disk (raft-wal). It ends the process if the disk fails or stalls, limits how
-// far the log may be trimmed, and observes every entry that is appended.
+// Package logstore wraps Raft's log on disk (raft-wal). It ends the process if the disk fails, stalls or returns
+// damage, limits how far the log may be trimmed, and observes every entry that is appended.
 package logstore
 
 import (
@@ -80,7 +80,7 @@ func Open(disk Disk, faults report.Faults, timeout time.Duration, cacheBytes int
 	for index := first; index <= last && index > 0; index++ {
 		var entry raft.Log
 		if err := disk.GetLog(index, &entry); err != nil {
-			return nil, fmt.Errorf("entry %d of the log cannot be read; replace the node: %w", index, err)
+			return nil, fmt.Errorf("entry %d of the log cannot be read: %w", index, err)
 		}
 		s.sizes.add(index, uint64(len(entry.Data)))
 	}
@@ -112,6 +112,9 @@ func (s *Store) GetLog(index uint64, entry *raft.Log) error {
 	}
 	if err == nil {
 		err = s.disk.GetLog(index, entry)
+	}
+	if errors.Is(err, ErrDamaged) {
+		s.faults.Fatal(report.ExitMisfit, err.Error())
 	}
 	if err != nil && !errors.Is(err, raft.ErrLogNotFound) && !s.closed.Load() {
 		s.faults.Fatal(report.ExitDisk, fmt.Sprintf("entry %d of the log cannot be read: %v", index, err))

@@ -8,6 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/report"
 	"raftkv/sidecar/internal/state"
 )
 
@@ -38,7 +39,7 @@ func Fit(found *pb.NodeState, remembered state.Remembered, log raft.LogStore) er
 			applied.GetIndex(), base.Index)
 	case applied.GetIndex() > end && !remembered.Installing && applied.GetIndex() > remembered.Ahead:
 		return misfit("it is at %d, and the log ends at %d: its end is lost, and with it what this member "+
-			"acknowledged; replace the node", applied.GetIndex(), end)
+			"acknowledged; %s", applied.GetIndex(), end, report.Replace)
 	case applied.GetIndex() == 0 || applied.GetIndex() > end:
 		return nil
 	}

@@ -25,6 +25,10 @@ const (
 	ExitNode          = 75
 )
 
+// Replace is the remedy for a member whose log or votes are lost.
+const Replace = "replace the node by a new member with `raftkv members replace`; if it is the only one, " +
+	"`raftkv restore` a backup into an empty data directory"
+
 // Faults ends the process. Fatal does not return: after a fault, peers and node must get no further answer.
 type Faults interface {
 	Fatal(status int, reason string)

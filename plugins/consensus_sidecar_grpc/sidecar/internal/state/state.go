@@ -2,15 +2,19 @@
 package state
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"sync"
 
 	"github.com/hashicorp/raft"
+
+	"raftkv/sidecar/internal/report"
 )
 
 const format = 1
@@ -55,8 +59,8 @@ func Open(directory string) (*File, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := json.Unmarshal(data, &f.now); err != nil {
-		return nil, fmt.Errorf("%s is damaged, so this member's log cannot be trusted; replace the node: %w", f.path, err)
+	if err := decode(data, &f.now); err != nil {
+		return nil, fmt.Errorf("%s is damaged (%w), so this member's log cannot be trusted; %s", f.path, err, report.Replace)
 	}
 	if f.now.Format != format {
 		return nil, fmt.Errorf("%s has format %d; this release reads %d", f.path, f.now.Format, format)
@@ -81,11 +85,26 @@ func (f *File) Change(change func(*Remembered)) error {
 	if err != nil {
 		return err
 	}
-	if err := writeWhole(f.path, data); err != nil {
+	if err := writeWhole(f.path, withChecksum(data[:len(data)-1])); err != nil {
 		return err
 	}
 	f.now = next
 	return nil
+}
+
+// checksumField is the last field, and covers the text before it. Releases up to 0.1.4 ignore and drop it.
+const checksumField = `,"checksum":`
+
+// withChecksum closes a JSON object that lacks its last brace.
+func withChecksum(fields []byte) []byte {
+	return fmt.Appendf(nil, "%s%s%d}", fields, checksumField, crc32.ChecksumIEEE(fields))
+}
+
+func decode(data []byte, into *Remembered) error {
+	if at := bytes.LastIndex(data, []byte(checksumField)); at >= 0 && !bytes.Equal(data, withChecksum(data[:at])) {
+		return errors.New("its checksum does not match")
+	}
+	return json.Unmarshal(data, into)
 }
 
 func writeWhole(path string, data []byte) (err error) {

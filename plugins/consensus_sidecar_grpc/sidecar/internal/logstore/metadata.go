@@ -1,0 +1,228 @@
+package logstore
+
+import (
+	"bytes"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"hash/fnv"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"slices"
+	"sync"
+	"syscall"
+
+	"github.com/hashicorp/raft-wal/metadb"
+	"github.com/hashicorp/raft-wal/types"
+	"go.etcd.io/bbolt"
+)
+
+const (
+	checksumKey  = "checksum"         // beside the list of segments
+	allocatedKey = "AllocatedSegment" // among Raft's values
+)
+
+// metadata keeps term, vote and the list of segments in raft-wal's own bbolt file, and adds a checksum. It reads the
+// file once, and writes all of its content at each change.
+//
+// Releases up to 0.1.4 change the file and leave the checksum. So a checksum names its transaction, and counts only
+// while that is the newest.
+type metadata struct {
+	path     string
+	mu       sync.Mutex
+	db       *bbolt.DB
+	segments []byte // JSON; empty in a new log
+	values   map[string][]byte
+}
+
+// readMetadata reads and checks the file; if there is none, the content is empty.
+func readMetadata(directory string) (*metadata, error) {
+	m := &metadata{path: filepath.Join(directory, metadb.FileName), values: map[string][]byte{}}
+	data, err := os.ReadFile(m.path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return m, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	if !hasBothHeaders(data) {
+		return nil, damaged(m.path, "the file was cut short, or the checksum of a header does not match")
+	}
+	db, err := bbolt.Open(m.path, 0o600, &bbolt.Options{ReadOnly: true})
+	if err != nil {
+		return nil, err
+	}
+	defer db.Close()
+	if err := transact(db.View, func(tx *bbolt.Tx) error { return m.read(tx, len(data)) }); err != nil {
+		return nil, damaged(m.path, "term, vote and the list of segments cannot be read back (%v)", err)
+	}
+	return m, nil
+}
+
+// hasBothHeaders checks bbolt's two meta pages. Without the newer one, bbolt would silently go back by a transaction,
+// and forget a vote. No crash tears one, as its content is the first 80 bytes of a sector.
+func hasBothHeaders(data []byte) bool {
+	const start, pageSizeAt, checksumAt, end = 16, 24, 72, 80
+	for range 2 {
+		if len(data) < end {
+			return false
+		}
+		sum, pageSize := fnv.New64a(), int(binary.NativeEndian.Uint32(data[pageSizeAt:]))
+		sum.Write(data[start:checksumAt])
+		if sum.Sum64() != binary.NativeEndian.Uint64(data[checksumAt:]) || len(data) < pageSize {
+			return false
+		}
+		data = data[pageSize:]
+	}
+	return true
+}
+
+// transact runs a transaction. On a damaged page bbolt panics or reads outside its map; both become errors.
+func transact(run func(func(*bbolt.Tx) error) error, work func(*bbolt.Tx) error) (err error) {
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
+	defer func() {
+		if reason := recover(); reason != nil {
+			err = fmt.Errorf("a page is malformed: %v", reason)
+		}
+	}()
+	return run(work)
+}
+
+func (m *metadata) read(tx *bbolt.Tx, fileBytes int) error {
+	if tx.Size() > int64(fileBytes) {
+		return errors.New("the file was cut short")
+	}
+	// A damaged length may be gigabytes.
+	clone := func(data []byte) []byte { return bytes.Clone(data[:min(len(data), fileBytes)]) }
+	list := tx.Bucket([]byte(metadb.MetaBucket))
+	m.segments = clone(list.Get([]byte(metadb.MetaKey)))
+	cursor := tx.Bucket([]byte(metadb.StableBucket)).Cursor()
+	for key, value := cursor.Seek(nil); key != nil; key, value = cursor.Next() {
+		m.values[string(clone(key))] = clone(value)
+	}
+	stored, computed := list.Get([]byte(checksumKey)), m.checksum(tx)
+	if bytes.HasPrefix(stored, computed[:8]) && !bytes.Equal(stored, computed) {
+		return errors.New("the checksum does not match")
+	}
+	return nil
+}
+
+// checksum returns the transaction's number in 8 bytes, and then the checksum of the content.
+func (m *metadata) checksum(tx *bbolt.Tx) []byte {
+	sum := crc32.New(castagnoli)
+	sum.Write(m.segments)
+	for _, key := range slices.Sorted(maps.Keys(m.values)) {
+		fmt.Fprintf(sum, " %x=%x", key, m.values[key])
+	}
+	return sum.Sum(binary.BigEndian.AppendUint64(nil, uint64(tx.ID())))
+}
+
+func (m *metadata) write(tx *bbolt.Tx) error {
+	list, err := tx.CreateBucketIfNotExists([]byte(metadb.MetaBucket))
+	if err != nil {
+		return err
+	}
+	if err := tx.DeleteBucket([]byte(metadb.StableBucket)); err != nil && !errors.Is(err, bbolt.ErrBucketNotFound) {
+		return err
+	}
+	stable, err := tx.CreateBucket([]byte(metadb.StableBucket))
+	if err != nil {
+		return err
+	}
+	for key, value := range m.values {
+		err = errors.Join(err, stable.Put([]byte(key), value))
+	}
+	if len(m.segments) > 0 {
+		err = errors.Join(err, list.Put([]byte(metadb.MetaKey), m.segments))
+	}
+	return errors.Join(err, list.Put([]byte(checksumKey), m.checksum(tx)))
+}
+
+// openForWriting replaces the file by a new one with the same content, because no checksum covers bbolt's list of free
+// pages. On a full disk the old file has to do.
+func (m *metadata) openForWriting() error {
+	err := m.rewrite()
+	if full := errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT); err == nil || full && len(m.segments) > 0 {
+		m.db, err = bbolt.Open(m.path, 0o600, nil)
+	}
+	return err
+}
+
+func (m *metadata) rewrite() error {
+	beside := m.path + ".tmp"
+	if err := os.RemoveAll(beside); err != nil {
+		return err
+	}
+	db, err := bbolt.Open(beside, 0o600, &bbolt.Options{NoGrowSync: true})
+	if err == nil {
+		err = errors.Join(db.Update(m.write), db.Close())
+	}
+	if err != nil {
+		return errors.Join(err, os.RemoveAll(beside))
+	}
+	if err := os.Rename(beside, m.path); err != nil {
+		return err
+	}
+	return syncDirectory(filepath.Dir(m.path))
+}
+
+func syncDirectory(path string) error {
+	folder, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	return errors.Join(folder.Sync(), folder.Close())
+}
+
+func (m *metadata) isAllocated(name string) bool { return string(m.values[allocatedKey]) == name }
+
+func (m *metadata) setAllocated(name string) error {
+	return m.SetStable([]byte(allocatedKey), []byte(name))
+}
+
+// ------------------------------------------------------------------------------------------------------ types.MetaStore
+
+func (m *metadata) Load(string) (state types.PersistentState, err error) {
+	if len(m.segments) > 0 && json.Unmarshal(m.segments, &state) != nil {
+		err = damaged(m.path, "the list of segments is malformed")
+	}
+	return state, err
+}
+
+func (m *metadata) CommitState(state types.PersistentState) (err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.segments, err = json.Marshal(state); err != nil {
+		return err
+	}
+	return transact(m.db.Update, m.write)
+}
+
+func (m *metadata) GetStable(key []byte) ([]byte, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return bytes.Clone(m.values[string(key)]), nil
+}
+
+func (m *metadata) SetStable(key, value []byte) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if value == nil {
+		delete(m.values, string(key))
+	} else {
+		m.values[string(key)] = bytes.Clone(value)
+	}
+	return transact(m.db.Update, m.write)
+}
+
+func (m *metadata) Close() error {
+	if m.db == nil {
+		return nil
+	}
+	return m.db.Close()
+}
