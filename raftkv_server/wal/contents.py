@@ -16,6 +16,7 @@ from typing import Final
 from raftkv_core.errors import LogDamaged
 from raftkv_core.values import Entry, Position
 from raftkv_server.wal.format import HEADER_BYTES, decode_content, decode_entries, decode_header
+from raftkv_server.wal.pointer import REPLACE
 from raftkv_server.wal.segments import Segment
 from raftkv_server.wal.writer import Written
 
@@ -293,6 +294,5 @@ def _read_frame(segment: Segment, extent: Extent) -> list[Entry]:
             if decode_content(segment.seed, header, payload) is not None:
                 return decode_entries(header, payload)
     raise LogDamaged(
-        f"{segment.path} at offset {offset}: the frame with the entries {first} to {last} "
-        "is damaged; replace this node"
+        f"{segment.path} at offset {offset}: the frame with the entries {first} to {last} is damaged; {REPLACE}"
     )

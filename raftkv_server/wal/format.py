@@ -62,6 +62,7 @@ HEADER_BYTES: Final = _HEADER.size
 _OPENS: Final = 1
 _STATEFUL: Final = 2
 _PRIOR_SYNCED: Final = 4
+_ROOM_AFTER: Final = 8
 
 
 class Ballot(NamedTuple):
@@ -97,6 +98,11 @@ class Header(NamedTuple):
         """Whether every earlier frame was synced before this one was written."""
         return bool(self.flags & _PRIOR_SYNCED)
 
+    @property
+    def room_after(self) -> bool:
+        """Whether the file durably had room for another frame. Releases up to 0.1.4 neither set nor read this."""
+        return bool(self.flags & _ROOM_AFTER)
+
 
 class Content(NamedTuple):
     """The contents of a frame except for the entries' data."""
@@ -122,8 +128,10 @@ def encode_frame(
     base: Position | None = None,
     state: Ballot | None = None,
     prior_synced: bool = True,
+    room_bytes: int = 0,
 ) -> bytearray:
-    """Encode a frame, with padding. Pass `base` for the first frame of a segment, and only for that."""
+    """Encode a frame, with padding. Pass `base` for the first frame of a segment, and only for that.
+    `room_bytes` is the distance from the frame's start to the end of its file."""
     flags = _PRIOR_SYNCED if prior_synced else 0
     parts = [bytes(HEADER_BYTES)]
     if base is not None:
@@ -138,13 +146,16 @@ def encode_frame(
     parts += [_RECORD.pack(term, kind, len(data)) for _, term, kind, data in entries]
     parts += [data for _, _, _, data in entries]
     frame = bytearray().join(parts)
+    padding = -len(frame) % FRAME_ALIGN
+    if prior_synced and len(frame) + padding + FRAME_ALIGN <= room_bytes:
+        flags |= _ROOM_AFTER
     with memoryview(frame) as view:
         payload_crc = zlib.crc32(view[HEADER_BYTES:], seed)
     _HEADER.pack_into(
         frame, 0, MAGIC, 0, payload_crc, len(frame) - HEADER_BYTES, sequence, first_index, len(entries), flags, FORMAT
     )
     struct.pack_into("<I", frame, 4, zlib.crc32(frame[_CRC_END:HEADER_BYTES], seed))
-    frame.extend(bytes(-len(frame) % FRAME_ALIGN))
+    frame.extend(bytes(padding))
     return frame
 
 

@@ -8,8 +8,8 @@ log = DurableLog(directory, executor=ThreadExecutor(loop), on_failed=machine.fat
 These calls wait for the disk: `set_history`, `release_reserve`, `restore_reserve`, `close`, and `read` of entries
 that are no longer in memory.
 
-If writing or syncing fails or hangs, `on_failed(reason)` is called once, and nothing is acknowledged after that. The
-process must then end, because the log on disk has to be read again.
+If writing or syncing fails or hangs, or a read meets damage, `on_failed(reason)` is called once, and nothing is
+acknowledged after that. The process must then end, because the log on disk has to be read again.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from raftkv_core.errors import DataDirectoryError
+from raftkv_core.errors import DataDirectoryError, LogDamaged
 from raftkv_core.values import Entry, Position
 from raftkv_server.wal.contents import Contents
 from raftkv_server.wal.disk import Disk, RealDisk, SyncExecutor, Timer
@@ -115,6 +115,13 @@ class DurableLog(Contents):
         self._sync_s_max = 0.0
         self._sync_s_total = 0.0
         self._writer.wake()
+
+    def _stored(self, index: int) -> list[Entry]:
+        try:
+            return super()._stored(index)
+        except LogDamaged as error:
+            self._fail(str(error))  # whatever the engine does with the error, this node must not vote or lead
+            raise
 
     # Writing.
 

@@ -11,7 +11,7 @@ from raftkv_core.errors import DataDirectoryError, DirectoryFull, LogDamaged
 from raftkv_core.values import Position
 from raftkv_server.wal.disk import Disk
 from raftkv_server.wal.format import FRAME_ALIGN, MAGIC, Ballot, encode_frame, segment_seed
-from raftkv_server.wal.pointer import ID_BYTES, POINTER_NAME, Pointer, PointerFile
+from raftkv_server.wal.pointer import ID_BYTES, POINTER_NAME, REPLACE, Pointer, PointerFile
 from raftkv_server.wal.recovery import Recovered, recover
 from raftkv_server.wal.reserve import Reserve
 from raftkv_server.wal.segments import SegmentFiles, is_full, segment_name, segment_numbers
@@ -59,13 +59,21 @@ def _create(disk: Disk, directory: Path, segment_bytes: int, random_bytes: Calla
         if number != _FIRST or _was_used(disk, directory / segment_name(number)):
             raise LogDamaged(
                 f"{directory / POINTER_NAME} is missing, but {segment_name(number)} beside it was in use; "
-                "put the file back or replace this node"
+                f"put the file back, or {REPLACE}"
             )
     log_id = random_bytes(ID_BYTES)
     segment = SegmentFiles(disk, directory, segment_bytes, []).make(_FIRST)
     try:
         base = Position(0, 0)
-        frame = encode_frame(segment_seed(log_id, _FIRST), 1, base.index + 1, [], base=base, state=Ballot(0, None))
+        frame = encode_frame(
+            segment_seed(log_id, _FIRST),
+            1,
+            base.index + 1,
+            [],
+            base=base,
+            state=Ballot(0, None),
+            room_bytes=segment.size,
+        )
         segment.file.write(0, frame, sync=True)
     finally:
         segment.file.close()

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from raftkv_core.errors import DataDirectoryError, LogDamaged
 from raftkv_server.wal.disk import Disk
 
-__all__ = ["ID_BYTES", "POINTER_NAME", "Pointer", "PointerFile"]
+__all__ = ["ID_BYTES", "POINTER_NAME", "REPLACE", "Pointer", "PointerFile"]
 
 POINTER_NAME: Final = "pointer"
 _NEW_NAME = "pointer.new"
@@ -26,6 +26,12 @@ _LAYOUT = struct.Struct("<4sIHH16s16sQ")
 _CRC_END = 8
 
 ID_BYTES: Final = 16
+
+REPLACE: Final = (
+    "replace this node by a new member with `raftkv members replace`; if it is the only one, `raftkv restore` a "
+    "backup into an empty data directory"
+)
+"""The remedy for a node whose log or votes are lost."""
 
 
 class Pointer(NamedTuple):
@@ -101,4 +107,4 @@ def _decode(data: bytes, path: Path) -> Pointer:
                     "start the release that wrote it"
                 )
             return Pointer(log_id, history_id[:length], first)
-    raise LogDamaged(f"{path} at offset 0: the pointer file is damaged; replace this node")
+    raise LogDamaged(f"{path} at offset 0: the pointer file is damaged; {REPLACE}")

@@ -28,7 +28,7 @@ from raftkv_server.wal.format import (
     decode_header,
     segment_seed,
 )
-from raftkv_server.wal.pointer import Pointer
+from raftkv_server.wal.pointer import REPLACE, Pointer
 from raftkv_server.wal.segments import Segment, SegmentFiles, segment_name, segment_numbers
 from raftkv_server.wal.writer import WriterState
 
@@ -77,13 +77,13 @@ def _recover(
         if expected not in present:
             # A segment is created only after the previous one is durably in the directory.
             raise LogDamaged(
-                f"{directory / segment_name(expected)}, a segment of the log, is missing; "
-                "restore it or replace this node"
+                f"{directory / segment_name(expected)}, a segment of the log, is missing; put it back, or {REPLACE}"
             )
     reader = _Reader(beyond[0])
     while beyond and reader.read(beyond[0]):
         del beyond[0]
     strays = _find_strays(reader, beyond)
+    _check_sizes(reader, strays, beyond)
     retired = [segment for segment in opened if segment.number < pointer.first]
     files = SegmentFiles(disk, directory, segment_bytes, retired)
     for stray in strays:
@@ -118,7 +118,7 @@ class _Reader:
         if opening is None or opening.content.base is None or opening.content.state is None:
             raise LogDamaged(
                 f"{first.path} at offset 0: the log's first segment does not begin with a frame of this log; "
-                "replace this node"
+                f"{REPLACE}"
             )
         self.index = FrameIndex()
         self.terms = Terms(opening.content.base)
@@ -165,8 +165,7 @@ class _Reader:
 
 def _misfit(segment: Segment, offset: int, what: str) -> LogDamaged:
     return LogDamaged(
-        f"{segment.path} at offset {offset}: the frame {what}, which does not fit the frames before it; "
-        "replace this node"
+        f"{segment.path} at offset {offset}: the frame {what}, which does not fit the frames before it; {REPLACE}"
     )
 
 
@@ -202,7 +201,7 @@ def _frames(segment: Segment) -> Iterator[_Frame]:
             content = decode_content(segment.seed, header, payload)
         except ValueError as error:
             raise LogDamaged(
-                f"{segment.path} at offset {offset}: the frame is malformed ({error}); replace this node"
+                f"{segment.path} at offset {offset}: the frame is malformed ({error}); {REPLACE}"
             ) from error
         if content is None:
             return
@@ -240,9 +239,21 @@ def _find_strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
                 path, offset = end.path.with_name(segment_name(end.number + 1)), 0
             raise LogDamaged(
                 f"{path} at offset {offset}: the frame that was synced here is damaged "
-                f"(a later one is in {stray.segment.path.name} at offset {stray.offset}); replace this node"
+                f"(a later one is in {stray.segment.path.name} at offset {stray.offset}); {REPLACE}"
             )
     return found
+
+
+def _check_sizes(reader: _Reader, strays: list[_Stray], beyond: list[Segment]) -> None:
+    """Raise LogDamaged if a file ends where frames may have been. No crash shortens a segment, because its size is
+    synced before its first frame is written, and before the next segment is created."""
+    least = [(segment, FRAME_ALIGN) for segment in beyond[:-1]]
+    for header, segment, offset in ((reader.last.header, reader.segments[-1], reader.last.offset), *strays):
+        if header.room_after:
+            least.append((segment, offset + header.size + HEADER_BYTES))
+    for segment, size in least:
+        if segment.size < size:
+            raise LogDamaged(f"{segment.path} at offset {segment.size}: the file was cut short; {REPLACE}")
 
 
 def _make_durable(reader: _Reader, next_segment: Segment | None) -> None:

@@ -220,13 +220,16 @@ class Writer:
                 self._prior_term = entries[-1].term
         at, began = self._at, self._executor.time()
         at.state = state or at.state
-        base, sync = None, self._sync
-        frame = encode_frame(at.segments[-1].seed, at.sequence + 1, first, entries, state=state, prior_synced=sync)
-        if at.offset + len(frame) > at.segments[-1].size:
-            seed = self._open_next(self._pointer.value.log_id).seed
-            base = Position(first - 1, prior_term)
-            frame = encode_frame(seed, at.sequence + 1, first, entries, base=base, state=at.state, prior_synced=sync)
-        segment, offset = at.segments[-1], at.offset
+        base, sync, segment = None, self._sync, at.segments[-1]
+        sequence, room = at.sequence + 1, segment.size - at.offset
+        frame = encode_frame(segment.seed, sequence, first, entries, state=state, prior_synced=sync, room_bytes=room)
+        if len(frame) > room:
+            segment = self._open_next(self._pointer.value.log_id)
+            base, room = Position(first - 1, prior_term), segment.size
+            frame = encode_frame(
+                segment.seed, sequence, first, entries, base=base, state=at.state, prior_synced=sync, room_bytes=room
+            )
+        offset = at.offset
         self._write_frame(frame, sync=sync)
         written = Written(
             reset_count,
@@ -278,7 +281,9 @@ class Writer:
         log_id = self._random_bytes(ID_BYTES)
         segment = self._open_next(log_id)
         at.state = state
-        frame = encode_frame(segment.seed, at.sequence + 1, base.index + 1, [], base=base, state=state)
+        frame = encode_frame(
+            segment.seed, at.sequence + 1, base.index + 1, [], base=base, state=state, room_bytes=segment.size
+        )
         self._write_frame(frame, sync=True)
         # The new log replaces the old one here. Before this, its segment was an unused one of the old log.
         self._pointer.update(log_id=log_id, history_id=history_id, first=segment.number)

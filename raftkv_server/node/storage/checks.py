@@ -27,13 +27,11 @@ from raftkv_core.interfaces.storage import Storage
 from raftkv_core.limits import ENTRY_BYTES_MAX, ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
 from raftkv_core.values import Entry, Position
 from raftkv_server.wal.disk import Disk
-from raftkv_server.wal.pointer import POINTER_NAME
+from raftkv_server.wal.pointer import POINTER_NAME, REPLACE
 
 __all__ = ["check_core_log", "check_engine", "check_limits", "check_log", "check_log_exists", "describe_log"]
 
 READ_BYTES: Final = 1 << 20
-
-_REPLACE: Final = "replace this node (a new node id and an empty data directory), or restore a backup"
 
 
 def check_log_exists(disk: Disk, directory: Path, store: Position) -> None:
@@ -79,12 +77,12 @@ def check_log(log: SurvivingLog, name: str, store: Position, store_history: byte
     """Raise DataDirectoryError if the log does not continue the store. Messages call the log `name`."""
     if store_history and log.history_id and log.history_id != store_history:
         raise IdentityMismatch(
-            f"{name} is of history {log.history_id.hex()}, the store of {store_history.hex()}; {_REPLACE}"
+            f"{name} is of history {log.history_id.hex()}, the store of {store_history.hex()}; {REPLACE}"
         )
     if store.index + 1 < log.first_index:
         raise DataDirectoryError(
             f"the store holds data up to index {store.index}, but {name} begins after {log.first_index - 1}: the "
-            f"store was lost or put back from an older copy; {_REPLACE}"
+            f"store was lost or put back from an older copy; {REPLACE}"
         )
     if log.may_lag:
         return
@@ -99,7 +97,7 @@ def check_log(log: SurvivingLog, name: str, store: Position, store_history: byte
 def _lost(name: str, how: str, store: Position) -> DataDirectoryError:
     return DataDirectoryError(
         f"{name} {how}, but the store holds data up to index {store.index}: what was acknowledged last is lost; "
-        f"{_REPLACE}"
+        f"{REPLACE}"
     )
 
 
@@ -107,7 +105,7 @@ def _check_term(name: str, term: int | None, store: Position) -> None:
     if term != store.term:
         raise DataDirectoryError(
             f"at index {store.index} the store has term {store.term} and {name} has {term}: they are not of one "
-            f"node; {_REPLACE}"
+            f"node; {REPLACE}"
         )
 
 

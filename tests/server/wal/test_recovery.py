@@ -86,6 +86,46 @@ def test_a_cut_frame_does_not_come_back() -> None:
             assert sim.all_entries()[: len(kept)] == kept
 
 
+def cut_file(sim: SimulatedLog, path: Path, size: int) -> None:
+    kept = sim.disk.content(path)[:size]
+    sim.disk.remove(path)
+    sim.disk.open(path, create=True).write(0, kept, sync=True)
+
+
+@pytest.mark.parametrize("groups", [2, 4, 9, 10])
+def test_a_file_that_was_cut_short_is_refused(groups: int) -> None:
+    """A cut that takes any synced frame is refused at every start, with the commands that help."""
+    whole = filled_log(groups)
+    for path in whole.segment_paths():
+        for size in [offset + more for offset in frames(whole, path) for more in (0, 7, HEADER_BYTES + 1)]:
+            sim = filled_log(groups)
+            cut_file(sim, path, size)
+            for _ in range(2):
+                with pytest.raises(LogDamaged, match=r"raftkv members replace.*raftkv restore"):
+                    sim.kill()
+
+
+@pytest.mark.parametrize(("place", "size"), [(-1, 0), (-1, 5000), (-2, 2 * FRAME_ALIGN + 100)])
+def test_a_cut_that_takes_only_unused_room_is_no_damage(place: int, size: int) -> None:
+    """The log goes on after its spare file, or the empty end of its newest one, was cut."""
+    sim = filled_log(9)
+    kept = sim.all_entries()
+    cut_file(sim, sim.segment_paths()[place], size)
+    for _ in range(5):
+        sim.kill()
+        assert sim.all_entries() == kept
+        kept += sim.append_synced(1)
+
+
+@pytest.mark.parametrize("segment_bytes", [8 << 10, 64 << 10])
+def test_another_segment_size_is_no_damage(segment_bytes: int) -> None:
+    """A log opens with larger or smaller segments than it was written with, however full its newest one is."""
+    for groups in range(1, 9):
+        sim = filled_log(groups)
+        sim.disk.kill()
+        assert SimulatedLog(sim.disk, segment_bytes=segment_bytes).log.last_index == groups
+
+
 def test_a_missing_middle_segment_is_refused() -> None:
     """A segment that somebody removed is damage, not the end of the log."""
     for place in range(1, 4):
@@ -185,13 +225,14 @@ def test_an_entry_that_looks_like_a_frame_is_not_one() -> None:
 
 
 def test_an_entry_is_checked_again_when_it_is_read() -> None:
-    """A read reports damage that happened after the log was opened, with file and offset."""
+    """A read reports damage that happened after the log was opened, with file and offset, and stops the node."""
     sim = filled_log(cache_bytes=0)
     path = sim.segment_paths()[0]
     offset = frames(sim, path)[1]
     sim.disk.damage(path, offset + 500)
     with pytest.raises(LogDamaged, match=f"{path.name} at offset {offset}: the frame with the entries 1 to 1"):
         sim.log.read(1, 100)
+    assert "raftkv members replace" in str(sim.log.failure)
     assert sim.log.read(2, 1)[0].index == 2
 
 
