@@ -9,6 +9,7 @@ import socket
 import tempfile
 from collections.abc import Iterable
 from functools import cache
+from itertools import chain
 from pathlib import Path
 
 FIRST, END = 10_000, 32_000
@@ -21,12 +22,10 @@ _drawn: set[int] = set()
 def free_ports(count: int) -> list[int]:
     """Return ports on which nothing listens on loopback. They are reserved for this process until it ends."""
     ports: list[int] = []
-    for port in random.SystemRandom().sample(range(FIRST, END), END - FIRST):
-        if len(ports) == count:
-            break
-        if _take([port]):
-            ports.append(port)
-    assert len(ports) == count, f"of the ports {FIRST} to {END - 1}, fewer than {count} are free"
+    for _ in range(count):
+        port = next((port for port in _from_anywhere(range(FIRST, END)) if _take([port])), None)
+        assert port is not None, f"of the ports {FIRST} to {END - 1}, fewer than {count} are free"
+        ports.append(port)
     return ports
 
 
@@ -34,7 +33,7 @@ def free_block(offsets: Iterable[int]) -> int:
     """Return a port such that the ports at all `offsets` from it are free and reserved, as with `free_ports`."""
     apart = list(offsets)
     bases = range(FIRST - min(apart), END - max(apart))
-    for base in random.SystemRandom().sample(bases, len(bases)):
+    for base in _from_anywhere(bases):
         if _take([base + offset for offset in apart]):
             return base
     raise AssertionError(f"among the ports {FIRST} to {END - 1}, no block of {len(apart)} is free")
@@ -43,6 +42,12 @@ def free_block(offsets: Iterable[int]) -> int:
 def free_http_port(nodes: int) -> int:
     """Return a port for `raftkv up --http-port`, which shifts 8080, 6000 and 8088 of each node."""
     return free_block(port + node - 8080 for port in (8080, 6000, 8088) for node in range(nodes))
+
+
+def _from_anywhere(ports: range) -> Iterable[int]:
+    """Go round all ports from a random one. Shuffling them would take longer than most tests."""
+    first = random.SystemRandom().randint(0, len(ports))
+    return chain(ports[first:], ports[:first])
 
 
 def _take(ports: list[int]) -> bool:
