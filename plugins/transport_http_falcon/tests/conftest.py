@@ -13,7 +13,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -215,6 +215,13 @@ def serve() -> Iterator[Callable[..., Served]]:
 def served(serve: Callable[..., Served]) -> Served:
     """A served store with default settings."""
     return serve()
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[Served]:
+    """Like `served`, but one for all those tests of a module that cannot disturb each other."""
+    with closing(Served(HttpSettings())) as served:
+        yield served
 
 
 Run = Callable[..., "subprocess.CompletedProcess[bytes]"]

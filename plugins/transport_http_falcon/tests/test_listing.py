@@ -18,11 +18,20 @@ def keys(document: dict[str, Any]) -> list[str]:
     return [row["key"] for row in document["rows"]]
 
 
-@pytest.fixture
-def filled(served: Any) -> Any:
+def fill(served: Any) -> Any:
     """Store keys a1, a2, a3, b1, b2 with their names as values, at revisions 1 to 5."""
     served.call(lambda: served.store.set_up(a1=b"a1", a2=b"a2", a3=b"a3", b1=b"b1", b2=b"b2"))
     return served
+
+
+@pytest.fixture
+def filled(served: Any) -> Any:
+    return fill(served)
+
+
+@pytest.fixture(scope="module")
+def read_only(shared: Any) -> Any:
+    return fill(shared)
 
 
 def test_a_list_shows_everything_that_is_known(filled: Any) -> None:
@@ -60,10 +69,10 @@ def test_a_list_shows_everything_that_is_known(filled: Any) -> None:
         ("revision=2", ["a1", "a2"]),
     ],
 )
-def test_ranges(filled: Any, query: str, expected: list[str]) -> None:
+def test_ranges(read_only: Any, query: str, expected: list[str]) -> None:
     """A range has a prefix, or a start (inclusive) and end (exclusive), and may continue after a key, in both
     directions."""
-    assert keys(filled.get(f"/v1/kv?{query}").json()) == expected
+    assert keys(read_only.get(f"/v1/kv?{query}").json()) == expected
 
 
 def test_pages_follow_each_other_at_one_revision(filled: Any) -> None:
@@ -235,9 +244,9 @@ def test_history_that_goes_while_a_page_is_read(serve: Callable[..., Any], monke
 
 
 @pytest.mark.parametrize(("query", "code"), BAD_RANGES)
-def test_wrong_ranges_are_named(filled: Any, query: str, code: str) -> None:
+def test_wrong_ranges_are_named(read_only: Any, query: str, code: str) -> None:
     """Each error has its own code, and nothing is read."""
-    filled.get(f"/v1/kv?{query}").assert_problem(400, code)
+    read_only.get(f"/v1/kv?{query}").assert_problem(400, code)
 
 
 class TestDelete:

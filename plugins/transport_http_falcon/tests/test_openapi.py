@@ -45,10 +45,10 @@ def test_each_listener_describes_itself(served: Any) -> None:
 
 
 @pytest.mark.parametrize(("route", "method"), OPERATIONS, ids=lambda it: getattr(it, "path", it))
-def test_parameters_are_those_that_are_taken(served: Any, route: Any, method: str) -> None:
+def test_parameters_are_those_that_are_taken(shared: Any, route: Any, method: str) -> None:
     """A route that refuses a parameter lists the ones it knows, which are the described ones."""
     operation = route.methods[method]
-    endpoint = served if route.listener == "http" else served.management
+    endpoint = shared if route.listener == "http" else shared.management
     path = re.sub(r"\{\w+\}", "a", route.path) + "?no_such_parameter=1"
     body = None if operation.body is None else b"{}"
     answer = endpoint.request(method, path, body, {"Content-Type": next(iter(operation.body or {""}))})
