@@ -69,6 +69,7 @@ class SnapshotFile:
         self._temporary.unlink(missing_ok=True)
         if not self._path.exists():
             return Position(0, 0)
+        sync(self._path.parent)  # a killed process may have left its rename unsynced, and the log will rely on it
         restore = self._storage.begin_restore()
         try:
             meta = install(chunks_of(self._path), restore, held_sizes=held_by(self._storage))

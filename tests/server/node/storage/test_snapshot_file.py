@@ -63,6 +63,16 @@ def test_without_a_file_a_start_begins_at_nothing(storage: MemoryStorage, tmp_pa
     assert not unfinished.exists()
 
 
+def test_a_file_counts_only_once_its_name_is_synced(
+    filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a kill after the rename, a trim and a power cut would bring back a file older than the log."""
+    SnapshotFile(tmp_path, storage).write()
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.EIO, "not synced")))
+    with pytest.raises(OSError, match="not synced"):
+        SnapshotFile(tmp_path, MemoryStorage(Path(), None)).load()
+
+
 def test_a_damaged_file_is_refused_by_name(filled: StateMachine, storage: MemoryStorage, tmp_path: Path) -> None:
     """The log was trimmed in reliance on the file, so a start without it would lose data silently."""
     SnapshotFile(tmp_path, storage).write()

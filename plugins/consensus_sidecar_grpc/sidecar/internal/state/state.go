@@ -65,7 +65,8 @@ func Open(directory string) (*File, error) {
 	if f.now.Format != format {
 		return nil, fmt.Errorf("%s has format %d; this release reads %d", f.path, f.now.Format, format)
 	}
-	return f, nil
+	// A killed process may have left its rename unsynced, and the log is about to be trimmed by what the file says.
+	return f, syncFolderOf(f.path)
 }
 
 // Get returns a copy; do not modify Base.Servers.
@@ -121,6 +122,10 @@ func writeWhole(path string, data []byte) (err error) {
 	if err := os.Rename(beside, path); err != nil {
 		return err
 	}
+	return syncFolderOf(path)
+}
+
+func syncFolderOf(path string) error {
 	folder, err := os.Open(filepath.Dir(path))
 	if err != nil {
 		return err
