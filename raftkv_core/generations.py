@@ -242,7 +242,8 @@ def _check_engine(current: Current, directory: Path, name: str, engine: str) -> 
     if current.engine != engine:
         raise StorageDamaged(
             f"{name}: the store in {directory} was written by engine '{current.engine}', but this one is"
-            f" '{engine}': restore the previous [storage.{name}] settings, or migrate to a new directory"
+            f" '{engine}': restore the previous [storage.{name}] settings, or migrate to a new directory. If"
+            f" {_CURRENT} is damaged instead, replace this node"
         )
 
 

@@ -28,7 +28,7 @@ import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -103,7 +103,7 @@ class Layout:
     def node_socket(self) -> Path:
         """Return the path of the node socket. Raises Unavailable if no node has recorded one."""
         try:
-            return Path(self.socket_file.read_text(encoding="utf-8").strip())
+            return Path(os.fsdecode(self.socket_file.read_bytes()).strip())
         except FileNotFoundError:
             raise Unavailable(
                 f"no node runs on {self.path}; unless it is starting, run: raftkv serve CONFIG", code="node_away"
@@ -147,13 +147,16 @@ class Layout:
         return self.log, self.storage, self.consensus, self.streams
 
 
+_Id = Annotated[str, msgspec.Meta(pattern="^([0-9a-fA-F]{2})*$")]
+
+
 class DirectoryIdentity(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The directory's identity. `cluster_id` is 32 hex digits, or "" until the node has one."""
 
     format: int
-    directory_id: str = ""
+    directory_id: _Id = ""
     """32 hex digits, generated with the directory. Peers treat a node with another directory as a different node."""
-    cluster_id: str
+    cluster_id: _Id
     node_id: str
     storage: str
     consensus: str
@@ -365,7 +368,7 @@ class DataDirectory(Layout):
 
         A node that replaces a dead one gets the same path, so its workers can reconnect.
         """
-        recorded = self.socket_file.read_text(encoding="utf-8").strip() if self.socket_file.exists() else ""
+        recorded = socketdir.read_record(self.socket_file)
         socket = socketdir.reuse(recorded) or socketdir.create(self.run)
         self._socket = str(socket)
         if str(socket) != recorded:
@@ -418,8 +421,8 @@ def read_identity(layout: Layout) -> DirectoryIdentity | None:
         return msgspec.json.decode(data, type=DirectoryIdentity)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise DataDirectoryError(
-            f"{layout.identity_file} is damaged ({error}); restore it from a copy, "
-            "or move the directory away and start with an empty one"
+            f"{layout.identity_file} is damaged ({error}); restore it from a copy, or replace this node "
+            "(`raftkv members replace`; for a lone node, `raftkv restore`)"
         ) from None
 
 
@@ -453,7 +456,7 @@ def identify(layout: Layout, config: Config) -> DirectoryIdentity:
     if found.format != FORMAT:
         raise IdentityMismatch(
             f"data directory {layout.path} has format {found.format}, but this release supports format {FORMAT}; "
-            "use the release that wrote it"
+            f"use the release that wrote it. {_IF_DAMAGED}"
         )
     for what, there, here in (
         ("cluster", found.cluster_id, wanted.cluster_id),
@@ -467,6 +470,7 @@ def identify(layout: Layout, config: Config) -> DirectoryIdentity:
     return found
 
 
+_IF_DAMAGED: Final = "If identity.json is damaged instead, replace this node"
 _KEYS: Final = {
     "cluster": "cluster.id",
     "node": "node.id",
@@ -481,4 +485,4 @@ def _mismatch(layout: Layout, what: str, there: str, here: str) -> str:
         remedy += "; to change the storage engine, use backup and restore"
     if what == "consensus":
         remedy += "; to change the consensus engine, use raftkv migrate on a sealed cluster, or backup and restore"
-    return f"data directory {layout.path} belongs to {what} {there!r}, not to {here!r}; {remedy}"
+    return f"data directory {layout.path} belongs to {what} {there!r}, not to {here!r}; {remedy}. {_IF_DAMAGED}"

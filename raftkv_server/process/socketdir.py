@@ -16,7 +16,7 @@ from typing import Final
 from raftkv_core.errors import DataDirectoryError
 from raftkv_server.process.temporary import temporary_places
 
-__all__ = ["create", "remove", "reuse"]
+__all__ = ["create", "read_record", "remove", "reuse"]
 
 PATH_BYTES_MAX: Final = 107
 _PREFIX: Final = "raftkv-"
@@ -42,6 +42,14 @@ def create(last: Path) -> Path:
     )
 
 
+def read_record(file: Path) -> str:
+    """Return the path that a file records, however damaged; "" if there is no file."""
+    try:
+        return os.fsdecode(file.read_bytes()).strip()
+    except FileNotFoundError:
+        return ""
+
+
 def reuse(recorded: str) -> Path | None:
     """Remove a dead node's socket and return its path; None if the directory is missing or unsafe."""
     path = Path(recorded)
@@ -65,7 +73,7 @@ def _is_ours(path: Path) -> bool:
         return False
     try:
         status = path.parent.lstat()
-    except FileNotFoundError:
+    except (FileNotFoundError, ValueError):  # ValueError: a damaged record has a zero byte
         return False
     private = stat.S_ISDIR(status.st_mode) and stat.S_IMODE(status.st_mode) == 0o700
     return private and status.st_uid == os.geteuid()

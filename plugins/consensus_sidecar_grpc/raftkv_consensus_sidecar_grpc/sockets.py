@@ -29,7 +29,7 @@ class Sockets:
         if settings.tcp:
             self.node, self.sidecar = settings.node_bind, settings.sidecar_bind
             return
-        recorded = self._record.read_text("utf-8") if self._record.exists() else ""
+        recorded = socketdir.read_record(self._record)
         self._node_socket = socketdir.reuse(recorded) or socketdir.create(directory)
         self._record.write_text(str(self._node_socket), "utf-8")
         self.node = f"unix:{self._node_socket}"

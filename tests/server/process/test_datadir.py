@@ -159,6 +159,23 @@ def test_a_damaged_identity_is_refused(config: Config) -> None:
         DataDirectory.open(config)
 
 
+def test_an_id_with_a_flipped_bit_is_refused(config: Config) -> None:
+    """An id that is no longer hexadecimal is an error with a remedy, not a traceback at every start."""
+    with DataDirectory.open(config) as data:
+        file, known = data.identity_file, data.identity.directory_id
+    file.write_text(file.read_text().replace(known, f"q{known[1:]}"))
+    with pytest.raises(DataDirectoryError, match="raftkv members replace"):
+        DataDirectory.open(config)
+
+
+@pytest.mark.parametrize("recorded", [b"/gone/raftkv-\xe1/node.sock", b"/gone/raftkv-\0/node.sock", bytes(30)])
+def test_a_damaged_record_of_the_socket_is_harmless(config: Config, recorded: bytes) -> None:
+    """The node takes a new path."""
+    with DataDirectory.open(config) as data:
+        data.socket_file.write_bytes(recorded)
+        assert data.prepare_socket() == data.node_socket()
+
+
 def test_a_directory_that_cannot_be_made_is_an_error_with_its_path(config: Config, tmp_path: Path) -> None:
     """If a file is in the directory's place, the error names it."""
     (tmp_path / "data").write_text("a file")
