@@ -2,6 +2,7 @@
 
 pytest tests/robustness --minutes 60        # nothing but faults of all kinds on one cluster, for an hour
 pytest tests/robustness --kills 100         # nothing but kills: the leader, and all nodes after every fifth
+pytest tests/robustness --damages 200       # nothing but damaged disks, on each engine
 """
 
 from __future__ import annotations
@@ -11,23 +12,26 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.robustness.damages import Tally
 from tests.robustness.run import Outcome
 
 REPORT = "report of a run"
 MINUTES = "--minutes"
 KILLS = "--kills"
-ALONE = {MINUTES: "test_everything_together", KILLS: "test_kills"}
+DAMAGES = "--damages"
+ALONE = {MINUTES: "test_everything_together", KILLS: "test_kills", DAMAGES: "test_damages"}
 """The only test that runs when the option is given."""
 RECOVERY_S = 1800
 """Extra time for a long run: the last fault, three slow node starts, the final reads and the checker."""
 KILL_S = 60
-"""Time for one kill and the recovery from it, on a slow machine."""
+"""Time for one kill or damage and the recovery from it, on a slow machine."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("robustness")
     group.addoption(MINUTES, type=float, default=None, help="all faults at random for so long, and nothing else")
     group.addoption(KILLS, type=int, default=None, help="so many kills of who leads, and nothing else")
+    group.addoption(DAMAGES, type=int, default=None, help="so many damages to a disk, and nothing else")
     group.addoption("--seed", type=int, default=1, help="of all faults at random")
 
 
@@ -39,7 +43,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     chosen = [item for item in items if getattr(item, "originalname", None) in wanted]
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = chosen
-    patience_s = (config.getoption(MINUTES) or 0) * 60 + (config.getoption(KILLS) or 0) * KILL_S + RECOVERY_S
+    faults = (config.getoption(KILLS) or 0) + (config.getoption(DAMAGES) or 0)
+    patience_s = (config.getoption(MINUTES) or 0) * 60 + faults * KILL_S + RECOVERY_S
     for item in chosen:
         item.add_marker(pytest.mark.timeout(patience_s), append=False)
 
@@ -47,10 +52,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.fixture
 def report(
     record_property: Callable[[str, object], None], request: pytest.FixtureRequest
-) -> Callable[[Outcome], None]:
+) -> Callable[[Outcome | Tally], None]:
     """Hands a run's report to the summary. After an interrupted run no other test begins."""
 
-    def hand_over(outcome: Outcome) -> None:
+    def hand_over(outcome: Outcome | Tally) -> None:
         record_property(REPORT, str(outcome))
         if outcome.interrupted:
             request.session.shouldstop = "interrupted"

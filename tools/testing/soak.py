@@ -2,6 +2,7 @@
 
     make soak ARGS="--minutes 60 --engine sidecar"   # three real nodes, random faults of all kinds, clients checked
     make soak ARGS="--kills 100"                     # the same nodes; kills the leader so often, or all nodes
+    make soak ARGS="--damages 200"                   # damages the disk of one member so often, and lists all failures
     make soak ARGS="--seeds 10000"                   # whole clusters in simulated time, one for each seed
     make soak ARGS="--rounds 20"                     # repeats each power loss, kill and full disk so often
 
@@ -38,13 +39,14 @@ def runs(arguments: list[str]) -> Iterator[list[str]]:
         type=int,
         help="kills of the leader, for each engine, and a fifth as many of all nodes",
     )
+    parser.add_argument("--damages", type=int, help="damages to the disk of one member at a time, for each engine")
     parser.add_argument("--engine", choices=ENGINES, help="use only this engine (default: both, one after the other)")
     parser.add_argument("--seed", type=int, default=1, help="random seed of these faults")
     parser.add_argument("--seeds", type=int, help="number of clusters to simulate")
     parser.add_argument("--start", type=int, default=0, help="first seed of the simulated clusters")
     parser.add_argument("--rounds", type=int, help="how often to repeat each power loss, kill and full disk")
     chosen = parser.parse_args(arguments)
-    if chosen.minutes is chosen.kills is chosen.seeds is chosen.rounds is None:
+    if chosen.minutes is chosen.kills is chosen.damages is chosen.seeds is chosen.rounds is None:
         chosen.minutes, chosen.seeds = MINUTES, (None if chosen.engine else SEEDS)
     if chosen.seeds:
         jobs = len(os.sched_getaffinity(0))
@@ -61,7 +63,7 @@ def runs(arguments: list[str]) -> Iterator[list[str]]:
         ]
     if chosen.rounds:
         yield ["-e", "faults", "--override", f"testenv:faults.set_env+=FAULT_ROUNDS={chosen.rounds}"]
-    for option, amount in (("--kills", chosen.kills), ("--minutes", chosen.minutes)):
+    for option, amount in (("--kills", chosen.kills), ("--damages", chosen.damages), ("--minutes", chosen.minutes)):
         if amount:
             for engine in [chosen.engine] if chosen.engine else ENGINES:
                 options = [option, f"{amount:g}", "--seed", f"{chosen.seed}", "--numprocesses", "0"]

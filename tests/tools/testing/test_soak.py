@@ -15,10 +15,11 @@ def test_an_engine_is_run_for_as_long_as_is_asked() -> None:
     assert run[run.index("-k") + 1] == "sidecar"
 
 
-def test_kills_are_counted() -> None:
-    """Kills are counted for each engine, and no timed run with all faults is added."""
-    found = list(runs(["--kills", "100"]))
-    assert [run[run.index("--kills") + 1] for run in found] == ["100", "100"]
+@pytest.mark.parametrize("option", ["--kills", "--damages"])
+def test_faults_are_counted(option: str) -> None:
+    """Kills and damages are counted for each engine, and no timed run with all faults is added."""
+    found = list(runs([option, "100"]))
+    assert [run[run.index(option) + 1] for run in found] == ["100", "100"]
 
 
 def test_seeds_are_simulated_from_the_first_on() -> None:

@@ -1,0 +1,42 @@
+"""A leader that meets damage in its log while it runs gives way to the healthy members."""
+
+from contextlib import closing
+
+import pytest
+
+from tests.support.nodes import PATIENCE_S, PATIENT, Nodes
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
+
+MARK = b"the value of the damaged entry"
+
+
+@pytest.mark.parametrize(
+    "engine", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
+)
+def test_a_leader_with_a_damaged_entry_ends(tmp_path, engine):
+    """It ends for good and names the remedy; the member that needs the entry gets it from the third."""
+    with closing(Nodes(tmp_path, engine)) as nodes:
+        members = nodes.make("a", "b", "c")
+        for node in members:
+            node.configure(nodes.addresses(), bootstrap=node is members[0], more=PATIENT)
+            node.start(wait=False)
+        for node in members:
+            node.wait_ready(PATIENCE_S)
+        leader = nodes.all[members[0].leader()]
+        away = next(node for node in members if node is not leader)
+        away.stop()
+        leader.put("marked", MARK)
+        for _ in range(40):  # so that the entry is no longer in memory
+            leader.put("large", bytes(1_000_000))
+        [path] = [path for path in leader.data.glob("**/log/0*") if MARK in path.read_bytes()]
+        with path.open("r+b") as file:
+            file.seek(file.read().index(MARK))
+            file.write(b"T")
+        away.start(wait=False)
+        assert leader.ended() == 3
+        assert path.name in leader.output()
+        assert "raftkv members replace" in leader.output()
+        away.wait_ready(PATIENCE_S)
+        assert away.get("marked") == MARK
+        away.put("later", b"written")
