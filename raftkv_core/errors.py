@@ -193,6 +193,11 @@ def node_stopping() -> Unavailable:
     return Unavailable("the node is stopping; retry later, or use another node")
 
 
+def damaged_store() -> Unavailable:
+    """Return the error for requests that meet damage in this node's store."""
+    return Unavailable("this node's store is damaged; ask another node, and run `raftkv doctor`", code="faulty")
+
+
 class OutcomeUnknown(RequestError):
     """The command may or may not have been applied, now or later."""
 

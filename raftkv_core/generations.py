@@ -48,7 +48,7 @@ import msgspec
 from raftkv_core._util.files import free_bytes, sync, write_file
 from raftkv_core.errors import StorageDamaged, StorageError, StorageFull
 
-__all__ = ["Current", "Generations", "HeldGeneration", "free_bytes", "os_errors"]
+__all__ = ["Current", "Generations", "HeldGeneration", "OtherEngine", "free_bytes", "os_errors"]
 
 _CURRENT: Final = "CURRENT"
 _UNFINISHED: Final = "unfinished"
@@ -63,6 +63,10 @@ class Current(msgspec.Struct, frozen=True, kw_only=True):
     format: Literal[1] = 1
     engine: str
     generation: int
+
+
+class OtherEngine(StorageDamaged):
+    """The store is whole, but the settings select an engine that cannot read it. No repair is tried."""
 
 
 @contextmanager
@@ -240,7 +244,7 @@ def _read_current(directory: Path, name: str) -> Current | None:
 
 def _check_engine(current: Current, directory: Path, name: str, engine: str) -> None:
     if current.engine != engine:
-        raise StorageDamaged(
+        raise OtherEngine(
             f"{name}: the store in {directory} was written by engine '{current.engine}', but this one is"
             f" '{engine}': restore the previous [storage.{name}] settings, or migrate to a new directory. If"
             f" {_CURRENT} is damaged instead, replace this node"

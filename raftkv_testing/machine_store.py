@@ -511,6 +511,9 @@ class MachineStore:
     async def statuses(self) -> dict[str, dict[str, Any]]:
         return {"node1": {**await self.status(), "usage": self._ledger.usage()}}
 
+    async def scrub(self) -> None:
+        await self._enter("scrub")
+
     async def members(self) -> Sequence[MemberStatus]:
         await self._enter("members")
         return [MemberStatus("node1", "127.0.0.1:8088", "leader", reachable=True, match_index=self.index, lag=0)]

@@ -21,16 +21,18 @@ from raftkv_core.commands.records import (
     table_key,
 )
 from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.storage.checksums import CheckedRead
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import read_meta
-from raftkv_server.fsm.storage.recount import find_miscounts
+from raftkv_server.fsm.storage.scrub import find_damage
 
 __all__ = ["contradictions"]
 
 
 def contradictions(txn: ReadTransaction) -> list[str]:
-    """Return all inconsistencies, one sentence each; [] for a sound store."""
-    return [*find_miscounts(txn), *_history(txn)]
+    """Return inconsistencies, one sentence each; [] for a sound store."""
+    checked = CheckedRead(txn)
+    return [*filter(None, [find_damage(checked)]), *_history(checked)]
 
 
 def _history(txn: ReadTransaction) -> Iterator[str]:

@@ -32,7 +32,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | QUOTA_SET, QUOTA_REMOVE, QUOTA_COUNT | those of `quota_set`, `quota_remove` and `quota_count` |
 | TICK | term, interval (ms) |
 | SEAL | history id |
-| FORMAT_5, FORMAT_6 | none |
+| FORMAT_5, FORMAT_6, FORMAT_7 | none |
 | RAISE_LIMITS | sizes (1: long keys, 2: large values, 3: both) |
 | TIME | the revision before the first one with this time, the last one, the time (ms since 1970) |
 | CHECK | node id, index, digests (an array of the two) |
@@ -103,6 +103,7 @@ __all__ = [
     "delete",
     "format_5",
     "format_6",
+    "format_7",
     "lease_grant",
     "lease_keepalive",
     "lease_revoke",
@@ -487,8 +488,13 @@ def format_5() -> bytes:
 
 
 def format_6() -> bytes:
-    """Raise the store to format 6, which finishes an upgrade. Releases before 0.1.4 cannot open it afterwards."""
+    """Raise the store to format 6. Releases before 0.1.4 cannot open it afterwards."""
     return _command(Op.FORMAT_6, None)
+
+
+def format_7() -> bytes:
+    """Raise the store to format 7, which finishes an upgrade. Releases before 0.1.5 cannot open it afterwards."""
+    return _command(Op.FORMAT_7, None)
 
 
 def raise_limits(sizes: int) -> bytes:

@@ -602,6 +602,7 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.ADVERTISE: (3, _advertise),
     Op.FORMAT_5: (0, lambda: None),
     Op.FORMAT_6: (0, lambda: None),
+    Op.FORMAT_7: (0, lambda: None),
     Op.TIME: (3, _time),
     Op.TXN_STRICT: (3, check_wide),
     Op.RAISE_LIMITS: (1, partial(_number, "a set of sizes", code="malformed", minimum=1, maximum=3)),

@@ -69,6 +69,8 @@ class Op(IntEnum):
     NAME_LIMIT = 38
     NAME_ADD_BACKUP = 39
     NAME_REMOVE_BACKUP = 40
+    FORMAT_7 = 41
+    """Only raises the store's format. From then on, rows get checksums: see `fsm/storage/checksums.py`."""
 
 
 WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))

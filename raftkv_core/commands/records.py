@@ -14,6 +14,8 @@ bytes would damage data silently. Numbers are big-endian, so that keys sort by n
 | dedupe_expiry | expiry (u64), idempotency key | - |
 
 Only deletes from format 5 on have a writer in their change: its length (u8), then the user's name.
+
+From format 7 on, storage holds each value behind a checksum (`raftkv_server/fsm/storage/checksums.py`).
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import xxhash
 
-from raftkv_core.errors import StorageError
+from raftkv_core.errors import StorageDamaged, StorageError
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Record, new
 
@@ -64,6 +66,10 @@ CHANGE_KEY: Final = Struct(">QI")
 POINTER: Final = Struct(">BBQI")
 KEY_LENGTH: Final = Struct(">H")
 _HEAD: Final = bytes((FORMAT, 0))
+
+CHECKSUM_MARK: Final = 0xFF
+CHECKSUM_BYTES: Final = 9
+"""The mark and the checksum that precede a stored row."""
 
 HAS_ATTRIBUTES: Final = 1
 HAS_PREIMAGE: Final = 1
@@ -122,6 +128,8 @@ def encode_attributes(attributes: Mapping[str, str]) -> bytes:
 def decode_record(row: bytes) -> Record:
     form, flags, create, mod, version, lease, _sub = RECORD_HEAD.unpack_from(row)
     if form != FORMAT or flags & ~HAS_ATTRIBUTES:
+        if form == CHECKSUM_MARK:  # a storage plugin decodes a row that it holds
+            return decode_record(row[CHECKSUM_BYTES:])
         raise _unknown("record", form, flags)
     start = RECORD_HEAD.size
     attributes = None
@@ -205,4 +213,8 @@ def check_head(what: str, row: bytes) -> None:
 
 
 def _unknown(what: str, form: Any, flags: Any) -> StorageError:
-    return StorageError(f"a {what} of format {form} with flags {flags:#x} is unknown to this release; upgrade raftkv")
+    """A store of a newer release is refused by its state row, so in an open store this is damage."""
+    return StorageDamaged(
+        f"a {what} of format {form} with flags {flags:#x} is unknown to this release; upgrade raftkv if a newer one "
+        "wrote it"
+    )

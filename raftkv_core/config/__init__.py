@@ -148,6 +148,9 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     raft_insecure: Annotated[
         bool, Meta(description="Allow raft_bind beyond loopback without cluster.secret_file: any host may join.")
     ] = False
+    self_repair: Annotated[
+        bool, Meta(description="Refill a damaged store from another member. false: the scrub only reports damage.")
+    ] = True
 
 
 class LogSettings(Struct, forbid_unknown_fields=True, kw_only=True):

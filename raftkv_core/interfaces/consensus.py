@@ -271,6 +271,8 @@ class ConsensusContext:
     """Returns this node's answer to another member's `Consensus.ask_description`: a few KiB."""
     previous_secret: bytes = field(default=b"", repr=False)
     """The secret that is being replaced, or b"". Accept it too, and prove it to peers that refuse `secret`."""
+    answer_member: Callable[[bytes], Awaitable[bytes]] | None = None
+    """Returns this node's answer to another member's `Consensus.ask_member`: up to 2 MiB. It raises nothing."""
 
 
 @dataclass(frozen=True)
@@ -292,6 +294,8 @@ class SurvivingLog:
     may_lag: bool = False
     """The store may be ahead of the log, because the node ended while it installed a snapshot. Otherwise a log that
     ends before the store has lost entries."""
+    base: Position | None = None
+    """The lowest position of a store that this log can continue; it is committed. A repair needs it."""
 
 
 class Consensus(ABC):
@@ -422,6 +426,15 @@ class Consensus(ABC):
         """Optional. Return `ConsensusContext.describe()` of another member, with or without a leader; b"" if its
         release cannot answer that. Raises Unavailable if it does not answer in time."""
         return b""
+
+    async def ask_member(self, node_id: str, request: bytes, timeout_s: float) -> bytes:  # noqa: ARG002
+        """Optional. Return `ConsensusContext.answer_member(request)` of another member, with or without a leader.
+        The request is never empty. Raises Unavailable if the member does not answer in time.
+
+        With this and `ask_description`, a member repairs a damaged store. Meanwhile the engine is started with a
+        machine that stands at `SurvivingLog.base`, has no ids and no `engine_state`, and never becomes more durable.
+        """
+        raise Unavailable(f"{type(self).__name__} cannot ask {node_id}")
 
     async def try_connections(self, context: ConsensusContext, settings: Any) -> Mapping[str, str] | None:  # noqa: ARG002
         """Optional. Open and close a connection to each other member, as an engine with this context and these

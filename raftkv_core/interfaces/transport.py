@@ -248,6 +248,9 @@ class ClusterStore(Protocol):
         """Return `status()` of this node, then of each member that answers within two seconds, by node id. It is
         empty for a member that cannot send it, such as one of release 0.1.2. Needs no quorum."""
 
+    async def scrub(self) -> None:
+        """Have this node and each member that answers begin a scrub. Their statuses show it until it has ended."""
+
     async def members(self) -> Sequence[MemberStatus]:
         """Return the members as seen by the leader, or by this node if it cannot reach one."""
 

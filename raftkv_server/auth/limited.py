@@ -390,6 +390,10 @@ class LimitedStore:
         self.require("metrics")
         return {node_id: status and self._visible(status) for node_id, status in found.items()}
 
+    async def scrub(self) -> None:
+        self.require("admin")
+        await self._store.scrub()
+
     def _visible(self, status: dict[str, Any]) -> dict[str, Any]:
         """Only admins get the digest, as it would let a caller test guesses at other values, and the warnings and
         listeners, which name ports that ask for no token. Findings other than alarms may name files and keys, so
@@ -401,6 +405,8 @@ class LimitedStore:
         hidden = {"digest": "", "warnings": [], "exposed_listeners": []}
         findings = status.get("findings", ())
         alarms = [each for each in findings if each.get("listed_in") == "alarms"]
+        if "scrub" in status:
+            status = {**status, "scrub": {**status["scrub"], "miscount": ""}}
         if not caller.sees_metrics:
             return {**status, **hidden, "figures": {}, "findings": alarms, "limited_names": []}
         unnamed = {"remedy": "Only an admin may see more; use an admin's token", "command": "raftkv doctor"}

@@ -12,7 +12,7 @@ from raftkv_core.commands.sequence_numbers import INNER_OFFSET, SEQUENCED_HEAD
 from raftkv_core.errors import InvalidRequest
 from raftkv_server.auth.callers import Caller, Right
 
-__all__ = ["check_command", "key_of_put"]
+__all__ = ["check_command", "key_of_put", "ranges_of"]
 
 _Need = tuple[Right, bytes, bytes | None, str]
 """A right, the range of keys it must cover, and the part of the command that needs it."""
@@ -61,6 +61,11 @@ def check_command(caller: Caller, command: bytes) -> None:
                 raise caller.lacks_keys(right, start, end, place and f" ({place.lstrip('.')} of the transaction)")
     except (ValueError, TypeError, IndexError, RecursionError, msgpack.exceptions.UnpackException) as error:
         raise InvalidRequest("malformed command", code="malformed") from error
+
+
+def ranges_of(command: Sequence[Any]) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield the ranges of keys that a decoded command names, in any branch."""
+    return ((start, end) for right, start, end, _place in _needs(command[0], command[2:], "") if right != "admin")
 
 
 def _needs(op: int, arguments: Sequence[Any], place: str) -> Iterator[_Need]:

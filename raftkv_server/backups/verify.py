@@ -8,10 +8,11 @@ from typing import Final
 
 from raftkv_core.errors import StreamInvalid
 from raftkv_core.registry import Registry
+from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
 from raftkv_server.fsm.snapshots.increments import BackupPosition
 from raftkv_server.fsm.snapshots.snapshot import install
 from raftkv_server.fsm.snapshots.unversioned import add_ids, position_of, read_unversioned, row_id
-from raftkv_server.fsm.storage.recount import find_miscounts
+from raftkv_server.fsm.storage.scrub import find_damage
 from raftkv_server.node.storage.backup import read_backup, snapshot_in
 
 __all__ = ["verify_backup"]
@@ -29,8 +30,9 @@ def verify_backup(file: Path, folder: Path) -> BackupPosition:
     with closing(registry.load(plugin)(folder, registry.settings(plugin, {}))) as storage:
         restore = storage.begin_restore()
         meta = install(snapshot_in(file), restore, with_changes=False)
-        with restore.read() as txn:
-            if miscount := next(find_miscounts(txn), None):
-                raise StreamInvalid(f"the store that was restored from {file} is wrong: {miscount}")
+        with restore.write() as txn:
             ids_sum = add_ids(map(row_id, read_unversioned(txn)))
+            begin_new_epoch(txn)
+            if damage := find_damage(txn):
+                raise StreamInvalid(f"the store that was restored from {file} is wrong: {damage}")
     return position_of(meta, ids_sum, (label and label.complete_s) or 0.0)

@@ -20,6 +20,7 @@ _BY_GROUP: Final = {
     "Backup and repair": (
         ("backup", "backup:backup", "Save a running node's data to a file."),
         ("restore", "backup:restore", "Create a data directory from a backup."),
+        ("salvage", "salvage:salvage", "Export what is readable from a damaged store."),
         ("shrink", "shrink:shrink", "Give a stopped node's unused disk space back."),
         ("recover", "recover:recover", "Start a new cluster from one node after losing the majority."),
         ("seal", "seal:seal", "Stop all writes, before changing the consensus engine."),

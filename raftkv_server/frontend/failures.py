@@ -27,7 +27,9 @@ def to_request_error(error: Exception) -> RequestError:
     The text has no line breaks, so it fits into a line or a header. After an unexpected exception, the outcome of a
     write is unknown.
     """
-    if isinstance(error, StorageError):  # in a worker only reads touch storage
+    if isinstance(error, errors.StorageDamaged):
+        error = errors.damaged_store()
+    elif isinstance(error, StorageError):  # in a worker only reads touch storage
         error = Unavailable("storage could not be read; see the node's log", code="storage_failed")
     elif not isinstance(error, RequestError):
         error = OutcomeUnknown("the request failed unexpectedly; see the node's log", code="internal_error")

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 from raftkv_core.commands import check_key
 from raftkv_core.commands.records import decode_record
 from raftkv_core.config import Config
-from raftkv_core.errors import Overloaded, StorageError, Unavailable, node_stopping
+from raftkv_core.errors import Overloaded, StorageDamaged, StorageError, Unavailable, node_stopping
 from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.interfaces.transport import (
@@ -43,11 +43,13 @@ from raftkv_server._util.resolved import node_registry, resolved_config
 from raftkv_server._util.threads import switch_threads_often
 from raftkv_server.auth import Administration
 from raftkv_server.frontend.write_checks import WriteChecks
+from raftkv_server.fsm.storage.checksums import CheckedReader
 from raftkv_server.ipc import calls
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server.ipc.messages import PROTOCOL
 from raftkv_server.process.children import PARENT_PID, die_with_parent, follow_supervisor, notify_ready, wait_for_node
 from raftkv_server.process.datadir import Layout
+from raftkv_server.process.incidents import report
 from raftkv_server.process.observability import configure_logging, keep_logging
 from raftkv_server.process.temporary import temporary_places
 from raftkv_server.rates.messages import Use, Waiver
@@ -135,7 +137,13 @@ def _open(config: Config, registry: Registry) -> SharedStore | SocketStore:
     if "shared_readers" not in plugin.capabilities(settings):
         return SocketStore(config, layout)
     engine = registry.load(plugin)
-    return SharedStore(config, layout, lambda: engine.open_reader(layout.storage, settings))
+    return SharedStore(
+        config, layout, lambda: CheckedReader(engine.open_reader(layout.storage, settings), _report_damage)
+    )
+
+
+def _report_damage(error: StorageDamaged) -> None:
+    report("bad_reads", f"a read met damage: {error}")
 
 
 class SharedReader:
@@ -271,6 +279,9 @@ class WorkerStore:
     async def statuses(self) -> dict[str, dict[str, Any]]:
         return await self._call(calls.StatusesCall(), STATUSES_TIMEOUT_S)
 
+    async def scrub(self) -> None:
+        await self._call(calls.ScrubCall(), STATUSES_TIMEOUT_S)
+
     async def members(self) -> Sequence[MemberStatus]:
         return await self._call(calls.MembersCall())
 
@@ -322,6 +333,7 @@ class SharedStore(ReadingStore, WorkerStore):
         """Close the reader of a store that the node has replaced."""
         self._reading.close_view()
         self._reader.close()
+        self.forget_store()
 
     async def close(self) -> None:
         await WorkerStore.close(self)

@@ -402,13 +402,13 @@ class StateMachine(Applier):
         assert state is not None
         written = 0
         with self._storage.write() as txn:
+            txn.put("meta", STATE_KEY, state.encode())  # first, as its format says whether rows get checksums
             for table, rows in layer.tables.items():
                 if rows:
                     if table == "changes":
                         rows = without_forgotten_preimages(rows, state.compacted)  # noqa: PLW2901 - the same rows
                     written += len(rows)
                     _write_rows(txn, table, rows)
-            txn.put("meta", STATE_KEY, state.encode())
             more = trim_rows(txn, state.compacted, max(TRIM_ROWS_MIN, 2 * written))
             txn.commit()
         self.trim_pending = more

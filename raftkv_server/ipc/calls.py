@@ -218,6 +218,10 @@ class StatusesCall(MethodCall[dict[str, Any]]):
     method = "statuses"
 
 
+class ScrubCall(MethodCall[None]):
+    method = "scrub"
+
+
 class MembersCall(MethodCall[list[MemberStatus]]):
     method = "members"
 

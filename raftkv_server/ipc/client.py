@@ -198,6 +198,7 @@ class NodeClient:
             return
         self._protocol = None
         self._disconnect_reason = reason
+        self._generation = 0  # after a repair, another store may have the same number
         self.seen.end()
         self.leader_monitor.update(LeaderState.PRESENT)  # requests now fail with `node_away`
         gathered, self._gathered = self._gathered, []

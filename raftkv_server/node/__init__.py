@@ -25,6 +25,7 @@ Read it in this order:
     machine                entries coming back from the engine: applied and answered
     storage/               `committer`, then free space, snapshots, backups and integrity checks
     reads/                 `barrier`, then the watch registry and the node's lag
+    damage/                the scrub, and the repair of a damaged store
     join, status, survey   joining a cluster; status and readiness; the other members' statuses
     catch_up               how far a member that is behind has come
     history_reach          how far back in time the history reaches, and who used it up

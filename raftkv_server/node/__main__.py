@@ -21,6 +21,7 @@ from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import ConfigError, RaftkvError, debugging
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server._util.resolved import node_registry
+from raftkv_server.node.damage.crashes import recording_crashes
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.children import follow_supervisor, notify_ready
 from raftkv_server.process.datadir import DataDirectory
@@ -40,7 +41,7 @@ def main(resolved: Path) -> int:
     try:
         registry = node_registry(config.disabled)
         load_selected(config, registry)  # a plugin that fails to load must not be recorded in the directory
-        with DataDirectory.open(config) as data:
+        with DataDirectory.open(config) as data, recording_crashes(data.crashes_file):
             uvloop.run(_serve(NodeRuntime(config, registry, data)))
     except RaftkvError as error:
         if error.__cause__ is not None:

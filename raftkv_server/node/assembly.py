@@ -21,7 +21,7 @@ from raftkv_core._util.files import free_bytes, used_bytes
 from raftkv_core.config import Config
 from raftkv_core.config.checks import capabilities, config_warnings, insecure_listeners
 from raftkv_core.config.cluster_secret import read_secret
-from raftkv_core.errors import DataDirectoryError, IdentityMismatch, InvalidRequest
+from raftkv_core.errors import DataDirectoryError, IdentityMismatch, InvalidRequest, damaged_store
 from raftkv_core.interfaces.consensus import (
     Clock,
     Consensus,
@@ -45,6 +45,11 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.ipc.calls import Calls
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.catch_up import CatchUpMonitor
+from raftkv_server.node.damage.bad_rows import refuse_bad_rows
+from raftkv_server.node.damage.copies import MemberService
+from raftkv_server.node.damage.repair import Repair
+from raftkv_server.node.damage.scrubber import Scrubber
+from raftkv_server.node.damage.triage import Triage
 from raftkv_server.node.environment import SystemClock, SystemNetwork, one_thread
 from raftkv_server.node.faults import Blame, Fatal
 from raftkv_server.node.history_reach import HistoryReach
@@ -142,9 +147,11 @@ class Assembly:
         spawn: Callable[[Coroutine[Any, Any, None], str], Any],
         make_engine: EngineFactory | None = None,
         begins_log: bool = False,
+        triage: Triage | None = None,
     ) -> None:
         """Open storage, machine and log. `make_engine` replaces the configured engine. Pass `begins_log` when another
-        engine takes over the store: the core's log then begins at the store's position, in its epoch.
+        engine takes over the store: the core's log then begins at the store's position, in its epoch. Only a
+        running node has a `triage`, and may open a directory whose store is set aside.
 
         Raises ConfigError, DataDirectoryError or StorageError, after closing everything it opened.
         """
@@ -162,6 +169,12 @@ class Assembly:
         """A reader process ended, and may have left stale readers in storage."""
         self.storage: Storage
         config, registry, logger = env.config, env.registry, env.logger
+        if triage is None and env.data.damaged.exists():
+            raise DataDirectoryError(
+                f"the store in {env.data.path} is damaged and waits for its repair; start the node, use another "
+                "member, or export what is readable with `raftkv salvage`"
+            )
+        self.triage = triage or Triage(config, registry, env.data, logger)
         self.storage_blame = Blame.of(registry.storage(config.storage.name), registry, logger)
         self.consensus_blame = Blame.of(registry.consensus(config.consensus.name), registry, logger)
         with self.storage_blame.refusing("open"):
@@ -177,6 +190,7 @@ class Assembly:
     def _open_storage(self) -> SnapshotFile | None:
         config, registry, data = self.env.config, self.env.registry, self.env.data
         storage, snapshot_file = make_storage(config, registry, data, self.env.logger)
+        storage.on_damage = self.triage.note
         try:
             check_limits(config.storage.name, storage)
             if storage.space().free_bytes < config.limits.space_low_bytes:
@@ -205,6 +219,7 @@ class Assembly:
         self._build_space_monitor(snapshot_file, low_bytes)
         self._build_background_tasks()
         self._build_admission()
+        self._build_repair(snapshot_file)
         self.started = False
         self.stopping = False
         """The engine is stopping; do not call it any more."""
@@ -337,7 +352,7 @@ class Assembly:
             members=self._member_ids,
             faulty=data.faulty,
             mark_faulty=data.mark_faulty,
-            on_faulty=self.engine.refuse_to_lead,
+            on_faulty=self._on_faulty,
             logger=logger,
         )
         self.node_machine.on_applied.append(self.digest_check.poll)
@@ -369,6 +384,29 @@ class Assembly:
             value_bytes=config.limits.value_bytes,
             check_format=partial(check_format, machine, self._member_ids),
         )
+
+    def _build_repair(self, snapshot_file: SnapshotFile | None) -> None:
+        """Build the parts that find and mend damage, here and on other members."""
+        env, triage = self.env, self.triage
+        self.scrubber = Scrubber(
+            self.storage, snapshot_file, self.committer, triage, clock=env.clock, now_s=env.now_s, logger=env.logger
+        )
+        self.member_service = MemberService(self._begin_copy, self.scrubber.request)
+        self.repair = Repair(
+            config=env.config,
+            engine=self.engine,
+            machine=self.node_machine,
+            triage=triage,
+            scrubber=self.scrubber,
+            audit=self.audit,
+            set_faulty=self._on_damage_state,
+            lacking_bytes=lambda: self.incoming.lacking_bytes(self.space.used_bytes),
+            clock=env.clock,
+            now_s=env.now_s,
+            random=env.random,
+            logger=env.logger,
+        )
+        self.digest_check.was_repaired = triage.files.repaired_file.exists()
 
     def _build_read_path(self, offered: Set[str]) -> None:
         """Build the parts that know how fresh this node's data and users are."""
@@ -403,6 +441,7 @@ class Assembly:
             engine=self.engine,
             space=self.space,
             digest_check=self.digest_check,
+            repair=self.repair,
             capabilities=sorted(offered),
             insecure_listeners=insecure_listeners(config, self.env.registry),
             exposed_listeners=exposed_listeners(config, self.env.registry),
@@ -516,6 +555,7 @@ class Assembly:
             secret=read_secret(config.cluster.secret_file),
             insecure=config.node.raft_insecure,
             describe=lambda: describe(self.status.examined, env.logger),
+            answer_member=lambda request: self.member_service.answer(request),  # noqa: PLW0108 - it is built later
             previous_secret=read_secret(config.cluster.previous_secret_file, "previous_secret_file"),
         )
 
@@ -545,6 +585,8 @@ class Assembly:
             self.env.logger.info("the log was cut after a crash", what=cut)
         if self.env.free_bytes(data.log) < config.limits.space_low_bytes:
             log.release_reserve()
+        if self.triage.is_repairing:
+            return log
         store, history_id = self.machine.visible, self.machine.history_id
         goes_on = not self._begins_log and check_core_log(log, data.log, store, history_id)
         self.machine.settle()
@@ -571,7 +613,13 @@ class Assembly:
             store_bytes_max=limit_bytes and limit_bytes - store_low_bytes,
             revision=lambda: self.machine.revision,
         )
-        return lambda read: env.begin_snapshot(read, allowed)
+
+        def begin(read: Callable[[], ReadTransaction]) -> Awaitable[Snapshot]:
+            if self.triage.scans_crash:
+                raise damaged_store()
+            return env.begin_snapshot(read, allowed)
+
+        return begin
 
     @property
     def log(self) -> DurableLog:
@@ -597,6 +645,19 @@ class Assembly:
         self.digest_check.refuse()
         self.audit.write({"event": "backup"})
         return await self.node_machine.snapshot(self._begin_for_backup)
+
+    async def _begin_copy(self) -> Snapshot:
+        self.digest_check.refuse()
+        return await self.node_machine.snapshot()
+
+    def _on_faulty(self, reason: str) -> None:
+        self.engine.refuse_to_lead(reason)
+        self.scrubber.suspect()
+
+    def _on_damage_state(self, why_faulty: str) -> None:
+        self.digest_check.set_damaged(why_faulty)
+        check_rows = partial(refuse_bad_rows, self.storage, may_scan=not self.triage.scans_crash)
+        self.admission.check_rows = check_rows if self.scrubber.damage else None
 
     def _users_confirmed_at(self) -> float | None:
         """A node that has not applied its own log, or whose data is faulty, cannot vouch for its users."""
@@ -638,7 +699,7 @@ class Assembly:
             index - self._trimmed_index >= TRIM_EVERY_ENTRIES
             or logged - self._trimmed_at_bytes >= self.env.config.log.segment_bytes
         )
-        if due and index > self._trimmed_index and self.started and not self.stopping:
+        if due and index > self._trimmed_index and self.started and not (self.stopping or self.triage.is_repairing):
             self._trimmed_index, self._trimmed_at_bytes = index, logged
             self.engine.trim(index)
 
@@ -715,7 +776,8 @@ class Assembly:
         log = await self.engine.surviving_log()
         if log is not None:
             name = f"the log of consensus {self.env.config.consensus.name!r}"
-            check_log(log, name, self.machine.applied, self.machine.history_id)
+            if not self.triage.is_repairing:
+                check_log(log, name, self.machine.applied, self.machine.history_id)
             self.machine.settle()
         elif self._log is not None:
             log = describe_log(self._log)
@@ -746,8 +808,8 @@ class Assembly:
 
     @property
     def is_new(self) -> bool:
-        """Whether the store is empty: no epoch, and nothing applied."""
-        return not self.machine.history_id and not self.machine.applied.index
+        """Whether the node has never had data: no epoch, and nothing applied."""
+        return not (self.machine.history_id or self.machine.applied.index or self.triage.is_repairing)
 
     def close_storage(self) -> None:
         """Close storage and the log. Call it after the engine has stopped and no commit is running."""

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Literal
 
 from raftkv_core.values import Finding
-from raftkv_server.process.incidents import LASTING, WINDOW_S, IncidentPipe
+from raftkv_server.process.incidents import LASTING, WINDOW_S
 
 __all__ = ["Findings", "summaries"]
 
@@ -46,9 +46,9 @@ class Findings:
         if finding.severity != "note":
             self._events.pop((finding.check, "note"), None)
 
-    def take_incidents(self, pipe: IncidentPipe) -> None:
+    def take_incidents(self, incidents: Iterable[Finding]) -> None:
         """Show what the node's processes have reported."""
-        for finding in pipe.read():
+        for finding in incidents:
             if finding.check in LASTING:
                 self.tell(finding.summary, [finding])
             else:

@@ -8,7 +8,8 @@
 
 The start order is: storage, state machine and log; the node socket; consensus, which replays the log; transports that
 run in this process. A stop reverses it: it waits for commands in flight, hands over leadership and makes storage
-durable, so that the next start has nothing to replay.
+durable, so that the next start has nothing to replay. Before and after the repair of a damaged store, the parts are
+stopped and built anew (`damage/DESIGN.md`).
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from raftkv_core.interfaces.transport import Finding, InProcessTransport, Store
 from raftkv_core.registry import Registry
 from raftkv_server._util.threads import switch_threads_often
 from raftkv_server.node.assembly import Assembly, EngineFactory, NodeEnvironment
+from raftkv_server.node.damage.triage import Triage
 from raftkv_server.node.faults import Blame
 from raftkv_server.node.join import Joiner
 from raftkv_server.node.storage.read_only import DiskFullEngine
@@ -70,6 +72,9 @@ HIDDEN_LOG: Final = Finding(
     "Replace a node whose disk was damaged, even if it starts",
 )
 
+SUSPICIOUS: Final = ("bad_reads", "crashes")
+"""Incidents of workers that a damaged store can cause."""
+
 FINAL: Final = (ConfigError, IdentityMismatch, LogDamaged, MachineFault)
 """Errors that a restart cannot fix."""
 
@@ -99,6 +104,9 @@ class NodeRuntime:
         """The exception behind the failure, if known."""
         self._read_only = False
         self._on_waiting: Callable[[], None]
+        self._triage = Triage(config, registry, data, self._logger)
+        self._restart: asyncio.Future[Callable[[], None]]
+        """Done when a repair needs a restart of the parts; see `Repair.run`."""
 
     # ---------------------------------------------------------------- public state
 
@@ -129,6 +137,27 @@ class NodeRuntime:
         """
         switch_threads_often()
         self._on_waiting = on_waiting
+        while True:
+            self._triage.before_start()
+            try:
+                return await self._start_parts()
+            except Exception as error:
+                if not self._retries_after(error):
+                    raise
+
+    def _retries_after(self, error: Exception) -> bool:
+        """Return whether to start again, because a damaged store caused the error."""
+        if not self._triage.after_failure(error if self._failure is None else self._cause):
+            return False
+        self._forget_failure()
+        return True
+
+    def _forget_failure(self) -> None:
+        self._failure = self._cause = None
+        self._failed.clear()
+
+    async def _start_parts(self) -> None:
+        self._read_only, self._restart = False, asyncio.get_running_loop().create_future()
         try:
             await self._start_or_read_only()
             self._check_failure()
@@ -136,6 +165,8 @@ class NodeRuntime:
             self._spawn(self._housekeeping(), "housekeeping")
             self._spawn(self.parts.lag_monitor.run(), "catching up")
             self._spawn(self.parts.catch_up.run(), "members that are behind")
+            self._spawn(self.parts.scrubber.run(), "scrub")
+            self._spawn(self._repair(), "repair")
             await self._start_transports()
             await self._settle()
             self._check_failure()
@@ -160,12 +191,17 @@ class NodeRuntime:
 
     async def _start(self, make_engine: EngineFactory | None) -> None:
         socket = self._env.data.prepare_socket()
-        parts = self._parts = Assembly(self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine)
+        parts = self._parts = Assembly(
+            self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine, triage=self._triage
+        )
         parts.status.tls.poll(self._logger)  # now, as a bootstrap waits for members that may refuse the certificate
         parts.admission.on_unlabelled = parts.audit.note_unlabelled
         await self._listen(parts, socket)
         parts.status.findings.watch(parts.audit.findings, parts.quota_monitor.findings)
         self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")
+        if self._triage.is_repairing:
+            await self._start_for_repair(parts)
+            return
         with parts.consensus_blame.refusing("start"):
             await parts.bootstrap_if_configured()
             if make_engine is None and await parts.surviving_log() is None:
@@ -180,6 +216,18 @@ class NodeRuntime:
         parts.status.restart_check.note_data()
         parts.started = True
         self._logger.info("started", index=parts.machine.applied.index, revision=parts.machine.revision)
+
+    async def _start_for_repair(self, parts: Assembly) -> None:
+        """Let the engine vote and keep its log, without a store. Raises StorageDamaged if no repair is possible."""
+        with parts.consensus_blame.refusing("start"):
+            await parts.engine.start(parts.repair.machine_for(await parts.surviving_log()))
+            parts.digest_check.begin()
+        if len(parts.engine.members()) == 1:
+            raise self._triage.refusal(parts.repair.damage)
+        parts.started = True
+
+    async def _repair(self) -> None:
+        self._restart.set_result(await self.parts.repair.run())
 
     def _join_if_configured(self, parts: Assembly) -> None:
         """Ask to join, if the configuration says so. A node that has its data but no vote yet asks again, because a
@@ -220,8 +268,7 @@ class NodeRuntime:
         """Serve stale reads after a start failed for lack of space, instead of failing again and again."""
         self._logger.error("no space is left to replay the log: serving stale reads only", reason=reason)
         await self._abandon()
-        self._failure = self._cause = None
-        self._failed.clear()
+        self._forget_failure()
         self._read_only = True
         await self._start(DiskFullEngine)
 
@@ -243,7 +290,7 @@ class NodeRuntime:
         """Wait until the node is ready, has failed, or has had no leader for so long that it must be waiting for
         other members."""
         deadline = self._env.clock.monotonic() + LEADER_WAIT_S
-        while not (self.ready or self._read_only or self._failure is not None):
+        while not (self.ready or self._read_only or self.parts.repair.damage or self._failure is not None):
             if self._env.clock.monotonic() >= deadline:
                 self._logger.info("waiting", reasons=self.parts.status.reasons())
                 return
@@ -254,13 +301,26 @@ class NodeRuntime:
     async def serve_until_stopped(self, stop: asyncio.Event) -> None:
         """Serve until `stop` is set, then shut down in order. Raises NodeFailed after a fault, with nothing left
         open."""
-        waits = [asyncio.ensure_future(event.wait()) for event in (stop, self._failed)]
+        while True:
+            try:
+                await self._serve(stop)
+            except NodeFailed as error:
+                if stop.is_set() or not self._retries_after(error):
+                    raise
+            else:
+                if stop.is_set():
+                    return
+                self._restart.result()()
+            await self.start(self._on_waiting)
+
+    async def _serve(self, stop: asyncio.Event) -> None:
+        waits: list[asyncio.Future[Any]] = [asyncio.ensure_future(event.wait()) for event in (stop, self._failed)]
         try:
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([*waits, self._restart], return_when=asyncio.FIRST_COMPLETED)
         finally:
             for wait in waits:
                 wait.cancel()
-        if self._failure is None:
+        if self._failure is None and not self._triage.is_repairing:
             await self.stop()
         else:
             await self._abandon()
@@ -324,6 +384,7 @@ class NodeRuntime:
     async def _close(self, *, durable: bool) -> None:
         parts = self.parts
         await self._cancel_tasks()
+        await parts.member_service.drop_copy()
         await parts.node_machine.restored()
         await parts.committer.close(durable=durable and self._failure is None)
         parts.close_storage()
@@ -346,7 +407,8 @@ class NodeRuntime:
                 with suppress(OSError):  # on an error, an operator must move the directory away first
                     self._env.data.mark_unrestored()
                 reason += f". {RESTORE_HERE}"
-            self._failure, self._cause = reason, error
+            self._failure = reason
+            self._cause = error or (self._parts.committer.failure if self._parts else None)
             self._logger.error("the node cannot go on", reason=reason)
             self._failed.set()
 
@@ -398,8 +460,13 @@ class NodeRuntime:
             parts.quota_monitor.poll()
             parts.audit.poll()
             parts.status.tls.poll(self._logger)
-            if (incidents := inherited_pipe()) is not None:
+            if (pipe := inherited_pipe()) is not None and (incidents := [*pipe.read()]):
                 parts.status.findings.take_incidents(incidents)
+                if any(each.check in SUSPICIOUS for each in incidents):
+                    parts.scrubber.suspect()
+            parts.scrubber.poll()
+            parts.repair.poll()
+            await parts.member_service.drop_if_abandoned()
             if self._read_only and self._has_room(parts):
                 self._fatal("there is space again: starting anew to replay the log")
             if parts.maintenance_due or self._env.clock.monotonic() - maintained >= MAINTAIN_S:

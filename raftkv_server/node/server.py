@@ -25,7 +25,9 @@ from raftkv_core.errors import (
     Overloaded,
     RaftkvError,
     RequestError,
+    StorageDamaged,
     Unavailable,
+    damaged_store,
     node_stopping,
 )
 from raftkv_core.interfaces.consensus import Level, Snapshot
@@ -461,6 +463,8 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self.send(Result(call.id, value))
         except RequestError as error:
             self.send(from_error(call.id, 1, error))
+        except StorageDamaged:  # storage has reported it to the scrub
+            self.send(from_error(call.id, 1, damaged_store()))
         except RaftkvError as error:
             self.send(from_error(call.id, 1, failed(str(error))))
         except Exception as error:

@@ -30,6 +30,7 @@ from raftkv_server.fsm.sizes import largest, reported
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.times import TIMES_FORM
 from raftkv_server.node.catch_up import CatchUpMonitor
+from raftkv_server.node.damage.repair import Repair
 from raftkv_server.node.findings import Findings, summaries
 from raftkv_server.node.history_reach import HistoryReach
 from raftkv_server.node.reads.lag import LagMonitor
@@ -109,6 +110,7 @@ class NodeStatus:
     engine: Consensus
     space: SpaceMonitor
     digest_check: DigestCheck
+    repair: Repair
     capabilities: Sequence[str]
     insecure_listeners: Sequence[str]
     exposed_listeners: Sequence[Mapping[str, Any]]
@@ -143,12 +145,15 @@ class NodeStatus:
         self.findings.watch(self.space.file_findings)
         self.findings.watch(self.history.findings, self.restart_check.findings)
         self.findings.watch(self.catch_up.findings, self._copy_findings)
+        self.findings.watch(self.repair.findings, self.repair.scrubber.findings)
         self._began = time.monotonic()
         self._commit = installed_commit()
         self._python = this_python()._asdict()
 
     def reasons(self) -> list[str]:
         """Return why the node cannot serve all requests now; empty if it is ready."""
+        if self.repair.triage.is_repairing:
+            return [self.digest_check.faulty, *filter(None, [self.incoming.reason()])]
         status = self.engine.status()
         reasons = []
         if awaited := self.restart_check.waiting_for():
@@ -278,6 +283,7 @@ class NodeStatus:
             "findings": [each._asdict() for each in findings],
             "alarms": summaries(findings, "alarms"),
             "warnings": summaries(findings, "warnings"),
+            "scrub": self.repair.status(),
             "restart_check": self.restart_check.state,
             "members": msgspec.to_builtins(self.engine.member_statuses()),
             "copies": [copy for copy in (self.incoming.status(), *self.catch_up.copies) if copy],

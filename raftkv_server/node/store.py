@@ -16,10 +16,11 @@ from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.history import history_room, revision_at
 from raftkv_server.node.audit import AuditLog
+from raftkv_server.node.damage.copies import request_scrub
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.status import NodeStatus
-from raftkv_server.node.survey import ask_members
+from raftkv_server.node.survey import ask_members, ask_others
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
@@ -147,6 +148,12 @@ class LocalStore(ReadingStore):
     async def statuses(self) -> dict[str, dict[str, Any]]:
         self._status.restart_check.ask()
         return await ask_members(self._engine, self._status.config.node.id, self._status_with_usage)
+
+    async def scrub(self) -> None:
+        self._status.repair.scrubber.request()
+        members = [member.node_id for member in self._engine.members() if member.node_id != self._node_id]
+        others = await ask_others(self._engine, members)
+        await asyncio.gather(*(request_scrub(self._engine, name) for name in others if "scrub" in others[name]))
 
     async def raise_floor(self, revision: int) -> int:
         return self._watched.raise_floor(revision)

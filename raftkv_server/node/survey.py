@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -12,7 +12,7 @@ import msgspec
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Consensus
 
-__all__ = ["ask_members", "describe"]
+__all__ = ["Status", "ask_members", "ask_others", "describe"]
 
 TIMEOUT_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.05
@@ -42,8 +42,7 @@ async def ask_members(engine: Consensus, node_id: str, own: Callable[[], Awaitab
                 if member == node_id:
                     status = await own()
                 else:
-                    text = await engine.ask_description(member, deadline - now())
-                    status = msgspec.json.decode(text or b"{}", type=Status)
+                    status = await _ask_status(engine, member, deadline - now())
                 if status.get("restart_check") != "running" or now() + 2 * POLL_INTERVAL_S > deadline:
                     break
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -52,3 +51,19 @@ async def ask_members(engine: Consensus, node_id: str, own: Callable[[], Awaitab
     members = list(dict.fromkeys([node_id, *(member.node_id for member in engine.members())]))
     answers = await asyncio.gather(*map(ask, members))
     return {member: status for member, status in zip(members, answers, strict=True) if status is not None}
+
+
+async def ask_others(engine: Consensus, members: Sequence[str]) -> dict[str, Status]:
+    """Ask other members once. Returns the statuses of those that answer."""
+    found: dict[str, Status] = {}
+
+    async def ask(member: str) -> None:
+        with suppress(Unavailable):
+            found[member] = await _ask_status(engine, member, TIMEOUT_S)
+
+    await asyncio.gather(*map(ask, members))
+    return found
+
+
+async def _ask_status(engine: Consensus, member: str, timeout_s: float) -> Status:
+    return msgspec.json.decode(await engine.ask_description(member, timeout_s) or b"{}", type=Status)

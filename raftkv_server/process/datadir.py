@@ -3,12 +3,13 @@
     DATA/identity.json    cluster id, node id, engines, format version
     DATA/lock             held while a node runs; contains the pid of the holder
     DATA/faulty           the reason, if this node's data once differed from the other members'
+    DATA/damaged/         the store, while the node repairs it (`node/damage/files.py`)
     DATA/unrestored       exists until `raftkv restore` has loaded the cluster's initial data
     DATA/joining          exists while the node asks to join a cluster
     DATA/recovering       exists while `raftkv recover` changes the directory
     DATA/migrating        exists while `raftkv migrate` changes the directory; holds the target (`Migration`)
     DATA/log/  DATA/storage/  DATA/consensus/  DATA/streams/
-    DATA/run/             resolved.json, socket (path of the node socket), node.pid
+    DATA/run/             resolved.json, socket (path of the node socket), node.pid, crashes
 
 A process that only needs paths uses `Layout`. One that opens the data must hold the lock:
 
@@ -86,6 +87,7 @@ class Layout:
         self.identity_file = self.path / "identity.json"
         self.lock_file = self.path / "lock"
         self.faulty_file = self.path / "faulty"
+        self.damaged = self.path / "damaged"
         self.unrestored_file = self.path / "unrestored"
         self.joining_file = self.path / "joining"
         self.recovery_file = self.path / "recovering"
@@ -98,6 +100,7 @@ class Layout:
         self.run = self.path / "run"
         self.resolved_file = self.run / "resolved.json"
         self.socket_file = self.run / "socket"
+        self.crashes_file = self.run / "crashes"
         self.pid_file = self.run / "node.pid"
 
     def node_socket(self) -> Path:
@@ -321,7 +324,7 @@ class DataDirectory(Layout):
         return self.faulty_file.read_text(encoding="utf-8").strip() if self.faulty_file.exists() else ""
 
     def mark_faulty(self, reason: str) -> None:
-        """Store the reason durably; nothing removes it. Raises OSError."""
+        """Store the reason durably; only a repair removes it. Raises OSError."""
         write_file(self.faulty_file, f"{reason}\n".encode())
 
     def mark_unrestored(self) -> None:

@@ -41,6 +41,7 @@ READ_BYTES: Final = 1 << 20
 
 REMEDIES: Final = {
     "audit_log": "The node was down or too busy; its log has the lines that the audit log lacks",
+    "bad_reads": "The read was refused, and the node scrubs its store. Check the disk with `dmesg` and `smartctl`",
     "crashes": "It was started again. The log says why it ended; after SIGKILL, look for a lack of memory in `dmesg`",
     "errors": "That is a fault in RaftKV or a plugin. Report it with the traceback from the log",
     "log_growth": "The log grows until storage has made its entries durable. Check the space and speed of the disk",

@@ -40,6 +40,9 @@ EXIT_FAILED: Final = 1
 REFUSALS: Final = frozenset({2, 3, 6})
 """Exit statuses of a node that would fail again after a restart: configuration, data directory, state machine
 (`raftkv_core.errors`)."""
+CRASHES: Final = frozenset({-signal.SIGBUS, -signal.SIGSEGV, -signal.SIGABRT, -signal.SIGFPE})
+START_CRASHES_MAX: Final = 2
+"""A damaged store can crash a node while it starts. After this many crashes the node knows that, and says so."""
 
 
 class Phase(Enum):
@@ -116,6 +119,7 @@ class NodeSupervisor:
     _ready_pipe: int | None = field(default=None, init=False)
     _waiting_pipe: int | None = field(default=None, init=False)
     """Closing this pipe wakes the transports that were started together with the node."""
+    _start_crashes: int = field(default=0, init=False)
     _restart_delay: float = field(default=0.0, init=False)
     _wake_at: float | None = field(default=None, init=False)
     """Time of the next action in the current state: a restart, a deadline or a log line."""
@@ -146,7 +150,7 @@ class NodeSupervisor:
 
     def start(self) -> None:
         """Start everything. May be called again after everything has ended."""
-        self.state, self.exit_code = Phase.STARTING, 0
+        self.state, self.exit_code, self._start_crashes = Phase.STARTING, 0, 0
         if self._stop_if_upgraded():
             self._continue_stop()
             return
@@ -221,6 +225,10 @@ class NodeSupervisor:
                 self._fail_with(EXIT_FAILED, "node did not stop cleanly", ended=_ending(code))
         elif code in REFUSALS:
             self._fail_with(code, "node ended, and would again", ended=_ending(code))
+        elif self.state is Phase.STARTING and code in CRASHES and self._start_crashes < START_CRASHES_MAX:
+            self._start_crashes += 1
+            self.log("error", "node crashed while it started, starting it again", ended=_ending(code))
+            self._start_node()
         elif self.state is Phase.STARTING or not self.restart:
             self._fail_with(code if code > 0 else EXIT_FAILED, "node ended", ended=_ending(code))
         else:

@@ -42,13 +42,17 @@ class ReadingStore:
     def __init__(self, reading: ReadScheduler, feed: Feed, *, node_id: str, timeout_s: float) -> None:
         """`timeout_s` applies to requests without their own timeout."""
         self._reading = reading
-        reading.require_data = self._require_data
         self._node_id = node_id
         self._feed = feed
         feed.changes = partial(self.changes, is_early=True)
         self.progress = feed.progress
         self.quiet_until = feed.quiet_until
         self._timeout_s = timeout_s
+        self.forget_store()
+
+    def forget_store(self) -> None:
+        """Assume nothing about the store: the node may have replaced it, during a repair by an empty one."""
+        self._reading.require_data = self._require_data
         self._counter = RangeCounter()
 
     async def get(
@@ -280,7 +284,7 @@ class ReadingStore:
         if not (whole.standing().history_id and (status := await whole.status())["ready"]):
             raise Unavailable(
                 "this node does not have the cluster's data yet: it is starting, waits to be added, is catching up "
-                "for the first time, or has lost its disk; ask another node",
+                "for the first time, or has lost its disk or its store; ask another node",
                 code="no_data",
             )
         await whole.raise_floor(status["revision"])  # storage may not show it yet

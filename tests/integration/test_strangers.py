@@ -152,6 +152,7 @@ ROUTES = [
     ("http", "GET", "/v1/status"),
     ("http", "GET", "/v1/members"),
     ("http", "GET", "/v1/cluster"),
+    ("http", "POST", "/v1/scrub"),
     ("http", "GET", "/v1/quotas"),
     ("http", "PUT", "/v1/quotas?prefix=a"),
     ("http", "DELETE", "/v1/quotas?prefix=a"),
@@ -186,6 +187,7 @@ ROUTES = [
     ("management", "PATCH", "/v1/limits/a"),
     ("management", "GET", "/v1/can"),
     ("management", "GET", "/v1/cluster"),
+    ("management", "POST", "/v1/scrub"),
     ("management", "GET", "/status"),
 ]
 """All routes but the health checks. A test below compares the list with the served routes."""

@@ -22,6 +22,7 @@ __all__ = [
     "Newer",
     "PreVote",
     "PreVoted",
+    "Question",
     "ReadIndex",
     "Takeover",
     "Vote",
@@ -140,6 +141,13 @@ class MembersAsked(_Message, tag="members"):
     id: int
 
 
+class Question(_Message, tag="question"):
+    """A request of one node to another (`Consensus.ask_member`). Releases before 0.1.5 are never sent one."""
+
+    id: int
+    data: bytes
+
+
 class Answer(_Message, tag="answer"):
     """Answers the request with that id. `refused` says why nothing was done; `code` is the error code."""
 
@@ -166,6 +174,7 @@ Message = (
     | ReadIndex
     | Change
     | MembersAsked
+    | Question
     | Answer
 )
 DECODER: Final[msgspec.msgpack.Decoder[list[Message]]] = msgspec.msgpack.Decoder(list[Message])

@@ -12,7 +12,7 @@ from raftkv_consensus_pysyncobj.changes import ADD, REMOVE, TRANSFER, Changes
 from raftkv_consensus_pysyncobj.election import PySyncObjElection
 from raftkv_consensus_pysyncobj.forwards import forward, forwarded
 from raftkv_consensus_pysyncobj.membership import decode_members, encode_members
-from raftkv_consensus_pysyncobj.messages import Answer, Change, Forward, MembersAsked, Message, ReadIndex
+from raftkv_consensus_pysyncobj.messages import Answer, Change, Forward, MembersAsked, Message, Question, ReadIndex
 from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
@@ -150,6 +150,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             ReadIndex: lambda peer, asked: self.context.spawn(answer_read(self, peer, asked), "read for a peer"),
             Change: lambda peer, asked: self.context.spawn(self.changes.asked(peer, asked), "change for a peer"),
             MembersAsked: self.statuses.asked,
+            Question: lambda peer, asked: self.context.spawn(self._answer_member(peer, asked), "answer for a peer"),
         }
         self.log.on_synced = self._synced
         self.wire.on_connected = self._connected
@@ -408,6 +409,16 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     async def ask_description(self, node_id: str, timeout_s: float) -> bytes:
         return await self.statuses.description_of(node_id, timeout_s)
+
+    async def ask_member(self, node_id: str, request: bytes, timeout_s: float) -> bytes:
+        answer = await self.ask(node_id, lambda number: Question(number, request), self.deadline(timeout_s))
+        if answer is None:
+            raise Unavailable(f"{node_id} did not answer; retry")
+        return answer.data
+
+    async def _answer_member(self, peer: str, question: Question) -> None:
+        if self.context.answer_member is not None:
+            self.send(peer, Answer(question.id, 0, 0, "", "", await self.context.answer_member(question.data)))
 
     async def try_connections(self, context: ConsensusContext, settings: PySyncObjSettings) -> Mapping[str, str]:
         configured = {member.node_id: [member.address] for member in context.members}

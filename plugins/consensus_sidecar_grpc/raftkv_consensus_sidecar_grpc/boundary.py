@@ -145,8 +145,10 @@ class Boundary(StateMachineServicer):
     async def Restore(self, requests: AsyncIterator[pb.RestoreRequest], context: Context) -> pb.NodeState:
         return await self._serve(context, lambda machine: self._restore(machine, requests))
 
-    async def Describe(self, _request: pb.DescribeRequest, context: Context) -> pb.Description:
+    async def Describe(self, request: pb.DescribeRequest, context: Context) -> pb.Description:
         await self._begin(context)
+        if request.question and self._context.answer_member is not None:
+            return pb.Description(data=await self._context.answer_member(request.question))
         return pb.Description(data=self._context.describe())
 
     async def Apply(self, command: pb.Command, context: Context) -> pb.ApplyResponse:

@@ -154,6 +154,7 @@ class SidecarConsensus(Consensus):
             first_index=hello.first.index or hello.last.index + 1,
             last=position_of(hello.last),
             read=read,
+            base=position_of(hello.base),
             may_lag=True,  # the sidecar knows whether a snapshot was under way, and checks the log's end
         )
 
@@ -341,10 +342,13 @@ class SidecarConsensus(Consensus):
         return self._with_configured_addresses([member_status(status) for status in answer.members])
 
     async def ask_description(self, node_id: str, timeout_s: float) -> bytes:
+        return await self.ask_member(node_id, b"", timeout_s)
+
+    async def ask_member(self, node_id: str, request: bytes, timeout_s: float) -> bytes:
         session = self._serving()
-        request = pb.DescribeMemberRequest(node_id=node_id, timeout_ms=timeout_ms(timeout_s))
+        asked = pb.DescribeMemberRequest(node_id=node_id, timeout_ms=timeout_ms(timeout_s), question=request)
         try:
-            answer: pb.Description = await session.ask(session.stub.DescribeMember, request, timeout_s)
+            answer: pb.Description = await session.ask(session.stub.DescribeMember, asked, timeout_s)
         except CallFailed as error:
             raise Unavailable(f"{error}; retry") from error
         return bytes(answer.data)

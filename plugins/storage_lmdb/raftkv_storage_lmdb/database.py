@@ -20,7 +20,14 @@ import lmdb
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.storage import TABLES
-from raftkv_storage_lmdb.environment import DATA_NAME, can_map, open_environment, storage_errors, to_storage_error
+from raftkv_storage_lmdb.environment import (
+    DATA_NAME,
+    can_map,
+    fill_up_file,
+    open_environment,
+    storage_errors,
+    to_storage_error,
+)
 from raftkv_storage_lmdb.heads import IS_SUPPORTED, Heads
 from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_storage_lmdb.read_ahead import ReadAhead
@@ -61,7 +68,9 @@ class Database:
         self._map_fixed = False
         self._env = open_environment(folder, settings, readonly=readonly)
         try:
-            with storage_errors(f"opening the tables in {folder}"):
+            with storage_errors(f"opening the tables in {folder / DATA_NAME}"):
+                if not readonly:
+                    fill_up_file(self._env, folder)
                 self._tables = {name: self._env.open_db(name.encode(), create=create) for name in TABLES}
                 self._file = os.open(folder / DATA_NAME, os.O_RDONLY)
         except StorageError:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import mmap
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,13 +22,32 @@ from raftkv_core.generations import os_errors
 from raftkv_core.interfaces.storage import TABLES
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
-__all__ = ["DATA_NAME", "LOCK_NAME", "can_map", "open_environment", "storage_errors", "to_storage_error"]
+__all__ = [
+    "DATA_NAME",
+    "LOCK_NAME",
+    "can_map",
+    "fill_up_file",
+    "open_environment",
+    "storage_errors",
+    "to_storage_error",
+]
 
 DATA_NAME: Final = "data.mdb"
 LOCK_NAME: Final = "lock.mdb"
 
 _LIB_VERSIONS: Final = {"0.9": 0, "1.0": 1}
-_DAMAGED: Final = (lmdb.InvalidError, lmdb.VersionMismatchError, lmdb.CorruptedError, lmdb.PageNotFoundError)
+_DAMAGED: Final = (
+    lmdb.InvalidError,
+    lmdb.VersionMismatchError,
+    lmdb.CorruptedError,
+    lmdb.PageNotFoundError,
+    lmdb.NotFoundError,
+    lmdb.IncompatibleError,
+    lmdb.CursorFullError,
+    lmdb.PageFullError,
+    lmdb.BadTxnError,
+)
+"""A table is only missing or of another kind in a damaged file, and a transaction only bad after such an error."""
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 _TOO_LARGE_FOR_THE_SYSTEM: Final = (errno.ENOMEM, errno.EOVERFLOW, errno.EFBIG)
 
@@ -53,6 +73,13 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
             if error.code not in _TOO_LARGE_FOR_THE_SYSTEM or map_size // 2 < _file_bytes(folder) + (1 << 20):
                 raise to_storage_error(error, f"opening {folder}") from error
         map_size //= 2
+
+
+def fill_up_file(env: lmdb.Environment, folder: Path) -> None:
+    """Extend a data file that ends before its last page, so that reading a page which was cut off is an error and
+    not SIGBUS. A short file alone proves no damage: LMDB need not write pages that are free."""
+    if (size := (env.info()["last_pgno"] + 1) * env.stat()["psize"]) > _file_bytes(folder):
+        os.truncate(folder / DATA_NAME, size)
 
 
 def can_map(size: int) -> bool:

@@ -50,11 +50,13 @@ def _administer(path: Path, call: Callable[[Administration], Awaitable[dict[str,
     return _run_locally(path, lambda store: call(Administration(store)))
 
 
-def _survey(path: Path) -> tuple[str, dict[str, Any], list[Any]]:
-    """Return the local node's id, all statuses, and the members."""
+def _survey(path: Path, *, scrub: bool = False) -> tuple[str, dict[str, Any], list[Any]]:
+    """Return the local node's id, all statuses, and the members. With `scrub`, begin a scrub first."""
     import msgspec  # noqa: PLC0415 - slow to import
 
     async def ask(store: Store) -> tuple[str, dict[str, Any], list[Any]]:
+        if scrub:
+            await store.scrub()
         statuses = await store.statuses()
         return next(iter(statuses)), statuses, msgspec.to_builtins(list(await store.members()))
 

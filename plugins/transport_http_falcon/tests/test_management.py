@@ -137,7 +137,14 @@ def test_the_listeners_do_not_mix(served: Any) -> None:
     """The management port serves no data, and the clients' port accepts no changes of members."""
     for route in ROUTES:
         other = served if route.listener == "management" else served.management
-        if route.path not in ("/health", "/v1/members", "/v1/cluster", "/v1/limits/{caller}", "/openapi.json"):
+        if route.path not in (
+            "/health",
+            "/v1/members",
+            "/v1/cluster",
+            "/v1/scrub",
+            "/v1/limits/{caller}",
+            "/openapi.json",
+        ):
             path = route.path.replace("{key}", "a")
             answer = other.request(next(iter(route.methods)), path)
             assert answer.status == 404, route

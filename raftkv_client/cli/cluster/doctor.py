@@ -6,7 +6,7 @@ import json
 import time
 from collections.abc import Callable
 from itertools import groupby
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -22,9 +22,15 @@ _INDENT: Final = 10
 _PATIENCE_S: Final = 60.0
 """For members that are checking their files, which takes a second on an idle machine."""
 
+Scrub = Annotated[
+    bool, typer.Option("--scrub", help="First have every member check its whole store, and wait for that.")
+]
+
 
 @client_command
-def doctor(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
+def doctor(
+    connect: Connect, context: typer.Context, *, config: Config = None, scrub: Scrub = False, as_json: Json = False
+) -> None:
     """Check every member, and say what to do about each finding.
 
     Each member checks whether it could start from its present files, and connect to
@@ -32,7 +38,18 @@ def doctor(connect: Connect, context: typer.Context, *, config: Config = None, a
     listeners, releases and each URL. Exits with 0 if nothing needs action, and with 1
     if something does or could not be checked. All checks need an admin's token.
     """
-    survey, more = _finished(lambda: (ask_locally(context, config), []) if config else ask_every_url(connect))
+
+    def ask() -> tuple[Survey, list[Finding]]:
+        return (ask_locally(context, config), []) if config else ask_every_url(connect)
+
+    if scrub:
+        if config:
+            ask_locally(context, config, scrub=True)
+        else:
+            with connect() as db:
+                db.ask("POST", "/v1/scrub", read=lambda _answer: None)
+        _wait_for_scrubs(lambda: ask()[0])
+    survey, more = _finished(ask)
     found = report(survey, more, needs_all=True)
     if as_json:
         typer.echo(json.dumps(found, indent=2))
@@ -41,6 +58,22 @@ def doctor(connect: Connect, context: typer.Context, *, config: Config = None, a
         typer.echo(printable(_verdict(found)))
     if found["state"] != "ok":
         raise typer.Exit(1)
+
+
+def _wait_for_scrubs(ask: Callable[[], Survey]) -> None:
+    """Wait without a limit: a scrub takes as long as the store is large."""
+    said: list[str] = []
+    while True:
+        states = {name: status.get("scrub", {}).get("state") for name, status in ask().statuses.items()}
+        running = sorted(name for name, state in states.items() if state == "running")
+        if not running:
+            break
+        if running != said:
+            typer.echo(printable(f"scrubbing: {', '.join(running)}"), err=True)
+            said = running
+        time.sleep(0.5)
+    if older := sorted(name for name, state in states.items() if state is None):
+        typer.echo(printable(f"not scrubbed, as that needs release 0.1.5: {', '.join(older)}"), err=True)
 
 
 def _finished(ask: Callable[[], tuple[Survey, list[Finding]]]) -> tuple[Survey, list[Finding]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Mapping
 from typing import Annotated, Any, Final
 
@@ -72,9 +73,19 @@ def _facts(own: Mapping[str, Any]) -> list[tuple[str, str]]:
     ]
     if "format" in own:
         facts.append(("format", str(own["format"])))
+    if scrub := own.get("scrub"):
+        facts.append(("scrub", _describe_scrub(scrub)))
     if python := own.get("python"):  # missing from nodes of the first release
         facts.append(("python", f"{python['version']}, {'' if python['optimised'] else 'un'}optimised build"))
     return facts
+
+
+def _describe_scrub(scrub: Mapping[str, Any]) -> str:
+    last = "none has ended yet"
+    if scrub["ended_s"] is not None:
+        ended = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(scrub["ended_s"]))
+        last = f"ended {ended}, found {'damage' if scrub['damage'] else 'no damage'}"
+    return f"{last}; one is running" if scrub["state"] == "running" else last
 
 
 def _backups(backups: Mapping[str, Any] | None) -> list[tuple[str, str]]:

@@ -19,7 +19,7 @@ from raftkv_client.health import Finding, Survey
 
 __all__ = ["ask_every_url", "ask_locally", "ask_node", "suggesting_config"]
 
-Local = Callable[[Path], tuple[str, dict[str, Any], list[Any]]]
+Local = Callable[..., tuple[str, dict[str, Any], list[Any]]]
 """Returns the first fields of a `Survey` from the node with this configuration. Only the server can do that, so it
 passes this function as the object of the command's context."""
 
@@ -27,11 +27,11 @@ NO_LEADER: Final = "names_unconfirmed"
 """The code with which a node without a leader refuses tokens."""
 
 
-def ask_locally(context: typer.Context, config: Path) -> Survey:
+def ask_locally(context: typer.Context, config: Path, **options: bool) -> Survey:
     """Ask the node on this machine through its socket. Raises Unavailable if it does not run."""
     if context.obj is None:
         raise InvalidRequest("--config needs the server, 0.1.3 or newer, on the node's machine; use --url here")
-    return Survey(*cast(Local, context.obj)(config))
+    return Survey(*cast(Local, context.obj)(config, **options))
 
 
 @contextmanager

@@ -6,6 +6,7 @@ from raftkv_client.cli.asking import MOVED_URL, TIMEOUT_S, Connect, Json, Timeou
 from raftkv_client.cli.difference import Yes, confirm
 from raftkv_client.cli.printing import print_result
 from raftkv_client.errors import ClientError
+from raftkv_client.health.cluster_checks import NEWEST_FORMAT
 
 __all__ = ["finish_upgrade"]
 
@@ -21,10 +22,10 @@ def finish_upgrade(
     """
     with connect(timeout=timeout, example=f"raftkv finish-upgrade --url {MOVED_URL}") as db:
         confirm("Afterwards you cannot go back to an older release. Finish the upgrade?", yes=yes)
-        is_finished = db.ask("POST", "/v1/upgrade", read=lambda answer: "raftkv-format" in answer.headers)
-    if not is_finished:
+        form = db.ask("POST", "/v1/upgrade", read=lambda answer: int(answer.headers.get("raftkv-format", 5)))
+    if form < NEWEST_FORMAT:
         raise ClientError(
-            "the node that answered runs release 0.1.3, so the store has only format 5; upgrade and restart every "
-            "node, then run this again"
+            f"the node that answered runs an older release, so the store has only format {form}; upgrade and restart "
+            "every node, then run this again"
         )
     print_result({"finished": True}, "the store has the newest format", as_json=as_json)

@@ -31,7 +31,7 @@ from raftkv_server.cli.offline.parts import OfflineParts, begin_engine, change_s
 from raftkv_server.cli.terminal import progress
 from raftkv_server.fsm.snapshots.epochs import continue_after_seal
 from raftkv_server.fsm.storage.meta import read_meta
-from raftkv_server.fsm.storage.recount import find_miscounts
+from raftkv_server.fsm.storage.scrub import find_damage
 from raftkv_server.node.assembly import NodeEnvironment
 from raftkv_server.process.datadir import DataDirectory, Layout, Migration, read_identity, read_migration
 
@@ -119,10 +119,10 @@ async def _inspect(config: Config, registry: Registry, data: DataDirectory, logg
         if not machine.is_sealed:
             return None
         with opened.parts.storage.read() as txn:
-            wrong = list(find_miscounts(txn))
+            wrong = find_damage(txn)
         if wrong:
             raise DataDirectoryError(
-                f"the engine cannot be changed here: the store contradicts itself ({'; '.join(wrong)}); {_REPLACE}"
+                f"the engine cannot be changed here: the store contradicts itself ({wrong}); {_REPLACE}"
             )
         members = await opened.parts.engine.surviving_members(machine.engine_state)
         if opened.failure:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from raftkv_core.config import Config
-from raftkv_core.errors import DataDirectoryError, StorageFull, StreamInvalid
+from raftkv_core.errors import DataDirectoryError, StorageDamaged, StorageFull, StreamInvalid
 from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.interfaces.storage import Restore, WriteTransaction
@@ -76,7 +76,7 @@ def _copy(
         install(source.chunks(), copy, progress)
     except StorageFull as error:
         raise DataDirectoryError(f"{data.storage} has no room for a copy of the store; {remedy}") from error
-    except StreamInvalid as error:
+    except (StorageDamaged, StreamInvalid) as error:
         raise DataDirectoryError(f"the store in {data.storage} is damaged ({error}); replace this node") from error
 
 

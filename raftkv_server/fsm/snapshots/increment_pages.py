@@ -7,13 +7,14 @@ the state of its view, and the increment may be cut there.
 
 from __future__ import annotations
 
+from collections import deque
 from itertools import islice
 from typing import Final
 
 import msgspec
 
 from raftkv_core.commands.records import CHANGE_HEAD, CHANGE_KEY, KEY_PREFIX, change_key, changed_key
-from raftkv_core.errors import Unavailable
+from raftkv_core.errors import StorageDamaged, Unavailable
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
 from raftkv_server.fsm.snapshots.increments import End, Rows, TableRow, encode_frame
@@ -110,8 +111,11 @@ def _add_keys(txn: ReadTransaction, cursor: bytes, rows: Rows) -> bytes | None:
         found = txn.get_many("kv", keys[first : first + ROWS_AT_ONCE])
         rows.records.update(found)
         size += sum(map(len, found.values()))
+    deque(txn.scan("changes", cursor, rest), maxlen=0)  # verifies the checksums, which `scan_heads` does not
     if len(rows.records) < len(keys):
         rows.deleted = [key for key in keys if key not in rows.records]
+        if len(txn.get_many("tombstones", rows.deleted)) < len(rows.deleted):
+            raise StorageDamaged("the store contradicts itself: a key is missing that was not deleted")
     leased = {key: lease for key, record in rows.records.items() if (lease := record[LEASE_OF_RECORD]) != NO_LEASE}
     leases = txn.get_many("lease", [*set(leased.values())])
     rows.own_leases = {key: leases[lease] for key, lease in leased.items() if is_own(leases[lease])}

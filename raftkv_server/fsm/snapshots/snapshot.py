@@ -19,6 +19,7 @@ any length.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from struct import Struct
 from struct import error as StructError
 from typing import Final, NamedTuple
@@ -36,7 +37,7 @@ from raftkv_core.commands.records import (
     encode_pointer,
     table_key,
 )
-from raftkv_core.errors import StorageError, StreamInvalid
+from raftkv_core.errors import StorageDamaged, StorageError, StreamInvalid
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, WriteTransaction
 from raftkv_core.limits import FORMAT, IDEMPOTENCY_KEY_BYTES_MAX, LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_core.values import Position
@@ -45,6 +46,7 @@ from raftkv_server.fsm.sizes import ALL_SIZES, check_held, largest
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import TIMES_START, Meta, read_meta
 from raftkv_server.fsm.storage.recount import Recount
+from raftkv_server.fsm.storage.scrub import UNREADABLE
 from raftkv_server.fsm.users import SCOPE_BYTES_MAX
 
 __all__ = [
@@ -103,25 +105,48 @@ class SnapshotSource:
         )
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the snapshot in chunks of about 256 KiB. A row is never split."""
-        checksum = xxhash.xxh3_64()
+        """Yield the snapshot in chunks of about 256 KiB. A row is never split. Raises StorageDamaged, in place of the
+        last chunk at the latest, if the receiver would refuse it."""
+        checksum, recount = xxhash.xxh3_64(), Recount()
         piece = [encode_header(self._meta, self.length_bytes)]
-        size = HEAD.size
+        size, sent_bytes = HEAD.size, 0
         pack = ROW.pack
         for number, table in enumerate(TABLES):
             start = change_key(self._meta.state.compacted + 1, 0) if table == "changes" else b""
-            for key, row in self._txn.scan(table, start):
-                key_length, row_length = len(key), len(row)
+            rows: _Rows = []
+            last_key = b""
+            for pair in self._txn.scan(table, start):
+                key, row = pair
+                if key <= last_key:
+                    raise StorageDamaged(f"the keys of table {table} are out of order")
+                rows.append(pair)
+                last_key, key_length, row_length = key, len(key), len(row)
                 piece += pack(number, key_length, row_length), key, row
                 size += ROW_OVERHEAD + key_length + row_length
                 if size >= CHUNK_BYTES:
+                    self._check(table, rows, recount)
                     chunk = b"".join(piece)
                     checksum.update(chunk)
                     yield chunk
-                    piece, size = [], 0
+                    piece, rows, size, sent_bytes = [], [], 0, sent_bytes + size
+            self._check(table, rows, recount)
+        if difference := next(recount.differences(self._meta.state), None):
+            raise StorageDamaged(f"the store is damaged: {difference}")
+        if sent_bytes + size + END.size != self.length_bytes:
+            raise StorageDamaged("the store is damaged: its history does not have the length that its state says")
         chunk = b"".join(piece)
         checksum.update(chunk)
         yield chunk + END.pack(END_MARK, checksum.intdigest())
+
+    def _check(self, table: str, rows: _Rows, recount: Recount) -> None:
+        if table != "changes":
+            recount.add(table, rows)
+            return
+        key_lengths = range(1, largest(self._meta.state.sizes)["key_bytes"] + 1)
+        with suppress(*UNREADABLE):
+            if all(len(at) == CHANGE_KEY.size and len(decode_change(row).key) in key_lengths for at, row in rows):
+                return
+        raise StorageDamaged("the store is damaged: a change cannot be decoded")
 
 
 def encode_header(meta: Meta, length_bytes: int) -> bytes:

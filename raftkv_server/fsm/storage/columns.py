@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import Final, overload
 
 from raftkv_core.commands.records import HAS_ATTRIBUTES, KEY_LENGTH, RECORD_HEAD, check_head
-from raftkv_core.errors import StorageError
+from raftkv_core.errors import StorageDamaged
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Record
 
@@ -43,7 +43,7 @@ class Columns(Sequence[_Row]):
 
     @classmethod
     def from_stored(cls, rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: int) -> Columns:
-        """Decode rows of the table `kv`, up to the one that uses up `bytes_left`. Raises StorageError."""
+        """Decode rows of the table `kv`, up to the one that uses up `bytes_left`. Raises StorageDamaged."""
         keys, heads, values = [], bytearray(), []
         plain, attributes = RECORD_HEAD.size, RECORD_HEAD.size + KEY_LENGTH.size
         for tkey, row in rows:
@@ -77,7 +77,7 @@ class Columns(Sequence[_Row]):
 
 def _decode_heads(heads: bytearray, count: int) -> list[array[int]]:
     if len(heads) != count * _HEAD_BYTES:
-        raise StorageError("the store is damaged: a record is too short; replace this node")
+        raise StorageDamaged("the store is damaged: a record is too short")
     forms, flags = heads[::_HEAD_BYTES], heads[1::_HEAD_BYTES]
     if forms.count(FORMAT) != count or flags.count(0) + flags.count(HAS_ATTRIBUTES) != count:
         for form, flag in zip(forms, flags, strict=True):

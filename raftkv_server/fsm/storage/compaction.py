@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final
 
 from raftkv_core.commands.records import (
@@ -25,6 +26,7 @@ from raftkv_core.commands.records import (
     encode_change,
     table_key,
 )
+from raftkv_core.errors import StorageDamaged
 from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
 from raftkv_server.fsm.storage.meta import State
@@ -53,7 +55,8 @@ def total_before(get: Get, state: State, revision: int) -> int:
     if revision > state.revision:
         return state.history_total
     row = get("changes", change_key(revision, 0))
-    assert row is not None, f"change {revision} is above the compacted revision and missing"
+    if row is None:
+        raise StorageDamaged(f"the store contradicts itself: change {revision}.0 is missing")
     return decode_change(row).total_before
 
 
@@ -118,7 +121,8 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
     If an older release removed the first change of `compacted`, the others are of no use and are removed too."""
     has_first = txn.get("changes", change_key(compacted, 0)) is not None
     kept = change_key(compacted if has_first else compacted + 1, 0)
-    rows = _heads(txn.scan("changes", b"", kept, limit=rows_max))
+    # `scan_heads` verifies no checksums: a bad row that is dropped anyway must not stop the commit.
+    rows = _heads(islice(txn.scan_heads("changes", b"", kept, _HEAD_BYTES), rows_max))
     if has_first and len(rows) < rows_max:
         first = change_key(compacted, _count_stubs(txn, compacted))
         rows += _heads(txn.scan("changes", first, change_key(compacted + 1, 0), limit=rows_max - len(rows)))

@@ -15,7 +15,7 @@ from raftkv_core.commands.records import (
     decode_record,
     table_key,
 )
-from raftkv_core.errors import Compacted, Refused, StorageError
+from raftkv_core.errors import Compacted, Refused, StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.values import History, Version
 from raftkv_server.fsm.sizes import cannot_exist
@@ -80,7 +80,7 @@ def _walk_back(
     while at[0] > compacted:
         encoded = txn.get("changes", change_key(*at))
         if encoded is None:
-            raise StorageError(f"the store contradicts itself: change {at[0]}.{at[1]} is missing")
+            raise StorageDamaged(f"the store contradicts itself: change {at[0]}.{at[1]} is missing")
         change = decode_change(encoded)
         yield at[0], row, change.writer
         row, at = change.preimage, change.prev

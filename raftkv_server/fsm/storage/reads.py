@@ -31,7 +31,7 @@ from raftkv_core.commands.records import (
     decode_record,
     table_key,
 )
-from raftkv_core.errors import Compacted, InvalidRequest, StorageError
+from raftkv_core.errors import Compacted, InvalidRequest, StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import COMMAND_KEYS_MAX, FORMAT, KEY_BYTES_MAX
 from raftkv_core.values import Change, ChangesPage, Lease, Record, new
@@ -42,7 +42,16 @@ from raftkv_server.fsm.storage.compaction import Get
 from raftkv_server.fsm.storage.counts import RangeCounter, keys_added
 from raftkv_server.fsm.storage.meta import State, read_meta, read_state
 
-__all__ = ["change_of", "changes", "get", "has_few_changes", "leases", "newest_rows", "range_rows"]
+__all__ = [
+    "change_of",
+    "change_that_made",
+    "changes",
+    "get",
+    "has_few_changes",
+    "leases",
+    "newest_rows",
+    "range_rows",
+]
 
 _EXAMINED_MAX: Final = 1_000
 """Limit on changes examined for one page, unless `limit` is higher."""
@@ -230,7 +239,7 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
             continue
         tkey = table_key(change.key)
         made = _row_at(txn, tkey, txn.get("kv", tkey), compacted, compacted)
-        if made is not None and _change_that_made(made) == (compacted, sub):
+        if made is not None and change_that_made(made) == (compacted, sub):
             found.append(Change(compacted, sub, change.key, decode_record(made), None))
     return found
 
@@ -248,10 +257,10 @@ def _record_made(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
     if (follower := get_row("next", change_key(revision, sub))) is not None:
         following = get_row("changes", change_key(*decode_pointer(follower)))
         row = None if following is None else decode_change(following).preimage
-    elif (row := get_row("kv", table_key(key))) is None or _change_that_made(row) != (revision, sub):
+    elif (row := get_row("kv", table_key(key))) is None or change_that_made(row) != (revision, sub):
         row = _replaced_later(get_row, key, revision, sub)
-    if row is None or _change_that_made(row) != (revision, sub):
-        raise StorageError(f"the store contradicts itself: the record of change {revision}.{sub} is missing")
+    if row is None or change_that_made(row) != (revision, sub):
+        raise StorageDamaged(f"the store contradicts itself: the record of change {revision}.{sub} is missing")
     return decode_record(row)
 
 
@@ -268,7 +277,7 @@ def _replaced_later(get_row: Get, key: bytes, revision: int, sub: int) -> bytes 
             return decode_change(row).preimage
 
 
-def _change_that_made(row: bytes) -> tuple[int, int]:
+def change_that_made(row: bytes) -> tuple[int, int]:
     """Return the revision of an encoded record, and its number within that revision."""
     head = RECORD_HEAD.unpack_from(row)
     return head[3], head[6]
@@ -296,14 +305,14 @@ def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: i
     """Return the row of a key at `revision`. `newest` is its current row, or None if it has none."""
     row = newest
     if row is not None:
-        at = _change_that_made(row)
+        at = change_that_made(row)
     else:
         tombstone = txn.get("tombstones", tkey)
         at = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
     while at[0] > revision and at[0] > compacted:
         change_row = txn.get("changes", change_key(*at))
         if change_row is None:
-            raise StorageError(f"the store contradicts itself: change {at[0]}.{at[1]} is missing")
+            raise StorageDamaged(f"the store contradicts itself: change {at[0]}.{at[1]} is missing")
         change = decode_change(change_row)
         row = change.preimage
         at = change.prev

@@ -56,6 +56,7 @@ def describe_log(log: Log) -> SurvivingLog:
         read=read,
         history_id=log.history_id,
         may_lag=True,
+        base=log.base,
     )
 
 

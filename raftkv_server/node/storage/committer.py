@@ -80,8 +80,6 @@ class Committer:
         self._exclusive = asyncio.Lock()
         self._halted = ""
         """Why commits have ended; "" while they go on."""
-        self.full = False
-        """A commit failed because the disk was full."""
         self._start_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._visible_waiters: list[tuple[int, asyncio.Future[None]]] = []
@@ -107,10 +105,19 @@ class Committer:
         """Called after `visible` has moved."""
         self.on_durable: Callable[[Position], None] = lambda _durable: None
         """Called after `durable` has moved."""
+        self.before_commit: Callable[[Layer], None] | None = None
+        """Called in the writer thread, once for each layer."""
+        self.failure: BaseException | None = None
+        """The error of the commit that failed."""
         self._commits = 0
         self._syncs = 0
         self._commit_s_total = 0.0
         self._commit_s_max = 0.0
+
+    @property
+    def full(self) -> bool:
+        """Whether a commit failed because the disk was full."""
+        return isinstance(self.failure, StorageFull)
 
     def metrics(self) -> dict[str, int | float]:
         """Return counters since the start."""
@@ -248,7 +255,7 @@ class Committer:
 
         def done(finished: asyncio.Future[None]) -> None:
             if (error := finished.exception()) is not None:
-                self.full = isinstance(error, StorageFull)
+                self.failure = error
                 self._fail(self._blame.reason(error, "sync" if layer is None else "commit"))
                 return
             self._count(time.monotonic() - began, sync)
@@ -266,6 +273,8 @@ class Committer:
 
     def _write(self, layer: Layer, sync: bool) -> None:
         """Write the commit. On a full disk, release the reserve and retry: the writes are already acknowledged."""
+        if (before_commit := self.before_commit) is not None:
+            before_commit(layer)
         try:
             self._machine.write_commit(layer, sync=sync)
         except StorageFull:
@@ -355,6 +364,14 @@ class Committer:
             return
         if (wanted or self._snapshot_file.due(self._log_bytes)) and self._machine.durable < self._machine.visible:
             self._snapshot_task = self._loop.create_task(self._write_snapshot(self._snapshot_file))
+
+    async def rewrite_snapshot_file(self) -> None:
+        """Write the snapshot file now, even if nothing has changed."""
+        assert self._snapshot_file is not None
+        async with self._exclusive:
+            task = self._snapshot_task or self._loop.create_task(self._write_snapshot(self._snapshot_file))
+            self._snapshot_task = task
+        await asyncio.wait([task])
 
     async def _write_snapshot(self, snapshot_file: SnapshotFile) -> None:
         bytes_before = self._log_bytes

@@ -4,9 +4,9 @@ The state machine computes digests after every 1,024th index. A member proposes 
 When a check is applied, every member compares the digests it has for that index. All members applied the same
 entries, so a difference means damaged data or a bug:
 
-- A node that differs from a majority of the members marks itself faulty. The mark is permanent: it is kept in the
+- A node that differs from a majority of the members marks itself faulty. The mark is kept in the
   data directory. A faulty node is not ready, refuses writes and all reads except stale ones, and never leads. Its
-  data is left unchanged for inspection. It still votes and keeps its log, which is sound.
+  data is left unchanged, unless its scrub finds damage. It still votes and keeps its log, which is sound.
 - All other members raise an alarm until all members agree again. Without a majority, every member does.
 """
 
@@ -69,6 +69,9 @@ class DigestCheck:
         self._proposed_index = 0
         self._is_proposing = False
         self._reports: OrderedDict[int, dict[str, Digests]] = OrderedDict()
+        self.was_repaired = False
+        """Whether the log may hold checks of a store that this node no longer has."""
+        self._differs = faulty
         self.faulty = faulty
         """Why this node is faulty; "" if it is not."""
         self.agreed_index = 0
@@ -80,6 +83,10 @@ class DigestCheck:
         if self.faulty:
             self._logger.error("this node is faulty", reason=self.faulty)
             self._on_faulty(self.faulty)
+
+    def set_damaged(self, reason: str) -> None:
+        """Make the node faulty because of damage, until it is called with ""."""
+        self.faulty = reason or self._differs
 
     def refuse(self) -> None:
         """Raise Unavailable if this node is faulty, because its answers may be wrong."""
@@ -138,6 +145,9 @@ class DigestCheck:
         self._propose(commands.check(self._node_id, index, digests), TIMEOUT_S).add_done_callback(ended)
 
     def _note_check(self, check: Check) -> None:
+        is_own = check.node_id == self._node_id
+        if is_own and self.was_repaired and self._machine.digests().get(check.index) != check.digests:
+            return
         reports = self._reports.setdefault(check.index, {})
         reports[check.node_id] = check.digests
         while len(self._reports) > INDEXES_KEPT:
@@ -166,11 +176,11 @@ class DigestCheck:
                 member: [f"{digest:016x}" for digest in digests] for member, digests in sorted(reported.items())
             },
         )
-        if majority and self._node_id in differing and not self.faulty:
+        if majority and self._node_id in differing and not self._differs:
             self._become_faulty(index)
 
     def _become_faulty(self, index: int) -> None:
-        self.faulty = (
+        self.faulty = self._differs = (
             f"the data of this node ({self._node_id}) differs from that of a majority of the members at index {index}"
         )
         try:

@@ -82,7 +82,7 @@ class IncomingCopy:
                 break
         self._done_bytes, self._total_bytes = 0, read_header(head).length_bytes
         floor_bytes, began_bytes = self._floor_bytes(), self._used()
-        if (lacking := floor_bytes + _needed_bytes(self._total_bytes) + self._extra_bytes - self._free()) > 0:
+        if (lacking := self.lacking_bytes(self._total_bytes)) > 0:
             raise self._refuse(lacking)
         self._lacking_bytes = 0
         self._samples.append((self._now(), 0))
@@ -113,6 +113,10 @@ class IncomingCopy:
     def _is_failing(self) -> bool:
         """Whether the last failure still counts: it does for as long as the next copy takes."""
         return bool(self._samples) or self._now() < self._failed_at + REFUSAL_S
+
+    def lacking_bytes(self, length_bytes: int) -> int:
+        """Return how much more room a copy of this length needs; 0 or less if it fits."""
+        return self._floor_bytes() + _needed_bytes(length_bytes) + self._extra_bytes - self._free()
 
     def _floor_bytes(self) -> int:
         """Return the space that a copy must leave. A member that is low already may take one that fits well: the

@@ -22,23 +22,24 @@ from raftkv_core.interfaces.storage import Storage
 from raftkv_core.registry import Registry
 from raftkv_server._util.paced_writer import PacedWriter
 from raftkv_server.fsm.sizes import held_by
-from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
+from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install, read_rows
+from raftkv_server.fsm.storage.checksums import CheckedStorage
 from raftkv_server.node.faults import Blame
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.wal.segments import is_full
 
-__all__ = ["SnapshotFile", "chunks_of", "make_storage"]
+__all__ = ["FILE_NAME", "SnapshotFile", "chunks_of", "make_storage"]
 
 EVERY_LOG_BYTES: Final = 64 << 20
 FREED_BYTES_MIN: Final = 16 << 20
 """Space that writing the file must free while space is low: the log and the old file, less the new file."""
-_NAME: Final = "state.stream"
+FILE_NAME: Final = "state.stream"
 _READ_BYTES: Final = 1 << 20
 
 
 def make_storage(
     config: Config, registry: Registry, data: DataDirectory, logger: Any = None
-) -> tuple[Storage, SnapshotFile | None]:
+) -> tuple[CheckedStorage, SnapshotFile | None]:
     """Open the configured storage. A storage that is not `durable` comes with a snapshot file, which is not loaded
     yet.
 
@@ -49,7 +50,7 @@ def make_storage(
     durable = "durable" in plugin.capabilities(settings)
     make = registry.load(plugin)
     with Blame.of(plugin, registry, logger).refusing("__init__", sure=True):
-        storage: Storage = make(data.storage, settings)
+        storage = CheckedStorage(make(data.storage, settings))
     return storage, None if durable else SnapshotFile(data.streams, storage)
 
 
@@ -60,7 +61,7 @@ class SnapshotFile:
     """Space is low: write the file as soon as that frees enough."""
 
     def __init__(self, directory: Path, storage: Storage) -> None:
-        self._path = directory / _NAME
+        self._path = directory / FILE_NAME
         self._storage = storage
         self._length_bytes = 0
 
@@ -75,12 +76,15 @@ class SnapshotFile:
             meta = install(chunks_of(self._path), restore, held_sizes=held_by(self._storage))
         except StreamInvalid as error:
             restore.discard()
-            raise StorageDamaged(
-                f"{self._path}: {error}; replace this node, or restore its data directory from a backup"
-            ) from error
+            raise StorageDamaged(f"{self._path}: {error}") from error
         restore.activate()
         self._length_bytes = self._path.stat().st_size
         return meta.state.position
+
+    def verify(self) -> Iterator[bool]:
+        """Read the file, if there is one, and yield True after each part. Blocks. Raises StreamInvalid or OSError."""
+        if self._length_bytes:
+            yield from (True for _rows in read_rows(chunks_of(self._path)))
 
     def due(self, log_bytes: int) -> bool:
         """Return whether to write the file now that the log has grown by `log_bytes` since the last time."""
@@ -130,7 +134,7 @@ class SnapshotFile:
 
     @property
     def _temporary(self) -> Path:
-        return self._path.with_name(_NAME + ".new")
+        return self._path.with_name(FILE_NAME + ".new")
 
 
 def chunks_of(path: Path) -> Iterator[bytes]:

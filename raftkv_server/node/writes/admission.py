@@ -60,6 +60,7 @@ _CLIENTS: Final = frozenset(
         Op.NAME_REMOVE_BACKUP,
         Op.FORMAT_5,
         Op.FORMAT_6,
+        Op.FORMAT_7,
         Op.QUOTA_SET,
         Op.QUOTA_REMOVE,
     )
@@ -99,6 +100,8 @@ class Admission:
         self.recall = partial(recall, machine)
         self.on_unlabelled: Callable[[bytes], None] = lambda _command: None
         """Called with each command whose label was taken off, because the store's format has none."""
+        self.check_rows: Callable[[Sequence[Any]], None] | None = None
+        """Set while the store is damaged. Raises Unavailable for a decoded command that names a bad row."""
         self._proposer = proposer
         self._machine = machine
         self._space = space
@@ -132,6 +135,7 @@ class Admission:
             puts = operations.count(Op.PUT) == len(commands) and self._are_within_limits(commands)
         except IndexError:
             puts = False
+        puts = puts and self.check_rows is None
         if puts and not self._machine.is_sealed and not (self._space.may_refuse and self._space.growth_refused()):
             self._proposer.add(Batch(sink, token, commands, deadline))
         else:
@@ -242,9 +246,12 @@ class Admission:
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
                 code="internal_command",
             )
-        self._check_format(max(_USERS_FORMAT, form) if principal_id else form, is_finishing=op == Op.FORMAT_6)
+        is_finishing = op in (Op.FORMAT_6, Op.FORMAT_7)
+        self._check_format(max(_USERS_FORMAT, form) if principal_id else form, is_finishing=is_finishing)
         if decoded[1] is None:  # a command with an idempotency key may have been applied before the seal
             self.refuse_if_sealed()
+        if self.check_rows is not None:
+            self.check_rows(decoded)
         puts = _puts(decoded)
         largest = max((len(value) for _key, value, _lease in puts), default=0)
         if largest > self._value_bytes:

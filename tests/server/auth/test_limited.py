@@ -33,6 +33,7 @@ REFUSED = {
     "transfer_leadership": lambda store: store.transfer_leadership(None),
     "backup": lambda store: store.backup(),
     "statuses": lambda store: store.statuses(),
+    "scrub": lambda store: store.scrub(),
     "names": lambda store: store.names(),
     "audit": lambda store: store.audit({"event": "forged"}),
     "advertise": lambda store: store.advertise("etcd", ["http://127.0.0.1:1"]),

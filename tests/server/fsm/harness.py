@@ -27,6 +27,7 @@ from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.fsm.state import AppliedEntry, StateMachine
 from raftkv_server.fsm.storage import buffer as buffer_module
 from raftkv_server.fsm.storage.buffer import Layer
+from raftkv_server.fsm.storage.recount import Recount
 
 CLUSTER = b"cluster-id-16byt"
 HISTORY = b"history-id-16byt"
@@ -204,6 +205,11 @@ class Node:
             data = b"".join(source.chunks())
         assert len(data) == source.length_bytes
         return data
+
+    def unchecked_stream(self) -> bytes:
+        """Return the snapshot as release 0.1.4 sends it, even if its rows do not add up."""
+        with mock.patch.object(Recount, "differences", lambda *_: iter(())):
+            return self.stream()
 
     def install(self, data: bytes, piece: int = 1 << 16) -> None:
         """Replace the store by a stream's."""

@@ -105,7 +105,7 @@ def test_a_snapshot_with_another_use_is_refused(begun: Node) -> None:
         txn.put("meta", USAGE_KEY, txn.get("meta", USAGE_KEY)[:-1] + b"\x09")
         txn.commit()
     with pytest.raises(StreamInvalid, match="do not add up"):
-        begun.install(begun.stream())
+        begun.install(begun.unchecked_stream())
 
 
 def test_the_number_of_quotas_is_limited(begun: Node) -> None:

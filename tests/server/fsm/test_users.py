@@ -10,7 +10,7 @@ from raftkv_core.commands.principal import PRINCIPAL_HEAD, encode_principal, pri
 from raftkv_core.errors import StreamInvalid
 from raftkv_server.fsm import users as names
 from raftkv_server.fsm.storage.meta import USERS_KEY
-from raftkv_server.fsm.storage.recount import find_miscounts
+from raftkv_server.fsm.storage.scrub import find_damage
 from tests.server.fsm.harness import Node
 
 RED, BLUE, GONE = (principal_head(encode_principal(*each)) for each in (("red", 1), ("blue", 2), ("red", 9)))
@@ -108,12 +108,12 @@ def test_names_travel_in_streams_and_count_in_the_digest(begun, storages):
         assert [(each.status, each.replayed) for each in other.do(*sent)] == [(0, True), (Status.FORBIDDEN, False)]
         other.commit()
         with other.storage.read() as txn:
-            assert list(find_miscounts(txn)) == []
+            assert find_damage(txn) == ""
     with begun.storage.write() as txn:
         txn.put("meta", USERS_KEY, begun.machine.users.row.replace(b"red", b"rex"))
         txn.commit()
     with Node(storages) as other, pytest.raises(StreamInvalid):
-        other.install(begun.stream())
+        other.install(begun.unchecked_stream())
 
 
 def test_a_full_list_of_names_can_still_shrink(begun, monkeypatch):

@@ -22,7 +22,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.cli.offline import migration
 from raftkv_server.cli.offline.migration import SealedNode, migrate
 from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
-from raftkv_server.fsm.storage.recount import find_miscounts
+from raftkv_server.fsm.storage.scrub import find_damage
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process import datadir
 from raftkv_server.process.datadir import DataDirectory, Layout, read_identity
@@ -250,7 +250,7 @@ def test_a_store_that_contradicts_itself_is_not_migrated(config: Config, storage
     with opened.write() as txn:
         row = txn.get("kv", b"kkey3")
         txn.put("kv", b"kkey3", row[:-1] + b"?")
-        assert list(find_miscounts(txn)) != []
+        assert find_damage(txn) != ""
         txn.commit()
     opened.close()
     with pytest.raises(DataDirectoryError, match=r"contradicts itself .*kv_digest"):

@@ -66,7 +66,7 @@ def test_only_trouble_that_comes_back_needs_action(pipe: IncidentPipe) -> None:
         Clock.now += seconds
         for _ in range(reports):
             pipe.report("crashes", "a worker ended")
-        findings.take_incidents(pipe)
+        findings.take_incidents(pipe.read())
         return [each.severity for each in findings()]
 
     assert severities_after(0, 100) == ["note"]

@@ -154,7 +154,7 @@ class HelloRequest(_message.Message):
     def __init__(self, protocol: _Optional[int] = ...) -> None: ...
 
 class HelloResponse(_message.Message):
-    __slots__ = ("protocol", "version", "built_with", "begun", "first", "last", "membership")
+    __slots__ = ("protocol", "version", "built_with", "begun", "first", "last", "membership", "base")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BUILT_WITH_FIELD_NUMBER: _ClassVar[int]
@@ -162,6 +162,7 @@ class HelloResponse(_message.Message):
     FIRST_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     MEMBERSHIP_FIELD_NUMBER: _ClassVar[int]
+    BASE_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     version: str
     built_with: str
@@ -169,7 +170,8 @@ class HelloResponse(_message.Message):
     first: Position
     last: Position
     membership: Membership
-    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., built_with: _Optional[str] = ..., begun: bool = ..., first: _Optional[_Union[Position, _Mapping]] = ..., last: _Optional[_Union[Position, _Mapping]] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ...) -> None: ...
+    base: Position
+    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., built_with: _Optional[str] = ..., begun: bool = ..., first: _Optional[_Union[Position, _Mapping]] = ..., last: _Optional[_Union[Position, _Mapping]] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., base: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
 class AskBeforeBootstrapRequest(_message.Message):
     __slots__ = ("members",)
@@ -315,16 +317,20 @@ class ListMembersResponse(_message.Message):
     def __init__(self, members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ...) -> None: ...
 
 class DescribeMemberRequest(_message.Message):
-    __slots__ = ("node_id", "timeout_ms")
+    __slots__ = ("node_id", "timeout_ms", "question")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    QUESTION_FIELD_NUMBER: _ClassVar[int]
     node_id: str
     timeout_ms: int
-    def __init__(self, node_id: _Optional[str] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    question: bytes
+    def __init__(self, node_id: _Optional[str] = ..., timeout_ms: _Optional[int] = ..., question: _Optional[bytes] = ...) -> None: ...
 
 class DescribeRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("question",)
+    QUESTION_FIELD_NUMBER: _ClassVar[int]
+    question: bytes
+    def __init__(self, question: _Optional[bytes] = ...) -> None: ...
 
 class Description(_message.Message):
     __slots__ = ("data",)

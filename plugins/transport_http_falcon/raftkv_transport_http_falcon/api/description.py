@@ -208,7 +208,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`unavailable` and others: no leader, no quorum, the node process is starting; `node_away`: it is "
         "not running; `stood_still`: the node was paused, and the write may be "
         "[an old one](consistency.md#writes-that-arrive-late); "
-        "`faulty`: [its data is damaged](clustering.md#damaged-data), so use another node; "
+        "`faulty`: [its data is damaged](damage.md), so use another node; "
         "`no_leader`: the node is [cut off](consistency.md#watches), so wait at another node; "
         "`no_data`: the node is new or has lost its disk, so read at another; "
         "`names_unconfirmed`: the node has no leader to confirm [names](#names-and-rights); "

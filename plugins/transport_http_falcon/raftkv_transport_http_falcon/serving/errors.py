@@ -8,7 +8,8 @@ from typing import Any
 import falcon
 import falcon.asgi
 
-from raftkv_core.errors import RequestError, RequestOutcome, StorageError
+from raftkv_core.errors import RequestError, RequestOutcome, StorageDamaged, StorageError
+from raftkv_server.frontend import to_request_error
 from raftkv_transport_http_falcon.api.messages.answers import Response
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.connections.exchange import SAFE
@@ -53,6 +54,8 @@ def _problem(req: Request, error: Exception) -> Problem:
         return Problem(
             status, code, detail, headers={name.lower(): text for name, text in dict(error.headers or {}).items()}
         )
+    if isinstance(error, StorageDamaged):
+        return from_error(to_request_error(error))
     if isinstance(error, StorageError):  # only reads touch storage in this process, so nothing was applied
         _logger.error("%s %s failed: %s", req.method, req.path, error)
         return Problem(500, "storage_failed", "reading the storage failed; see the node's log")

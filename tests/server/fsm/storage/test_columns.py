@@ -34,5 +34,5 @@ def test_a_page_ends_with_the_row_that_fills_it(keys_only, bytes_max, count):
 @pytest.mark.parametrize("row", [b"\x63\x00" + bytes(36), b"\x01\x02" + bytes(36), b"\x01\x00" + bytes(9), b""])
 def test_an_unknown_or_short_record_is_refused(row, keys_only):
     """It must not shift the numbers of the rows after it."""
-    with pytest.raises(StorageError, match=r"upgrade raftkv|replace this node"):
+    with pytest.raises(StorageError, match=r"upgrade raftkv|is too short"):
         Columns.from_stored([STORED[0], (b"k0a", row), STORED[1]], keys_only, 1_000)

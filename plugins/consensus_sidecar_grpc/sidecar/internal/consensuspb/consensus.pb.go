@@ -873,6 +873,7 @@ type HelloResponse struct {
 	First         *Position              `protobuf:"bytes,5,opt,name=first,proto3" json:"first,omitempty"`                          // the oldest entry in the log; (0, 0): none
 	Last          *Position              `protobuf:"bytes,6,opt,name=last,proto3" json:"last,omitempty"`                            // the newest entry in the log; if none, the base's position
 	Membership    *Membership            `protobuf:"bytes,7,opt,name=membership,proto3" json:"membership,omitempty"`                // according to the log, committed or not
+	Base          *Position              `protobuf:"bytes,8,opt,name=base,proto3" json:"base,omitempty"`                            // the lowest position of a store that fits the log
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -952,6 +953,13 @@ func (x *HelloResponse) GetLast() *Position {
 func (x *HelloResponse) GetMembership() *Membership {
 	if x != nil {
 		return x.Membership
+	}
+	return nil
+}
+
+func (x *HelloResponse) GetBase() *Position {
+	if x != nil {
+		return x.Base
 	}
 	return nil
 }
@@ -1892,6 +1900,7 @@ type DescribeMemberRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	TimeoutMs     uint64                 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	Question      []byte                 `protobuf:"bytes,3,opt,name=question,proto3" json:"question,omitempty"` // see DescribeRequest
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1940,8 +1949,16 @@ func (x *DescribeMemberRequest) GetTimeoutMs() uint64 {
 	return 0
 }
 
+func (x *DescribeMemberRequest) GetQuestion() []byte {
+	if x != nil {
+		return x.Question
+	}
+	return nil
+}
+
 type DescribeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Question      []byte                 `protobuf:"bytes,1,opt,name=question,proto3" json:"question,omitempty"` // opaque; if it is not empty, the node answers it instead of describing itself
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1974,6 +1991,13 @@ func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use DescribeRequest.ProtoReflect.Descriptor instead.
 func (*DescribeRequest) Descriptor() ([]byte, []int) {
 	return file_consensus_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *DescribeRequest) GetQuestion() []byte {
+	if x != nil {
+		return x.Question
+	}
+	return nil
 }
 
 type Description struct {
@@ -2944,7 +2968,7 @@ const file_consensus_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x04 \x01(\tR\tclusterId\"*\n" +
 	"\fHelloRequest\x12\x1a\n" +
-	"\bprotocol\x18\x01 \x01(\rR\bprotocol\"\x85\x02\n" +
+	"\bprotocol\x18\x01 \x01(\rR\bprotocol\"\xae\x02\n" +
 	"\rHelloResponse\x12\x1a\n" +
 	"\bprotocol\x18\x01 \x01(\rR\bprotocol\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12\x1d\n" +
@@ -2955,7 +2979,8 @@ const file_consensus_proto_rawDesc = "" +
 	"\x04last\x18\x06 \x01(\v2\x13.consensus.PositionR\x04last\x125\n" +
 	"\n" +
 	"membership\x18\a \x01(\v2\x15.consensus.MembershipR\n" +
-	"membership\"H\n" +
+	"membership\x12'\n" +
+	"\x04base\x18\b \x01(\v2\x13.consensus.PositionR\x04base\"H\n" +
 	"\x19AskBeforeBootstrapRequest\x12+\n" +
 	"\amembers\x18\x01 \x03(\v2\x11.consensus.MemberR\amembers\":\n" +
 	"\x1aAskBeforeBootstrapResponse\x12\x1c\n" +
@@ -3015,12 +3040,14 @@ const file_consensus_proto_rawDesc = "" +
 	"\n" +
 	"timeout_ms\x18\x01 \x01(\x04R\ttimeoutMs\"H\n" +
 	"\x13ListMembersResponse\x121\n" +
-	"\amembers\x18\x01 \x03(\v2\x17.consensus.MemberStatusR\amembers\"O\n" +
+	"\amembers\x18\x01 \x03(\v2\x17.consensus.MemberStatusR\amembers\"k\n" +
 	"\x15DescribeMemberRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\x02 \x01(\x04R\ttimeoutMs\"\x11\n" +
-	"\x0fDescribeRequest\"!\n" +
+	"timeout_ms\x18\x02 \x01(\x04R\ttimeoutMs\x12\x1a\n" +
+	"\bquestion\x18\x03 \x01(\fR\bquestion\"-\n" +
+	"\x0fDescribeRequest\x12\x1a\n" +
+	"\bquestion\x18\x01 \x01(\fR\bquestion\"!\n" +
 	"\vDescription\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\"\xe4\x01\n" +
 	"\fMemberStatus\x12)\n" +
@@ -3205,71 +3232,72 @@ var file_consensus_proto_depIdxs = []int32{
 	8,  // 5: consensus.HelloResponse.first:type_name -> consensus.Position
 	8,  // 6: consensus.HelloResponse.last:type_name -> consensus.Position
 	11, // 7: consensus.HelloResponse.membership:type_name -> consensus.Membership
-	10, // 8: consensus.AskBeforeBootstrapRequest.members:type_name -> consensus.Member
-	10, // 9: consensus.BootstrapRequest.members:type_name -> consensus.Member
-	8,  // 10: consensus.BootstrapRequest.base:type_name -> consensus.Position
-	9,  // 11: consensus.ReadLogResponse.entries:type_name -> consensus.Entry
-	12, // 12: consensus.StartRequest.state:type_name -> consensus.NodeState
-	27, // 13: consensus.SubmitResponse.results:type_name -> consensus.SubmitResult
-	1,  // 14: consensus.SubmitResult.outcome:type_name -> consensus.Outcome
-	8,  // 15: consensus.SubmitResult.position:type_name -> consensus.Position
-	3,  // 16: consensus.Status.role:type_name -> consensus.Role
-	11, // 17: consensus.Status.membership:type_name -> consensus.Membership
-	37, // 18: consensus.Status.members:type_name -> consensus.MemberStatus
-	52, // 19: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
-	37, // 20: consensus.ListMembersResponse.members:type_name -> consensus.MemberStatus
-	10, // 21: consensus.MemberStatus.member:type_name -> consensus.Member
-	3,  // 22: consensus.MemberStatus.role:type_name -> consensus.Role
-	10, // 23: consensus.ChangeRequest.add:type_name -> consensus.Member
-	1,  // 24: consensus.ChangeResponse.outcome:type_name -> consensus.Outcome
-	43, // 25: consensus.TrimRequest.budget:type_name -> consensus.LogBudget
-	9,  // 26: consensus.ApplyEntriesRequest.entries:type_name -> consensus.Entry
-	51, // 27: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
-	51, // 28: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
-	8,  // 29: consensus.StreamHeader.label:type_name -> consensus.Position
-	5,  // 30: consensus.RaftNode.Propose:input_type -> consensus.Command
-	13, // 31: consensus.RaftNode.Hello:input_type -> consensus.HelloRequest
-	15, // 32: consensus.RaftNode.AskBeforeBootstrap:input_type -> consensus.AskBeforeBootstrapRequest
-	17, // 33: consensus.RaftNode.Bootstrap:input_type -> consensus.BootstrapRequest
-	19, // 34: consensus.RaftNode.ReadLog:input_type -> consensus.ReadLogRequest
-	21, // 35: consensus.RaftNode.Start:input_type -> consensus.StartRequest
-	23, // 36: consensus.RaftNode.Stop:input_type -> consensus.StopRequest
-	30, // 37: consensus.RaftNode.Watch:input_type -> consensus.WatchRequest
-	32, // 38: consensus.RaftNode.ListMembers:input_type -> consensus.ListMembersRequest
-	34, // 39: consensus.RaftNode.DescribeMember:input_type -> consensus.DescribeMemberRequest
-	38, // 40: consensus.RaftNode.Change:input_type -> consensus.ChangeRequest
-	40, // 41: consensus.RaftNode.RefuseToLead:input_type -> consensus.RefuseToLeadRequest
-	42, // 42: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
-	5,  // 43: consensus.StateMachine.Apply:input_type -> consensus.Command
-	45, // 44: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
-	47, // 45: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
-	48, // 46: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
-	50, // 47: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
-	35, // 48: consensus.StateMachine.Describe:input_type -> consensus.DescribeRequest
-	6,  // 49: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
-	14, // 50: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
-	16, // 51: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
-	18, // 52: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
-	20, // 53: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
-	22, // 54: consensus.RaftNode.Start:output_type -> consensus.StartResponse
-	24, // 55: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
-	31, // 56: consensus.RaftNode.Watch:output_type -> consensus.Status
-	33, // 57: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
-	36, // 58: consensus.RaftNode.DescribeMember:output_type -> consensus.Description
-	39, // 59: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
-	41, // 60: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
-	44, // 61: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
-	7,  // 62: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
-	12, // 63: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
-	12, // 64: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
-	49, // 65: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
-	12, // 66: consensus.StateMachine.Restore:output_type -> consensus.NodeState
-	36, // 67: consensus.StateMachine.Describe:output_type -> consensus.Description
-	49, // [49:68] is the sub-list for method output_type
-	30, // [30:49] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	8,  // 8: consensus.HelloResponse.base:type_name -> consensus.Position
+	10, // 9: consensus.AskBeforeBootstrapRequest.members:type_name -> consensus.Member
+	10, // 10: consensus.BootstrapRequest.members:type_name -> consensus.Member
+	8,  // 11: consensus.BootstrapRequest.base:type_name -> consensus.Position
+	9,  // 12: consensus.ReadLogResponse.entries:type_name -> consensus.Entry
+	12, // 13: consensus.StartRequest.state:type_name -> consensus.NodeState
+	27, // 14: consensus.SubmitResponse.results:type_name -> consensus.SubmitResult
+	1,  // 15: consensus.SubmitResult.outcome:type_name -> consensus.Outcome
+	8,  // 16: consensus.SubmitResult.position:type_name -> consensus.Position
+	3,  // 17: consensus.Status.role:type_name -> consensus.Role
+	11, // 18: consensus.Status.membership:type_name -> consensus.Membership
+	37, // 19: consensus.Status.members:type_name -> consensus.MemberStatus
+	52, // 20: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
+	37, // 21: consensus.ListMembersResponse.members:type_name -> consensus.MemberStatus
+	10, // 22: consensus.MemberStatus.member:type_name -> consensus.Member
+	3,  // 23: consensus.MemberStatus.role:type_name -> consensus.Role
+	10, // 24: consensus.ChangeRequest.add:type_name -> consensus.Member
+	1,  // 25: consensus.ChangeResponse.outcome:type_name -> consensus.Outcome
+	43, // 26: consensus.TrimRequest.budget:type_name -> consensus.LogBudget
+	9,  // 27: consensus.ApplyEntriesRequest.entries:type_name -> consensus.Entry
+	51, // 28: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
+	51, // 29: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
+	8,  // 30: consensus.StreamHeader.label:type_name -> consensus.Position
+	5,  // 31: consensus.RaftNode.Propose:input_type -> consensus.Command
+	13, // 32: consensus.RaftNode.Hello:input_type -> consensus.HelloRequest
+	15, // 33: consensus.RaftNode.AskBeforeBootstrap:input_type -> consensus.AskBeforeBootstrapRequest
+	17, // 34: consensus.RaftNode.Bootstrap:input_type -> consensus.BootstrapRequest
+	19, // 35: consensus.RaftNode.ReadLog:input_type -> consensus.ReadLogRequest
+	21, // 36: consensus.RaftNode.Start:input_type -> consensus.StartRequest
+	23, // 37: consensus.RaftNode.Stop:input_type -> consensus.StopRequest
+	30, // 38: consensus.RaftNode.Watch:input_type -> consensus.WatchRequest
+	32, // 39: consensus.RaftNode.ListMembers:input_type -> consensus.ListMembersRequest
+	34, // 40: consensus.RaftNode.DescribeMember:input_type -> consensus.DescribeMemberRequest
+	38, // 41: consensus.RaftNode.Change:input_type -> consensus.ChangeRequest
+	40, // 42: consensus.RaftNode.RefuseToLead:input_type -> consensus.RefuseToLeadRequest
+	42, // 43: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
+	5,  // 44: consensus.StateMachine.Apply:input_type -> consensus.Command
+	45, // 45: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
+	47, // 46: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
+	48, // 47: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
+	50, // 48: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
+	35, // 49: consensus.StateMachine.Describe:input_type -> consensus.DescribeRequest
+	6,  // 50: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
+	14, // 51: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
+	16, // 52: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
+	18, // 53: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
+	20, // 54: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
+	22, // 55: consensus.RaftNode.Start:output_type -> consensus.StartResponse
+	24, // 56: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
+	31, // 57: consensus.RaftNode.Watch:output_type -> consensus.Status
+	33, // 58: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
+	36, // 59: consensus.RaftNode.DescribeMember:output_type -> consensus.Description
+	39, // 60: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
+	41, // 61: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
+	44, // 62: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
+	7,  // 63: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
+	12, // 64: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
+	12, // 65: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
+	49, // 66: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
+	12, // 67: consensus.StateMachine.Restore:output_type -> consensus.NodeState
+	36, // 68: consensus.StateMachine.Describe:output_type -> consensus.Description
+	50, // [50:69] is the sub-list for method output_type
+	31, // [31:50] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_consensus_proto_init() }

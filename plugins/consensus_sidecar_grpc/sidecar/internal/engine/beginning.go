@@ -46,12 +46,13 @@ func (e *Engine) Hello() (*pb.HelloResponse, error) {
 	if err != nil {
 		return nil, err
 	}
+	base := e.remembered.Get().Base
 	if last == 0 {
-		last = e.remembered.Get().Base.Index
+		last = base.Index
 	}
 	return &pb.HelloResponse{
 		Protocol: config.Protocol, Begun: e.begun(), Membership: peers.Membership(e.servers()),
-		First: e.position(first), Last: e.position(last),
+		First: e.position(first), Last: e.position(last), Base: &pb.Position{Index: base.Index, Term: base.Term},
 	}, nil
 }
 

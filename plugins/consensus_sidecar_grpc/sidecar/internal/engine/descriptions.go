@@ -19,7 +19,7 @@ func (e *Engine) DescribeMember(ctx context.Context, request *pb.DescribeMemberR
 		if server.ID != raft.ServerID(request.GetNodeId()) {
 			continue
 		}
-		answer, err := e.describe(ctx, server)
+		answer, err := e.describe(ctx, server, request.GetQuestion())
 		if status.Code(err) == codes.Unimplemented {
 			return &pb.Description{}, nil
 		}
@@ -31,7 +31,7 @@ func (e *Engine) DescribeMember(ctx context.Context, request *pb.DescribeMemberR
 	return nil, unavailable("%s is not a member", request.GetNodeId())
 }
 
-func (e *Engine) describe(ctx context.Context, server raft.Server) (*pb.Description, error) {
+func (e *Engine) describe(ctx context.Context, server raft.Server, question []byte) (*pb.Description, error) {
 	address, err := peers.Decode(server.Address)
 	if err != nil {
 		return nil, err
@@ -40,7 +40,7 @@ func (e *Engine) describe(ctx context.Context, server raft.Server) (*pb.Descript
 	if err != nil {
 		return nil, err
 	}
-	return peer.Describe(ctx, &pb.DescribeRequest{})
+	return peer.Describe(ctx, &pb.DescribeRequest{Question: question})
 }
 
 func (s *peerService) Describe(ctx context.Context, request *pb.DescribeRequest) (*pb.Description, error) {

@@ -16,8 +16,9 @@ from typing import Final
 import msgspec
 from falcon.asgi import Response
 
-from raftkv_core.errors import RequestError, StorageError
+from raftkv_core.errors import RequestError, StorageDamaged, StorageError
 from raftkv_core.interfaces.transport import Range, Record
+from raftkv_server.frontend import to_request_error
 from raftkv_server.frontend.paging import above, continued, read_newest, read_page
 from raftkv_transport_http_falcon.api.description import READ_HEADERS, Answer, reads
 from raftkv_transport_http_falcon.api.messages.answers import NDJSON, read_headers, row_of
@@ -105,6 +106,8 @@ def _line(key: bytes, record: Record) -> bytes:
 
 
 def _problem(error: RequestError | StorageError) -> Problem:
+    if isinstance(error, StorageDamaged):
+        return from_error(to_request_error(error))
     if isinstance(error, StorageError):
         return Problem(500, "storage_failed", f"reading the storage failed: {error}")
     return from_error(error)

@@ -153,8 +153,8 @@ class UpgradeResource(Resource):
     async def on_post(self, req: Request, resp: Response) -> None:
         timeout_s = req.timeout_s
         await req.store.audit({"event": "upgrade_request"})
-        await req.propose(commands.format_6(), timeout_s=timeout_s)
-        resp.set_header("raftkv-format", "6")
+        await req.propose(commands.format_7(), timeout_s=timeout_s)
+        resp.set_header("raftkv-format", "7")
         resp.status = 204
 
 

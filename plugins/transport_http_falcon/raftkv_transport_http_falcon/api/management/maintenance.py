@@ -1,4 +1,4 @@
-"""`GET /v1/backup` and `POST /v1/compact` on the management listener: copy the data, and drop its history."""
+"""`GET /v1/backup`, `POST /v1/compact` and `POST /v1/scrub`: copy the data, drop its history, and check it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.connections.exchange import FINITE
 from raftkv_transport_http_falcon.problems import from_error
 
-__all__ = ["BackupResource", "CompactResource"]
+__all__ = ["BackupResource", "CompactResource", "ScrubResource"]
 
 
 class BackupResource(Resource):
@@ -68,3 +68,12 @@ class CompactResource(Resource):
         with suppress(RequestError):  # it is done, whether or not this read succeeds
             await req.store.get_many([], timeout_s=timeout_s)  # now storage shows it, to watches and stale reads
         respond(req, resp, {"revision": revision})
+
+
+class ScrubResource(Resource):
+    """POST only. It answers once the scrubs have begun."""
+
+    @writes("[scrub the store of every member](damage.md#the-scrub)", Answer(204, {}), right="admin")
+    async def on_post(self, req: Request, resp: Response) -> None:
+        await req.store.scrub()
+        resp.status = 204

@@ -1,0 +1,91 @@
+"""`raftkv salvage`: export the readable keys of a stopped node whose store is damaged."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from raftkv_core._util.files import saving
+from raftkv_core.config import Config, load_config
+from raftkv_core.config.checks import capabilities
+from raftkv_core.errors import ConfigError, DataDirectoryError
+from raftkv_core.registry import Registry
+from raftkv_core.values import Record
+from raftkv_server.cli.offline.salvaging import Salvage
+from raftkv_server.node.damage.files import RepairFiles
+from raftkv_server.node.storage.snapshot_file import FILE_NAME
+from raftkv_server.process.datadir import DataDirectory, Layout, read_identity
+
+__all__ = ["salvage"]
+
+
+def salvage(
+    file: Annotated[Path, typer.Argument(help="The new file, for `raftkv import`.", show_default=False)],
+    config: Annotated[Path, typer.Option("--config", "-c", help="The node's configuration.", show_default=False)],
+) -> None:
+    """Export the keys that can still be read from a damaged store, and list those that cannot. Stop the node first.
+
+    Use it if no member is whole and there is no backup. It reads only the store, so it also works with a damaged log,
+    and lacks the writes of the last moments before the node failed. Exits with 1 if a key is missing or doubtful.
+    """
+    registry = Registry.discover()
+    resolved = load_config(config, registry=registry).config
+    if read_identity(Layout(resolved.node.data_dir)) is None:
+        raise DataDirectoryError(f"{resolved.node.data_dir} holds no data; check node.data_dir in {config}")
+    if file.exists():
+        raise ConfigError(f"{file} exists; choose another name")
+    found = Salvage()
+    with DataDirectory.open(resolved, recovering=True, migrating=True) as data, saving(file, replace=False) as out:
+        for key, record in _read(found, resolved, registry, data):
+            out.write(_encode_line(key, record))
+        out.write(msgspec.json.encode({"end": True, "rows": found.keys}) + b"\n")
+    for line in _describe(found, file):
+        typer.echo(line)
+    if not found.is_complete:
+        raise typer.Exit(1)
+
+
+def _read(found: Salvage, config: Config, registry: Registry, data: DataDirectory) -> Iterator[tuple[bytes, Record]]:
+    is_durable = "durable" in capabilities(config, registry)
+    files = RepairFiles(data, is_durable=is_durable)
+    folder = files.damaged if files.is_set_aside else files.store
+    if not is_durable:
+        yield from found.from_file(folder / FILE_NAME)
+        return
+    plugin = registry.storage(config.storage.name)
+    settings = registry.settings(plugin, config.storage.settings)
+    yield from found.from_storage(partial(registry.load(plugin), folder, settings))
+
+
+def _encode_line(key: bytes, record: Record) -> bytes:
+    row: dict[str, Any] = {}
+    for name, data in (("key", key), ("value", record.value)):
+        text = data.decode(errors="surrogateescape")
+        row.update({name: text} if text.isprintable() else {f"{name}_base64": data})
+    if content_type := (record.attributes or {}).get("content_type"):
+        row["content_type"] = content_type
+    if record.lease:
+        row["lease"] = f"{record.lease:x}"
+    return msgspec.json.encode(row) + b"\n"
+
+
+def _describe(found: Salvage, file: Path) -> Iterator[str]:
+    for key in dict.fromkeys(found.bad_keys):
+        yield f"damaged: {_quote(key)}"
+    for before, after in found.gaps:
+        yield f"unreadable: the keys between {_quote(before) or 'the start'} and {_quote(after) or 'the end'}"
+    if found.doubtful_keys:
+        yield f"doubtful: {found.doubtful_keys:,} of the exported keys have no checksum, so some of them may be wrong"
+    if found.state is None:
+        yield f"{file}: {found.keys:,} keys; the store no longer says how many it had"
+    else:
+        yield f"{file}: {found.keys:,} of {found.state.keys:,} keys, as of revision {found.state.revision}"
+
+
+def _quote(key: bytes) -> str:
+    return repr(key.decode(errors="backslashreplace")) if key else ""

@@ -1,0 +1,232 @@
+"""Adds a checksum to each row on its way into storage, and verifies and removes it on the way out.
+
+    storage = CheckedStorage(engine)        # the node's storage
+    reader = CheckedReader(engine_reader)   # that of a worker
+
+From format 7 on, a stored row is `CHECKSUM_MARK`, the xxh3-64 of its key and content, and the content. Older rows
+begin with their format, a small number, and pass unchecked. No code above this layer sees a checksum, so digests,
+snapshots and sizes are the same with and without them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from types import TracebackType
+from typing import Any, Final
+
+from xxhash import xxh3_64_digest
+
+from raftkv_core.commands.operations import Op, format_of
+from raftkv_core.commands.records import CHECKSUM_BYTES, CHECKSUM_MARK
+from raftkv_core.errors import StorageDamaged
+from raftkv_core.interfaces.storage import ReadTransaction, Restore, Space, Storage, StorageReader, WriteTransaction
+from raftkv_server.fsm.storage.meta import STATE_KEY, TIMES_START
+
+__all__ = ["CheckedRead", "CheckedReader", "CheckedStorage", "has_checksum", "verify_row"]
+
+CHECKSUMS_FORMAT: Final = format_of(Op.FORMAT_7)
+_MARK: Final = bytes((CHECKSUM_MARK,))
+_FORMATS: Final = range(1, 0x70)
+"""The first bytes of rows without a checksum. No single flipped bit turns the mark into one of them."""
+
+_Rows = Iterator[tuple[bytes, bytes]]
+OnDamage = Callable[[StorageDamaged], None]
+
+
+def verify_row(table: str, key: bytes, stored: bytes) -> bytes:
+    """Return a stored row without its checksum. Raises StorageDamaged, which does not name the key: users who may
+    not read it see the message."""
+    if stored:
+        if stored[0] == CHECKSUM_MARK:
+            row = stored[CHECKSUM_BYTES:]
+            if xxh3_64_digest(key + row) == stored[1:CHECKSUM_BYTES]:
+                return row
+        elif stored[0] in _FORMATS:
+            return stored
+    raise StorageDamaged(f"a row of table {table} does not match its checksum")
+
+
+def has_checksum(stored: bytes) -> bool:
+    return stored >= _MARK  # the highest byte, so this needs no slice
+
+
+def _ignore(_error: StorageDamaged) -> None:
+    """Do nothing: the caller of the read gets the error too."""
+
+
+class CheckedRead(ReadTransaction):
+    """A view whose reads raise StorageDamaged for a bad row. `on_damage` gets each such error, in the reading thread;
+    also those of the engine, and one that ends the view's `with` block."""
+
+    __slots__ = ("_on_damage", "_txn")
+
+    def __init__(self, txn: ReadTransaction, on_damage: OnDamage = _ignore) -> None:
+        self._txn = txn
+        self._on_damage = on_damage
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        try:
+            stored = self._txn.get(table, key)
+            return stored if stored is None else verify_row(table, key, stored)
+        except StorageDamaged as error:
+            self._on_damage(error)
+            raise
+
+    def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        try:
+            return {key: verify_row(table, key, stored) for key, stored in self._txn.get_many(table, keys).items()}
+        except StorageDamaged as error:
+            self._on_damage(error)
+            raise
+
+    def scan(self, table: str, start: bytes = b"", end: bytes | None = None, **options: Any) -> _Rows:
+        return self._verify(table, self._txn.scan(table, start, end, **options))
+
+    def scan_heads(self, table: str, start: bytes, end: bytes, head_bytes: int, *, reverse: bool = False) -> _Rows:
+        """Verifies nothing, as that would need the whole values."""
+        try:
+            for key, stored in self._txn.scan_heads(table, start, end, CHECKSUM_BYTES + head_bytes, reverse=reverse):
+                yield key, stored[CHECKSUM_BYTES:] if stored >= _MARK else verify_row(table, key, stored)
+        except StorageDamaged as error:
+            self._on_damage(error)
+            raise
+
+    def scan_sizes(self, table: str, start: bytes, end: bytes, head: int, /) -> Iterator[tuple[bytes, bytes, int]]:
+        for key, stored, size in self._txn.scan_sizes(table, start, end, CHECKSUM_BYTES + head):
+            row = stored[CHECKSUM_BYTES:] if has_checksum(stored) else stored
+            yield key, row, size - len(stored) + len(row)
+
+    def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        return self._txn.scan_keys(table, start, end, limit)
+
+    def _verify(self, table: str, rows: _Rows) -> _Rows:
+        """This loop runs for each row of a list, so it repeats the usual case of `verify_row` without the call."""
+        digest, content, checksum = xxh3_64_digest, slice(CHECKSUM_BYTES, None), slice(1, CHECKSUM_BYTES)
+        try:
+            for key, stored in rows:
+                if stored >= _MARK and digest(key + (row := stored[content])) == stored[checksum]:
+                    yield key, row
+                else:
+                    yield key, verify_row(table, key, stored)
+        except StorageDamaged as error:
+            self._on_damage(error)
+            raise
+
+    def close(self) -> None:
+        self._txn.close()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._txn.close()
+        if isinstance(error, StorageDamaged):
+            self._on_damage(error)
+
+
+class _CheckedWrite(CheckedRead, WriteTransaction):
+    """Adds checksums once the store's state row has format 7. So write that row first."""
+
+    _txn: WriteTransaction
+
+    def __init__(self, txn: WriteTransaction, on_damage: OnDamage) -> None:
+        super().__init__(txn, on_damage)
+        self._adds_checksums: bool | None = None
+
+    def put(self, table: str, key: bytes, value: bytes) -> None:
+        self.put_many(table, ((key, value),))
+
+    def put_many(self, table: str, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        if self._adds_checksums is None:
+            self._adds_checksums = _wants_checksums(self.get("meta", STATE_KEY))
+        if table == "meta" and not self._adds_checksums:
+            given = dict(rows)
+            self._adds_checksums = _wants_checksums(given.get(STATE_KEY))
+            # Identity, settings and users may never be written again, so they get their checksums now.
+            rows = [*(self.scan("meta", b"", TIMES_START) if self._adds_checksums else ()), *given.items()]
+        if self._adds_checksums:
+            rows = [(key, _MARK + xxh3_64_digest(key + row) + row) for key, row in rows]
+        self._txn.put_many(table, rows)
+
+    def delete(self, table: str, key: bytes) -> bool:
+        return self._txn.delete(table, key)
+
+    def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
+        self._txn.delete_many(table, keys)
+
+    def commit(self) -> None:
+        self._txn.commit()
+
+
+def _wants_checksums(state: bytes | None) -> bool:
+    return bool(state and state[0] >= CHECKSUMS_FORMAT)
+
+
+class CheckedReader(StorageReader):
+    """An engine's reader, whose views are `CheckedRead`."""
+
+    def __init__(self, engine: StorageReader, on_damage: OnDamage = _ignore) -> None:
+        self.engine = engine
+        self.on_damage = on_damage
+
+    def read(self) -> ReadTransaction:
+        return CheckedRead(self.engine.read(), self.on_damage)
+
+    def close(self) -> None:
+        self.engine.close()
+
+
+class CheckedStorage(CheckedReader, Storage):
+    """A storage engine with checksums. The format's largest row leaves room for one."""
+
+    engine: Storage
+
+    def __init__(self, engine: Storage, on_damage: OnDamage = _ignore) -> None:
+        super().__init__(engine, on_damage)
+        self.commits_at_risk = engine.commits_at_risk
+        self.key_bytes_max = engine.key_bytes_max
+        self.value_bytes_max = engine.value_bytes_max
+
+    @property
+    def generation(self) -> int:
+        return self.engine.generation
+
+    def write(self) -> WriteTransaction:
+        return _CheckedWrite(self.engine.write(), self.on_damage)
+
+    def begin_restore(self) -> Restore:
+        return _CheckedRestore(self.engine.begin_restore())
+
+    def sync(self) -> None:
+        self.engine.sync()
+
+    def space(self) -> Space:
+        return self.engine.space()
+
+    def release_reserve(self) -> None:
+        self.engine.release_reserve()
+
+    def restore_reserve(self) -> None:
+        self.engine.restore_reserve()
+
+    def maintain(self) -> None:
+        self.engine.maintain()
+
+    def figures(self) -> dict[str, int | float]:
+        return self.engine.figures()
+
+
+class _CheckedRestore(Restore):
+    def __init__(self, restore: Restore) -> None:
+        self._restore = restore
+
+    def write(self) -> WriteTransaction:
+        return _CheckedWrite(self._restore.write(), _ignore)
+
+    def read(self) -> ReadTransaction:
+        return CheckedRead(self._restore.read())
+
+    def activate(self) -> None:
+        self._restore.activate()
+
+    def discard(self) -> None:
+        self._restore.discard()

@@ -1,0 +1,187 @@
+"""Reads a whole store in small steps, and checks its rows against its digests, its history and its indexes.
+
+    scrub = Scrub()
+    while not scrub.is_done:
+        with storage.read() as txn:
+            scrub.step(txn)         # between two commits; before each commit, call `follow_commit`
+    scrub.damage                    # "" if the store is whole
+
+Each step may use a newer view, so a scrub pins no pages. The sums cover the rows behind the cursor, and
+`follow_commit` corrects them for those that a commit replaces. At the end they are the sums of the newest view.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from raftkv_core.commands.records import (
+    CHANGE_DELETE,
+    CHANGE_KEY,
+    CHANGE_PUT,
+    change_bytes,
+    change_key,
+    decode_change,
+    decode_pointer,
+    encode_pointer,
+    table_key,
+)
+from raftkv_core.errors import StorageDamaged
+from raftkv_core.interfaces.storage import TABLES, ReadTransaction
+from raftkv_server.fsm.storage.buffer import Rows
+from raftkv_server.fsm.storage.meta import State, read_meta, read_state
+from raftkv_server.fsm.storage.reads import change_that_made
+from raftkv_server.fsm.storage.recount import COUNTED_TABLES, Recount
+
+__all__ = ["UNREADABLE", "Scrub", "find_damage"]
+
+STEP_ROWS: Final = 64
+STEP_BYTES: Final = 256 << 10
+UNREADABLE: Final = (struct.error, ValueError, LookupError, TypeError, OverflowError)
+"""What the decoders raise for a damaged row that has no checksum."""
+_EXPIRY: Final = slice(10, 18)
+"""Its place in the rows of leases and of idempotency keys."""
+_ORDER: Final = (*(table for table in TABLES if table not in COUNTED_TABLES), *COUNTED_TABLES)
+"""The counted tables come last, because commits cost more while the cursor is past their rows."""
+
+
+def find_damage(txn: ReadTransaction) -> str:
+    """Scrub one view without a pause. Returns the first damage, in one sentence, or ""."""
+    scrub = Scrub()
+    while not scrub.is_done:
+        scrub.step(txn)
+    return scrub.damage
+
+
+class Scrub:
+    """One pass over one store. It ends at the first damage. Other errors of storage are raised."""
+
+    def __init__(self) -> None:
+        self.is_done = False
+        self.damage = ""
+        self.miscount = ""
+        """If only the sums are wrong: by how much. Later writes do not change that, so members can compare it."""
+        self._place = 0
+        self._cursor = b""
+        """The first key of the current table that was not read."""
+        self._recount = Recount()
+        self._history_end: bytes | None = None
+        """Newer changes are left to the next pass, or quick writers would keep this one from ending."""
+
+    def step(self, txn: ReadTransaction) -> None:
+        """Check the next few rows."""
+        table = _ORDER[self._place]
+        with self._noting_damage(table):
+            state = read_state(txn)
+            if rows := self._read(txn, table, state):
+                if table in COUNTED_TABLES:
+                    self._recount.add(table, rows)
+                if (fits := _FITS.get(table)) and not all(fits(txn, state, table, *row) for row in rows):
+                    raise StorageDamaged(f"a row of table {table} contradicts the other rows")
+            elif table == _ORDER[-1]:
+                self._finish(txn)
+            else:
+                self._place, self._cursor = self._place + 1, b""
+
+    def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
+        """Correct the sums for rows that are about to replace those of the newest view."""
+        for table in COUNTED_TABLES:
+            if self.is_done or (place := _ORDER.index(table)) > self._place:
+                return
+            passed = {key: row for key, row in written[table].items() if place < self._place or key < self._cursor}
+            with self._noting_damage(table):
+                self._recount.add(table, [*txn.get_many(table, [*passed]).items()], sign=-1)
+                self._recount.add(table, [(key, row) for key, row in passed.items() if row is not None])
+
+    def _read(self, txn: ReadTransaction, table: str, state: State) -> list[tuple[bytes, bytes]]:
+        self._history_end = self._history_end or change_key(state.revision + 1, 0)
+        rows, size = [], 0
+        end = self._history_end if table in ("changes", "next") else None
+        for key, row in txn.scan(table, self._cursor, end, limit=STEP_ROWS):
+            if key < self._cursor:
+                raise StorageDamaged(f"the keys of table {table} are out of order")
+            rows.append((key, row))
+            self._cursor, size = key + b"\0", size + len(row)
+            if size >= STEP_BYTES:
+                break
+        if len(txn.get_many(table, [key for key, _row in rows])) != len(rows):
+            raise StorageDamaged(f"a row of table {table} cannot be found by its key")
+        return rows
+
+    def _finish(self, txn: ReadTransaction) -> None:
+        state = read_meta(txn).state
+        if state.compacted < state.revision and txn.get("changes", change_key(state.compacted + 1, 0)) is None:
+            raise StorageDamaged("the oldest change is missing from the history")
+        if difference := next(self._recount.differences(state), ""):
+            self.miscount = self._recount.offsets(state)
+            raise StorageDamaged(difference)
+        self.is_done = True
+
+    @contextmanager
+    def _noting_damage(self, table: str) -> Iterator[None]:
+        try:
+            yield
+        except StorageDamaged as error:
+            self.is_done, self.damage = True, str(error)
+        except UNREADABLE as error:
+            self.is_done, self.damage = True, f"a row near table {table} cannot be decoded ({type(error).__name__})"
+
+
+def _change_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
+    """A change must lead to the following one, and link the previous and the next state of its key."""
+    at, change = CHANGE_KEY.unpack(key), decode_change(row)
+    if at[0] <= state.compacted:
+        return True
+    following = txn.get("changes", change_key(at[0], at[1] + 1)) or txn.get("changes", change_key(at[0] + 1, 0))
+    total = state.history_total if following is None else decode_change(following).total_before
+    if (
+        change.total_before + change_bytes(row) != total
+        or change.op not in (CHANGE_PUT, CHANGE_DELETE)
+        or (change.preimage is not None and change_that_made(change.preimage) != change.prev)
+        or (change.prev[0] > state.compacted and txn.get("next", change_key(*change.prev)) != encode_pointer(*at))
+    ):
+        return False
+    if txn.get("next", key) is not None:
+        return True
+    if change.op == CHANGE_DELETE:
+        return txn.get("tombstones", table_key(change.key)) == encode_pointer(*at)
+    record = txn.get("kv", table_key(change.key))
+    return record is not None and change_that_made(record) == at
+
+
+def _next_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
+    if (at := CHANGE_KEY.unpack(key))[0] <= state.compacted:
+        return True
+    earlier, later = txn.get("changes", key), txn.get("changes", change_key(*decode_pointer(row)))
+    if earlier is None or later is None:
+        return False
+    change = decode_change(later)
+    return (change.key, change.prev) == (decode_change(earlier).key, at)
+
+
+def _tombstone_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
+    if (at := decode_pointer(row))[0] <= state.compacted:
+        return True
+    change = txn.get("changes", change_key(*at))
+    return change is not None and decode_change(change)[:2] == (CHANGE_DELETE, key[1:]) and not txn.get("kv", key)
+
+
+def _is_indexed(txn: ReadTransaction, _state: State, table: str, key: bytes, row: bytes) -> bool:
+    return txn.get(f"{table}_expiry", row[_EXPIRY] + key) is not None
+
+
+def _expiry_fits(txn: ReadTransaction, _state: State, table: str, key: bytes, _row: bytes) -> bool:
+    return len(key) > 8 and (txn.get(table.removesuffix("_expiry"), key[8:]) or b"")[_EXPIRY] == key[:8]
+
+
+_FITS: Final[dict[str, Callable[[ReadTransaction, State, str, bytes, bytes], bool]]] = {
+    "changes": _change_fits,
+    "next": _next_fits,
+    "tombstones": _tombstone_fits,
+    "lease": _is_indexed,
+    "dedupe": _is_indexed,
+    "lease_expiry": _expiry_fits,
+    "dedupe_expiry": _expiry_fits,
+}

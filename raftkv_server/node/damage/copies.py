@@ -1,0 +1,112 @@
+"""What members ask of each other through `Consensus.ask_member`: a scrub, and the chunks of a copy of the store.
+
+Only ask members whose status has the field `scrub`. Release 0.1.4 does not know these requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from raftkv_core.errors import RaftkvError, Unavailable
+from raftkv_core.interfaces.consensus import Consensus, Snapshot
+
+__all__ = ["MemberService", "pull_copy", "request_scrub"]
+
+CHUNK_TIMEOUT_S: Final = 60.0
+"""Before the first chunk, the source makes its store durable. A source drops a copy that nobody pulls for as long."""
+TIMEOUT_S: Final = 2.0
+
+
+class _Scrub(msgspec.Struct, tag="scrub", array_like=True):
+    pass
+
+
+class _Pull(msgspec.Struct, tag="pull", array_like=True):
+    """Asks for the next chunk. The first request with an id begins a copy, and ends any other."""
+
+    copy_id: bytes
+    is_first: bool
+
+
+class _Answer(msgspec.Struct, array_like=True):
+    chunk: bytes = b""
+    """Empty at the end of a copy."""
+    refusal: str = ""
+
+
+_REQUESTS: Final[msgspec.msgpack.Decoder[_Scrub | _Pull]] = msgspec.msgpack.Decoder(_Scrub | _Pull)
+
+
+async def request_scrub(engine: Consensus, node_id: str) -> None:
+    """Have a member begin a scrub. Raises Unavailable."""
+    await _ask(engine, node_id, _Scrub(), TIMEOUT_S)
+
+
+async def pull_copy(engine: Consensus, node_id: str) -> AsyncGenerator[bytes, None]:
+    """Yield a snapshot of a member's store. Raises Unavailable, also if the member finds damage in it."""
+    request = _Pull(os.urandom(16), is_first=True)
+    while chunk := await _ask(engine, node_id, request, CHUNK_TIMEOUT_S):
+        request.is_first = False
+        yield chunk
+
+
+async def _ask(engine: Consensus, node_id: str, request: _Scrub | _Pull, timeout_s: float) -> bytes:
+    encoded = await engine.ask_member(node_id, msgspec.msgpack.encode(request), timeout_s)
+    answer = _Answer(refusal="it runs an older release")
+    with suppress(msgspec.DecodeError):
+        answer = msgspec.msgpack.decode(encoded, type=_Answer)
+    if answer.refusal:
+        raise Unavailable(f"{node_id} refused: {answer.refusal}")
+    return answer.chunk
+
+
+class MemberService:
+    """Answers the other members. It sends one copy at a time."""
+
+    def __init__(self, snapshot: Callable[[], Awaitable[Snapshot]], scrub: Callable[[], None]) -> None:
+        self._snapshot = snapshot
+        self._scrub = scrub
+        self._copy: tuple[bytes, Snapshot, AsyncIterator[bytes]] | None = None
+        self._lock = asyncio.Lock()
+        self._now = asyncio.get_running_loop().time
+        self._pulled_at = 0.0
+
+    async def answer(self, request: bytes) -> bytes:
+        """Implement `ConsensusContext.answer_member`."""
+        answer = _Answer()
+        try:
+            if isinstance(asked := _REQUESTS.decode(request), _Scrub):
+                self._scrub()
+            else:
+                async with self._lock:
+                    answer.chunk = await self._next_chunk(asked)
+        except (RaftkvError, msgspec.DecodeError) as error:
+            answer.refusal = str(error)
+        return msgspec.msgpack.encode(answer)
+
+    async def drop_if_abandoned(self) -> None:
+        if not self._lock.locked() and self._now() > self._pulled_at + CHUNK_TIMEOUT_S:
+            await self.drop_copy()
+
+    async def drop_copy(self) -> None:
+        copy, self._copy = self._copy, None
+        if copy is not None:
+            await copy[1].close()
+
+    async def _next_chunk(self, asked: _Pull) -> bytes:
+        if asked.is_first:
+            await self.drop_copy()
+            snapshot = await self._snapshot()
+            self._copy = asked.copy_id, snapshot, snapshot.chunks()
+        if self._copy is None or self._copy[0] != asked.copy_id:
+            raise Unavailable("it has dropped this copy")
+        self._pulled_at = self._now()
+        if not (chunk := await anext(self._copy[2], b"")):
+            await self.drop_copy()
+        return chunk

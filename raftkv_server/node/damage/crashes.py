@@ -1,0 +1,43 @@
+"""Tells whether storage has crashed the node process. An engine that maps a damaged file may die of a signal, where
+Python can catch nothing. So each process leaves its traceback in a file, for the next one to read."""
+
+from __future__ import annotations
+
+import faulthandler
+import os
+import re
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+__all__ = ["read_crashes", "recording_crashes"]
+
+WINDOW_S: Final = 600.0
+"""Crashes are forgotten after this long without one."""
+_FILE: Final = re.compile(r'^  File "(.*)"', re.MULTILINE)
+
+
+@contextmanager
+def recording_crashes(path: Path) -> Iterator[None]:
+    """Append this process's traceback to the file, if it dies of a signal such as SIGBUS. A clean stop removes
+    the file."""
+    with suppress(OSError):  # a full disk must not keep the node from starting
+        if path.exists() and time.time() - path.stat().st_mtime > WINDOW_S:
+            path.unlink()
+        faulthandler.enable(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), all_threads=False)
+    yield
+    with suppress(OSError):
+        path.unlink()
+
+
+def read_crashes(path: Path, package: str) -> list[set[str]]:
+    """Return the names of the files in the traceback of each recent process that died in the code of a package."""
+    with suppress(FileNotFoundError):
+        tracebacks = path.read_text("utf-8", "replace").split("Fatal Python error")
+        stacks = [[Path(file) for file in _FILE.findall(each)] for each in tracebacks]
+        return [
+            {file.name for file in stack} for stack in stacks if stack and package in (*stack[0].parts, stack[0].stem)
+        ]
+    return []

@@ -1,0 +1,85 @@
+"""The steps of a repair on disk. One rename decides each of them, so a crash leaves the step done or not done.
+
+    DATA/damage       what was found
+    DATA/damaged/     the damaged store, while an empty one takes its place and is filled
+    DATA/discarded/   the same, once the copy is whole
+    DATA/repaired     what the last repair mended; its time of change is the time of the repair
+
+Call `set_aside`, `put_back` and `clear_store` only while storage is closed. All methods raise OSError.
+"""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from raftkv_core._util.files import sync
+from raftkv_server.process.datadir import Layout
+
+__all__ = ["RepairFiles"]
+
+
+class RepairFiles:
+    """The files of one data directory."""
+
+    def __init__(self, layout: Layout, *, is_durable: bool) -> None:
+        """`is_durable` is the capability of the storage. Without it, the store is a snapshot file."""
+        self._layout = layout
+        self.store = layout.storage if is_durable else layout.streams
+        self.damaged = layout.damaged
+        self._discarded = layout.path / "discarded"
+        self._damage_file = layout.path / "damage"
+        self.repaired_file = layout.path / "repaired"
+
+    @property
+    def is_set_aside(self) -> bool:
+        return self.damaged.exists()
+
+    @property
+    def has_unrecorded_repair(self) -> bool:
+        return self._discarded.exists()
+
+    def read_damage(self) -> str:
+        with suppress(FileNotFoundError):
+            return self._damage_file.read_text("utf-8", "replace").strip() or "unknown damage"
+        return "unknown damage"
+
+    def read_repair_time(self) -> float | None:
+        """Return the time of the last repair, in seconds since 1970; None if the operator has removed its file."""
+        with suppress(FileNotFoundError):
+            return self.repaired_file.stat().st_mtime
+        return None
+
+    def set_aside(self, damage: str) -> None:
+        self._layout.write_running(self._damage_file, f"{damage}\n".encode())
+        self._rename(self.store, self.damaged)
+        self.clear_store()
+
+    def clear_store(self) -> None:
+        """Remove a copy that may be incomplete."""
+        assert self.is_set_aside
+        with suppress(FileNotFoundError):
+            shutil.rmtree(self.store)
+        self.store.mkdir(mode=0o700)
+
+    def put_back(self) -> None:
+        self.clear_store()
+        self._rename(self.damaged, self.store)
+        self._damage_file.unlink(missing_ok=True)
+
+    def accept_copy(self) -> None:
+        """Make the copy this node's store. It must be durable, and the log must continue it."""
+        sync(self._layout.path)  # the copy's folder is new
+        self._rename(self.damaged, self._discarded)
+
+    def record_repair(self) -> None:
+        """Remove all that belonged to the damaged store."""
+        self._layout.faulty_file.unlink(missing_ok=True)
+        self._layout.write_running(self.repaired_file, f"{self.read_damage()}\n".encode())
+        shutil.rmtree(self._discarded)
+        self._damage_file.unlink(missing_ok=True)
+
+    def _rename(self, old: Path, new: Path) -> None:
+        old.replace(new)
+        sync(self._layout.path)

@@ -1,0 +1,248 @@
+"""Decides what a member with a damaged store does, and refills the store from a member that is whole."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from raftkv_core.config import Config
+from raftkv_core.errors import RaftkvError, RequestError, StorageFull, Unavailable
+from raftkv_core.interfaces.consensus import Clock, Consensus, Machine, Position, SurvivingLog
+from raftkv_core.values import Finding
+from raftkv_server.fsm.snapshots.snapshot import read_header
+from raftkv_server.node.audit import AuditLog
+from raftkv_server.node.damage.copies import pull_copy
+from raftkv_server.node.damage.scrubber import DAY_S, Scrubber
+from raftkv_server.node.damage.stand_in import StandInMachine
+from raftkv_server.node.damage.triage import REPLACE, RESTORE, Triage
+from raftkv_server.node.survey import Status, ask_others
+
+__all__ = ["Repair"]
+
+POLL_INTERVAL_S: Final = 0.5
+RETRY_INTERVAL_S_MAX: Final = 30.0
+PATIENCE_S: Final = 10.0
+"""Longest wait for a source before the damaged store is put back, and for the log to reach a copy."""
+HAND_OVER_S: Final = 2.0
+
+_CHECK_DISK: Final = "Check its disk with `dmesg` and `smartctl`"
+_NO_SOURCE: Final = f"no other member is known to be whole. Start those that are down. If none is whole, {RESTORE}"
+
+
+@dataclass
+class Repair:
+    """Runs on a node with its own store, and on one whose store is set aside (`Triage.is_repairing`)."""
+
+    config: Config
+    engine: Consensus
+    machine: Machine
+    triage: Triage
+    scrubber: Scrubber
+    audit: AuditLog
+    set_faulty: Callable[[str], None]
+    """Makes the node refuse requests for this reason; "" ends that."""
+    lacking_bytes: Callable[[], int]
+    """Returns how much more room the disk needs for a second store."""
+    clock: Clock
+    now_s: Callable[[], float]
+    random: random.Random
+    logger: Any
+
+    def __post_init__(self) -> None:
+        self._files = self.triage.files
+        self._set_aside_for = self._files.read_damage() if self.triage.is_repairing else ""
+        self._repaired_s = self._files.read_repair_time()
+        self._state, self._plan = "", ""
+        self._found = asyncio.Event()
+        self.scrubber.on_damage = self._found.set
+        self._installing = asyncio.Lock()
+        self._stand_in: StandInMachine
+        if self.damage:
+            self._announce("waiting", "it looks for a member that is whole", is_faulty=True)
+
+    @property
+    def damage(self) -> str:
+        return self._set_aside_for or self.scrubber.damage
+
+    def status(self) -> dict[str, Any]:
+        """Return the field `scrub` of the node's status."""
+        repaired_s = self._repaired_s and int(self._repaired_s)
+        return {**self.scrubber.status(), "damage": self.damage, "repair": self._state, "repaired_s": repaired_s}
+
+    def findings(self) -> Iterator[Finding]:
+        if self.damage:
+            yield Finding("damage", "critical", self._describe_damage(), f"{_CHECK_DISK}; {self._plan}".rstrip("; "))
+        elif self._repaired_s is not None:
+            summary = "its store was damaged, and it has repaired itself from another member"
+            remedy = f"{_CHECK_DISK}. To end this finding, remove {self._files.repaired_file}"
+            yield Finding("disk", "warning" if self._repaired_today() else "note", summary, remedy)
+
+    def poll(self) -> None:
+        """Notice that the operator has removed the record of a repair."""
+        if self._repaired_s is not None:
+            self._repaired_s = self._files.read_repair_time()
+
+    def machine_for(self, log: SurvivingLog | None) -> Machine:
+        """Return the machine for the engine while the store is set aside. Raises StorageDamaged without a log."""
+        if log is None or log.base is None or not log.begun:
+            raise self.triage.refusal(self.damage)
+        self._stand_in = StandInMachine(self.machine, log, self._install)
+        return self._stand_in
+
+    async def run(self) -> Callable[[], None]:
+        """Return when the node's parts must restart. Call the result while they are closed."""
+        if self.triage.is_repairing:
+            return await self._refill()
+        while True:
+            await self._found.wait()
+            self._found.clear()
+            while self.damage:
+                if await self._decide():
+                    return partial(self._files.set_aside, self.damage)
+                await self.clock.sleep(POLL_INTERVAL_S)
+            self._announce("", "", is_faulty=False)
+
+    # ---------------------------------------------------------------- with the damaged store
+
+    async def _decide(self) -> bool:
+        """Return whether to begin the repair. Otherwise refuse requests, but only while another member serves."""
+        if not self.config.node.self_repair:
+            self._announce("blocked", f"node.self_repair is off: turn it on, or {REPLACE}", is_faulty=False)
+            return False
+        others, miscount = await self._survey(), self.scrubber.miscount
+        if not self.damage:
+            return False
+        if miscount and any(each.get("scrub", {}).get("miscount") == miscount for each in others.values()):
+            plan = (
+                "another member recomputes the same digests, which points to a bug: report it. Nothing is overwritten"
+            )
+            self._announce("blocked", plan, is_faulty=False)
+            return False
+        sources, older = _sources(others), [name for name, each in others.items() if each and "scrub" not in each]
+        if not sources:
+            plan = f"older releases send no copy: upgrade {older[0]}, or {REPLACE}" if older else _NO_SOURCE
+        elif (lacking := self.lacking_bytes()) > 0:
+            plan = f"it repairs itself once its disk has {lacking:,} more bytes for a copy"
+        elif not (plan := self._why_not_again()):
+            return True
+        serving = [name for name in (*sources, *older) if others[name]["ready"]]
+        self._announce("blocked", plan, is_faulty=bool(serving))
+        if serving and self.engine.status().role == "leader":
+            with suppress(RequestError):  # the next round tries again
+                await self.engine.transfer_leadership(serving[0], HAND_OVER_S)
+        return False
+
+    def _repaired_today(self) -> bool:
+        return self._repaired_s is not None and abs(self.now_s() - self._repaired_s) < DAY_S
+
+    def _why_not_again(self) -> str:
+        if not self._repaired_today():
+            return ""
+        return (
+            f"it was repaired less than a day ago: {REPLACE}, or remove {self._files.repaired_file} to repair again"
+        )
+
+    # ---------------------------------------------------------------- with an empty store
+
+    async def _refill(self) -> Callable[[], None]:
+        pause_s, give_up_at = POLL_INTERVAL_S, self.clock.monotonic() + PATIENCE_S
+        while self._files.is_set_aside:
+            if why := self._why_not_again():
+                self._announce("blocked", why, is_faulty=True)
+            elif not (sources := _sources(others := await self._survey())):
+                self._announce("waiting", _NO_SOURCE, is_faulty=True)
+            else:
+                if await self._take_turn(others):
+                    if await self._copy_from(self.random.choice(sources)):
+                        break
+                    pause_s = min(2 * pause_s, RETRY_INTERVAL_S_MAX)
+                give_up_at = self.clock.monotonic() + PATIENCE_S
+            if self.clock.monotonic() > give_up_at and not (self.triage.is_unusable or self._installing.locked()):
+                break
+            await self.clock.sleep(pause_s * self.random.random())
+        return self._finish
+
+    async def _take_turn(self, others: Mapping[str, Status]) -> bool:
+        """Say that this member copies, then look whether another does. Of two, at least one sees the other."""
+        if not _is_any_copying(others):
+            self._announce("copying", "it repairs itself from another member", is_faulty=True)
+            if not _is_any_copying(await self._survey()):
+                return True
+        self._announce("waiting", "it repairs itself when another member has finished its repair", is_faulty=True)
+        return False
+
+    async def _copy_from(self, source: str) -> bool:
+        try:
+            async with aclosing(pull_copy(self.engine, source)) as chunks:
+                first = await anext(chunks, b"")
+                await self._wait_for_log(read_header(first).position)
+                await self._install(_prepend(first, chunks))
+        except (RaftkvError, OSError) as error:
+            self._announce("waiting", f"it tries again, as a copy from {source} failed: {error}", is_faulty=True)
+        return not self._files.is_set_aside
+
+    async def _wait_for_log(self, label: Position) -> None:
+        deadline = self.clock.monotonic() + PATIENCE_S
+        while not self._stand_in.continues(label):
+            if self.clock.monotonic() > deadline or label.index < self._stand_in.durable.index:
+                raise Unavailable("this member's log does not continue it yet")
+            await self.clock.sleep(POLL_INTERVAL_S / 10)
+
+    async def _install(self, chunks: AsyncIterator[bytes]) -> Position:
+        if why := self._why_not_again():
+            raise StorageFull(why)  # after this error, leaders wait before they send the next snapshot
+        async with self._installing:
+            position = await self.machine.restore(chunks)
+            if self._files.is_set_aside:
+                self.audit.write({"event": "repair", "damage": self.damage, "copy_index": position.index})
+                self._files.accept_copy()
+                self.logger.warning("the store was repaired from another member", index=position.index)
+        return position
+
+    def _finish(self) -> None:
+        if self._files.is_set_aside:
+            self.logger.warning("no repair is possible now, so the node uses its damaged store again")
+            self._files.put_back()
+
+    # ---------------------------------------------------------------- with either
+
+    async def _survey(self) -> dict[str, Status]:
+        """An engine that kept its members in the damaged store may know only the configured ones, and the leader."""
+        members = [member.node_id for member in self.engine.members()]
+        known = members or [*self.config.cluster.members, *filter(None, [self.engine.status().leader])]
+        return await ask_others(self.engine, sorted({*known} - {self.config.node.id}))
+
+    def _describe_damage(self) -> str:
+        return f"its store in {self._files.store} is damaged ({self.damage})"
+
+    def _announce(self, state: str, plan: str, *, is_faulty: bool) -> None:
+        if state and state != self._state:
+            self.logger.warning("repair", state=state, damage=self.damage, plan=plan)
+        self._state, self._plan = state, plan
+        self.set_faulty(f"{self._describe_damage()}; {plan}" if is_faulty else "")
+
+
+def _sources(others: Mapping[str, Status]) -> list[str]:
+    """Return the members that have data and passed their last scrub. They need no leader."""
+    return [
+        name
+        for name, status in others.items()
+        if status.get("scrub", {}).get("passes")
+        and status["history_id"]
+        and not (status["scrub"]["damage"] or status["figures"]["digests"]["faulty"])
+    ]
+
+
+def _is_any_copying(others: Mapping[str, Status]) -> bool:
+    return any(status.get("scrub", {}).get("repair") == "copying" for status in others.values())
+
+
+async def _prepend(first: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    yield first
+    async for chunk in rest:
+        yield chunk

@@ -1,0 +1,83 @@
+"""The machine of a member whose store is set aside. With it, the engine goes on voting and keeps its whole log."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Final, NoReturn
+
+from raftkv_core.errors import StorageError
+from raftkv_core.interfaces.consensus import Entry, Machine, Position, Role, SurvivingLog
+from raftkv_core.limits import ENTRY_BYTES_MAX
+
+__all__ = ["StandInMachine"]
+
+_NO_STORE: Final = "this node has no store until it is repaired"
+
+
+class StandInMachine:
+    """Implements `Machine`. It begins where the log does and applies nothing, so `applied` only says how far the log
+    is committed. `durable` stays behind, so that no entry is trimmed."""
+
+    room = ENTRY_BYTES_MAX
+
+    def __init__(
+        self, empty: Machine, log: SurvivingLog, install: Callable[[AsyncIterator[bytes]], Awaitable[Position]]
+    ) -> None:
+        """`install` fills the `empty` machine from a snapshot."""
+        assert log.base is not None
+        self._empty = empty
+        self._install = install
+        self._last = log.last
+        self.applied = self.durable = log.base
+        self.fatal = empty.fatal
+
+    def continues(self, label: Position) -> bool:
+        """Return whether the log has the committed entry at `label`, and those after it. Without a leader nothing is
+        known to be committed here, but a log has all entries of its last term."""
+        is_in_last_term = label.term == self._last.term and label.index <= self._last.index
+        return label.index >= self.durable.index and (label.index <= self.applied.index or is_in_last_term)
+
+    @property
+    def cluster_id(self) -> bytes:
+        return self._empty.cluster_id
+
+    @property
+    def history_id(self) -> bytes:
+        return self._empty.history_id
+
+    @property
+    def engine_state(self) -> bytes:
+        return self._empty.engine_state
+
+    def apply(self, prev_index: int, entries: Sequence[Entry]) -> None:  # noqa: ARG002
+        if entries:
+            self.advance(entries[-1].index, entries[-1].term)
+
+    def advance(self, index: int, term: int) -> None:
+        self.applied = max(self.applied, Position(index, term))
+
+    async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
+        """Take the leader's snapshot as the copy: this member is so far behind that its log continues no other."""
+        self.durable = await self._install(chunks)
+        self.advance(*self.durable)
+        return self.durable
+
+    async def make_durable(self, index: int) -> None:
+        if index > self.durable.index:
+            raise StorageError(_NO_STORE)
+
+    async def snapshot(self) -> NoReturn:
+        raise StorageError(_NO_STORE)
+
+    def on_role(self, role: Role, term: int, leader: str | None) -> None:  # noqa: ARG002
+        """Hide the leader: no change arrives here, so watchers must move on as from a node that is cut off."""
+        self._empty.on_role("follower" if role == "leader" else role, term, None)
+
+    async def wait_for_room(self) -> None:
+        """Return at once: there is always room."""
+
+    def set_engine_state(self, state: bytes, at: Position) -> None:
+        """Do nothing: the copy brings the engine's state."""
+
+    def on_alone(self, alone: bool) -> None:
+        """Do nothing: this node serves no reads."""

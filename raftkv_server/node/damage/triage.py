@@ -1,0 +1,123 @@
+"""Decides whether a node has failed because its store is damaged. It outlasts the restarts of the node's parts."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any, Final
+
+from raftkv_core.config import Config
+from raftkv_core.config.checks import capabilities
+from raftkv_core.errors import MachineFault, RaftkvError, StorageDamaged, StorageError, StorageFull
+from raftkv_core.generations import OtherEngine
+from raftkv_core.interfaces.consensus import Consensus
+from raftkv_core.registry import Registry
+from raftkv_server.fsm.storage.scrub import UNREADABLE, find_damage
+from raftkv_server.node.damage.crashes import read_crashes
+from raftkv_server.node.damage.files import RepairFiles
+from raftkv_server.node.faults import Blame
+from raftkv_server.node.storage.snapshot_file import make_storage
+from raftkv_server.process.datadir import DataDirectory
+
+__all__ = ["CRASHED", "REPLACE", "RESTORE", "Triage"]
+
+REPLACE: Final = "replace this node by one with a new id and an empty directory (`raftkv members replace`)"
+RESTORE: Final = (
+    "restore a backup into an empty directory (`raftkv restore`); without a backup, stop the node and export what is "
+    "readable (`raftkv salvage`)"
+)
+CRASHED: Final = "reading it has crashed the node twice"
+_OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "bad_rows.py"))
+"""A node whose store only crashes these modules can still serve."""
+FAILURES_MAX: Final = 2
+"""The first failure only restarts the node, which replays its log and so reads the same rows again."""
+
+
+class Triage:
+    """Call `before_start` and `after_failure` while the node's parts are closed."""
+
+    def __init__(self, config: Config, registry: Registry, data: DataDirectory, logger: Any) -> None:
+        self._config = config
+        self._registry = registry
+        self._data = data
+        self._logger = logger
+        self._offered = capabilities(config, registry)
+        self.files = RepairFiles(data, is_durable="durable" in self._offered)
+        self.met = ""
+        """Damage that a read of this process has met since the last scrub began. Any thread may set it."""
+        self.is_repairing = False
+        """The store is set aside, and the node runs on an empty one."""
+        self.is_unusable = False
+        """The node cannot run on the store that is set aside, so putting it back is of no use."""
+        self.scans_crash = False
+        """Reading the whole store would end this process."""
+        self._failures = 0
+
+    def note(self, error: StorageDamaged) -> None:
+        self.met = str(error)
+
+    def before_start(self) -> None:
+        """Continue a repair, or begin one after crashes. Raises StorageDamaged if none is possible."""
+        if self.files.has_unrecorded_repair:
+            self.files.record_repair()
+            self.scans_crash, self._failures = False, 0
+        self.met, self.is_repairing = "", self.files.is_set_aside
+        package = Blame.of(self._registry.storage(self._config.storage.name), self._registry, self._logger).package
+        if self.is_repairing:
+            self.files.clear_store()
+            return
+        self.is_unusable = False
+        if len(crashes := read_crashes(self._data.crashes_file, package)) >= FAILURES_MAX:
+            self._data.crashes_file.write_bytes(b"")
+            self.scans_crash = True
+            if any(_OPTIONAL_READERS.isdisjoint(files) for files in crashes):
+                self._give_up_store(CRASHED)
+
+    def after_failure(self, error: BaseException | None) -> bool:
+        """Return whether to start again, because damage caused the failure. `error` is None if its type is unknown.
+        Raises StorageDamaged if no repair is possible."""
+        if self.is_repairing:
+            if isinstance(error, StorageDamaged) and self.files.is_set_aside:
+                self.files.put_back()
+            return False
+        if not (damage := self._find_cause(error)):
+            return False
+        self._failures += 1
+        if self._failures < FAILURES_MAX:
+            self._logger.warning("the store seems damaged, so the node tries once more", damage=damage)
+        else:
+            self._give_up_store(damage)
+        return True
+
+    def refusal(self, damage: str) -> StorageDamaged:
+        """Make the error of a node that cannot repair itself."""
+        remedy = f"If other members are whole, {REPLACE}. Otherwise" if "replicated" in self._offered else "To go on,"
+        return StorageDamaged(f"the store in {self.files.store} is damaged: {damage}. {remedy} {RESTORE}")
+
+    def _give_up_store(self, damage: str) -> None:
+        engine = self._registry.load(self._registry.consensus(self._config.consensus.name))
+        can_ask = getattr(engine, "ask_member", Consensus.ask_member) is not Consensus.ask_member
+        if not (can_ask and self._config.node.self_repair):
+            raise self.refusal(damage)
+        self.files.set_aside(damage)
+        self._failures, self.is_repairing, self.is_unusable = 0, True, True
+
+    def _find_cause(self, error: BaseException | None) -> str:
+        if isinstance(error, (OtherEngine, StorageFull)):
+            return ""
+        if isinstance(error, StorageDamaged):
+            return str(error)
+        if error is None:
+            return self.met
+        if isinstance(error, (MachineFault, StorageError, AssertionError, *UNREADABLE)):
+            return self.met or (CRASHED if self.scans_crash else self._scrub())
+        return ""
+
+    def _scrub(self) -> str:
+        """Look for damage behind an error that names none: a row without a checksum can cause any."""
+        try:
+            storage, _snapshot_file = make_storage(self._config, self._registry, self._data, self._logger)
+            with closing(storage), storage.read() as txn:
+                return find_damage(txn)
+        except (RaftkvError, OSError) as error:
+            self._logger.debug("the store could not be checked", reason=str(error))
+            return ""

@@ -1,0 +1,300 @@
+"""Real nodes with damaged stores: they refuse bad rows, repair themselves, and never make things worse."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from contextlib import closing, suppress
+
+import pytest
+
+from raftkv_client import Client
+from raftkv_testing.deployment import Deployment, wait_for
+from tests.support.commands import said_here
+from tests.support.doctor import findings_of
+from tests.support.nodes import PATIENCE_S, Nodes, raftkv
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb]
+
+GOOD = b"limit=1000;" + b"x" * 40
+PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+PYSYNCOBJ = pytest.param("pysyncobj", marks=pytest.mark.pysyncobj)
+SIDECAR = pytest.param("sidecar", marks=[pytest.mark.sidecar, pytest.mark.long])
+on_both_engines = pytest.mark.parametrize("nodes", [PYSYNCOBJ, SIDECAR], indirect=True)
+
+PLANTED = """
+import os, signal
+from pathlib import Path
+from raftkv_server.fsm.snapshots.snapshot import SnapshotInstaller
+from raftkv_server.node.damage import files
+
+def crashing(real):
+    def step(*arguments):
+        count = Path(os.environ["RAFTKV_RESOLVED"]).with_name("steps_left")
+        if count.exists():
+            left = int(count.read_text())
+            count.write_text(str(left - 1))
+            if not left:
+                count.unlink()
+                os.kill(os.getpid(), signal.SIGKILL)
+        return real(*arguments)
+    return step
+
+for owner, name in (files, "sync"), (files.RepairFiles, "_rename"), (files.RepairFiles, "read_damage"), (
+    files.RepairFiles, "clear_store"), (SnapshotInstaller, "finish"):
+    setattr(owner, name, crashing(getattr(owner, name)))
+"""
+"""A `sitecustomize`: the node process dies before the step of a repair that a file in `run/` counts down to."""
+
+
+@pytest.fixture
+def nodes(request, tmp_path):
+    with closing(Nodes(tmp_path, request.param)) as made:
+        yield made
+
+
+def start(nodes, *, storage="lmdb", more=""):
+    """Return three members that have stored the key, the leader first."""
+    made = nodes.make("node1", "node2", "node3", storage=storage)
+    for node in made:
+        settings = f'{more}\n[security]\naudit_file = "{node.folder / "audit"}"'
+        node.configure(nodes.addresses(), bootstrap=node is made[0], more=settings)
+        node.start(wait=False)
+    for node in made:
+        node.wait_ready(PATIENCE_S)
+    wait_for(lambda: made[0].status()["format"] == 7, "format 7")
+    made[0].put("limit", GOOD)
+    made[0].put("other", b"whole")
+    assert [node.get("limit") for node in made] == [GOOD] * 3
+    leader = made[0].leader()
+    return sorted(made, key=lambda node: node.node_id != leader)
+
+
+def store_file(node):
+    return max([*node.data.glob("storage/*/data.mdb"), *node.data.glob("streams/state.stream")])
+
+
+def flip(node):
+    with store_file(node).open("r+b") as file:
+        for found in re.finditer(GOOD, file.read()):
+            os.pwrite(file.fileno(), b"9", found.start() + 6)
+
+
+def zero(node, text=GOOD):
+    with store_file(node).open("r+b") as file:
+        for found in re.finditer(text, file.read()):
+            os.pwrite(file.fileno(), bytes(PAGE_BYTES), found.start() // PAGE_BYTES * PAGE_BYTES)
+
+
+def cut(node):
+    os.truncate(store_file(node), min(2 * PAGE_BYTES, store_file(node).stat().st_size // 2))
+
+
+def scrub_of(node):
+    with suppress(OSError):
+        return node.request("GET", "/v1/status").json().get("scrub", {})
+    return {}
+
+
+def wait_for_state(node, state):
+    wait_for(lambda: scrub_of(node).get("repair") == state, f"the state {state}", PATIENCE_S)
+
+
+def wait_repaired(node, value=GOOD):
+    wait_for((node.data / "repaired").exists, "the repair", PATIENCE_S)
+    wait_for(lambda: node.ready_status() == 200, "readiness", PATIENCE_S)
+    assert node.get("limit") == value
+    assert not {"damaged", "discarded", "faulty"} & {path.name for path in node.data.iterdir()}
+
+
+def forget_repair(node):
+    (node.data / "repaired").unlink()
+    wait_for(lambda: scrub_of(node).get("repaired_s", 1) is None, "the end of the finding")
+
+
+def url(*asked):
+    return ",".join(f"http://127.0.0.1:{node.port}" for node in asked)
+
+
+@on_both_engines
+def test_a_leader_refuses_a_flipped_bit_and_repairs_itself_once_a_day(nodes):
+    """The client gets the value from the next node. Doctor and audit log report the repair."""
+    leader, other, _third = start(nodes)
+    flip(leader)
+    answer = leader.request("GET", "/v1/kv/limit?level=stale")
+    assert (answer.status, answer.json()["code"]) == (503, "faulty")
+    with Client(url(leader, other)) as db:
+        assert db.get("limit").value == GOOD
+    wait_repaired(leader)
+    assert "repair" in [json.loads(line)["event"] for line in (leader.folder / "audit").read_text().splitlines()]
+    assert ("disk", "warning") in [(each["check"], each["severity"]) for each in leader.status()["findings"]]
+    flip(leader)
+    assert other.request("POST", "/v1/scrub").status == 204
+    wait_for_state(leader, "blocked")
+    wait_for(lambda: b"members replace" in leader.request("GET", "/readyz").body, "the remedy")
+
+
+@pytest.mark.long
+@on_both_engines
+@pytest.mark.parametrize("storage", ["lmdb", "memory"])
+def test_a_member_starts_on_a_damaged_file_and_repairs_it(nodes, storage):
+    """Also if its log no longer begins with the members, and if it has missed entries that the others trimmed."""
+    leader, _other, sick = start(nodes, storage=storage, more="[log]\nkeep_entries = 0\nkeep_bytes = 0")
+    for damage in (flip, zero, cut):
+        sick.stop()
+        for _ in range(80 * (damage is zero)):
+            leader.put("large", bytes(1 << 20))
+            leader.get("other")
+        damage(sick)
+        sick.start(wait=False)
+        wait_repaired(sick)
+        forget_repair(sick)
+
+
+@pytest.mark.long
+@on_both_engines
+def test_a_running_member_survives_a_cut_file_and_damage_in_apply(nodes):
+    """It is one of two that run, so every write also needs its log."""
+    leader, away, sick = start(nodes)
+    away.stop()
+    flip(sick)
+    answer = sick.request("PUT", "/v1/kv/limit", b"new")
+    assert answer.json()["outcome"] == "unknown"
+    wait_repaired(sick, b"new")
+    forget_repair(sick)
+    cut(sick)
+    leader.put("limit", b"newer")
+    wait_repaired(sick, b"newer")
+
+
+@pytest.mark.long
+@on_both_engines
+def test_a_member_without_a_store_votes_and_serves_nothing(nodes):
+    """Its empty store does not say that a key is missing, and `recover` refuses it."""
+    leader, other, sick = start(nodes)
+    assert sick.request("GET", "/v1/kv/other?level=stale").body == b"whole"
+    flip(sick)
+    (sick.data / "repaired").touch()
+    leader.put("limit", b"new")
+    wait_for((sick.data / "damaged").exists, "the store to be set aside")
+    wait_for_state(sick, "blocked")
+    assert other.get("limit") == b"new"
+    leader.stop()
+    other.put("limit", b"newer")
+    for path in ("/v1/kv/other?level=stale", "/v1/kv/other", "/v1/kv?level=stale", "/readyz"):
+        assert sick.request("GET", path).status == 503, path
+    sick.stop()
+    assert "waits for its repair" in said_here("recover", "--force-new-cluster", "--yes", "-c", sick.config).stderr
+    (sick.data / "repaired").unlink()
+    sick.start(wait=False)
+    wait_repaired(sick, b"newer")
+
+
+@pytest.mark.long
+@on_both_engines
+def test_a_repair_survives_a_kill_at_each_step(nodes, tmp_path, monkeypatch):
+    """The supervisor restarts the node, which goes on."""
+    (tmp_path / "sitecustomize.py").write_text(PLANTED)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    leader, _other, sick = start(nodes)
+    count, step = sick.data / "run" / "steps_left", 0
+    while not count.exists():
+        count.write_text(str(step))
+        flip(sick)
+        assert sick.served("POST", "/v1/scrub").status == 204
+        leader.put("step", b"%d" % step)
+        wait_repaired(sick)
+        assert sick.get("step") == b"%d" % step
+        forget_repair(sick)
+        step += 1
+    assert step > 10
+
+
+@pytest.mark.long
+@on_both_engines
+def test_two_damaged_members_are_repaired_but_three_keep_serving(nodes):
+    """Without a whole member, only the bad key and backups are refused."""
+    members = start(nodes)
+    for node in members[:2]:
+        flip(node)
+    said_here("doctor", "--scrub", "--config", members[2].config)
+    for node in members[:2]:
+        wait_repaired(node)
+        forget_repair(node)
+    for node in members:
+        node.stop()
+        flip(node)
+    for node in members:
+        node.start(wait=False)
+    found = findings_of({"damage"}, "--scrub", environ={"RAFTKV_URL": url(*members)}, with_notes=False)
+    assert "is damaged" in found["damage"]["summary"]
+    for node in members:
+        wait_for_state(node, "blocked")
+        assert node.request("PUT", "/v1/kv/limit", b"new").json()["code"] == "faulty"
+        node.put("other", b"still")
+        assert node.get("other") == b"still"
+        assert said_here("backup", node.folder / "backup", "--config", node.config).returncode
+        assert not (node.folder / "backup").exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("nodes", [PYSYNCOBJ], indirect=True)
+def test_without_self_repair_the_scrub_only_reports(nodes):
+    """The member serves its other keys."""
+    sick = start(nodes, more="self_repair = false")[2]
+    flip(sick)
+    assert "self_repair is off" in said_here("doctor", "--scrub", "--config", sick.config).stdout
+    assert (sick.get("other"), sick.request("GET", "/v1/kv/limit").status) == (b"whole", 503)
+
+
+@pytest.mark.long
+def test_a_damaged_snapshot_file_is_written_anew_from_memory(tmp_path):
+    """So a lone node can still restart."""
+    node = Deployment(tmp_path, storage="memory")
+    with node.started():
+        node.request("PUT", "/v1/kv/limit", GOOD)
+    with node.started():
+        flip(node)
+        assert "written a new one" in said_here("doctor", "--scrub", "--config", node.config).stdout
+        assert GOOD in store_file(node).read_bytes()
+    assert said_here("salvage", tmp_path / "all", "--config", node.config).returncode == 0
+    flip(node)
+    assert "doubtful: 1 of" in said_here("salvage", tmp_path / "doubtful", "--config", node.config).stdout
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("nodes", ["solo", PYSYNCOBJ, SIDECAR], indirect=True)
+def test_a_lone_node_names_the_remedy_and_its_keys_can_be_salvaged(nodes, tmp_path):
+    """The export has every key outside the damaged pages, and a new store takes it. The node serves them too, for as
+    long as it can open its store."""
+    (node,) = nodes.start_cluster("node1")
+    wait_for(lambda: node.status()["format"] == 7, "format 7")
+    written = {f"shop/{number:04}": b"\xff<%04d>" % number + bytes(300) for number in range(200)}
+    node.put("limit", GOOD)
+    for key, value in written.items():
+        node.put(key, value)
+    node.put("typed", b"{}", {"Content-Type": "application/json"})
+    node.stop()
+    flip(node)
+    zero(node, b"<0050>|<0150>")
+    said = raftkv("salvage", tmp_path / "rest.ndjson", "--config", node.config)
+    gaps = re.findall(r"between '(.*)' and '(.*)'", said.stdout)
+    assert (said.returncode, len(gaps), said.stdout.splitlines()[0]) == (1, 2, "damaged: 'limit'"), said
+    with Deployment(tmp_path / "new", storage="lmdb").started() as new:
+        assert said_here("import", tmp_path / "rest.ndjson", "--url", url(new)).returncode == 0
+        assert new.request("GET", "/v1/kv/typed").headers["content-type"] == "application/json"
+        for key, value in written.items():
+            is_lost = any(before < key < after for before, after in gaps)
+            assert (new.request("GET", f"/v1/kv/{key}").body == value) is not is_lost
+    node.start(wait=False)
+    wait_for_state(node, "blocked")
+    assert node.get("shop/0100") == written["shop/0100"]
+    assert node.request("PUT", "/v1/kv/shop/0050", b"").json()["code"] == "faulty"
+    assert said_here("backup", tmp_path / "backup", "--config", node.config).returncode
+    node.stop()
+    cut(node)
+    node.start(wait=False)
+    assert node.ended() == 3
+    assert "raftkv restore" in node.output()
+    assert not (node.data / "damaged").exists()

@@ -1,0 +1,126 @@
+"""Checksums, the scrub and checked snapshots, against a flipped bit in every byte of a small store."""
+
+from __future__ import annotations
+
+import random
+from contextlib import contextmanager
+
+import pytest
+
+from raftkv_core import commands as c
+from raftkv_core.errors import StorageDamaged
+from raftkv_core.interfaces.storage import TABLES
+from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
+from raftkv_server.fsm.storage import reads, scrub
+from raftkv_server.fsm.storage.checksums import CheckedStorage, has_checksum
+from raftkv_server.fsm.storage.scrub import Scrub, find_damage
+from tests.server.fsm.harness import Node
+
+
+@contextmanager
+def filled(storages, raising):
+    """A store with rows in every table."""
+    with Node(storages, CheckedStorage(storages.new())) as node:
+        node.begin()
+        node.commit()
+        node.do(raising())
+        node.do(c.report("node1", [1], low_space=False), c.name_add("red"), c.lease_grant(7, 5_000))
+        node.do(c.put(b"a", b"1"), c.put(b"a", b"2"), c.put(b"gone", b"3"), c.delete(b"gone"))
+        node.do(c.put(b"leased", b"4", lease=7, idempotency_key=b"once"))
+        node.commit()
+        yield node
+
+
+def stored_rows(node, tables=TABLES):
+    with node.storage.engine.read() as txn:
+        return [(table, key, row) for table in tables for key, row in txn.scan(table)]
+
+
+def flipped(data, at):
+    return data[:at] + bytes((data[at] ^ 1 << at % 8,)) + data[at + 1 :]
+
+
+@contextmanager
+def replaced(node, table, key, new_key, new_row):
+    """A view of the store in which one row is another, or is missing."""
+    with node.storage.write() as txn:
+        txn.delete(table, key)
+        if new_key:
+            txn._txn.put(table, new_key, new_row)
+        yield txn
+
+
+def test_every_flipped_bit_is_found_in_format_7(storages):
+    """In keys and contents of all tables, also of rows from before the format was raised."""
+    with filled(storages, c.format_7) as node:
+        assert {table for table, _key, _row in stored_rows(node)} == {*TABLES}
+        for table, key, row in stored_rows(node):
+            for at in range(len(key + row)):
+                both = flipped(key + row, at)
+                with replaced(node, table, key, both[: len(key)], both[len(key) :]) as txn:
+                    with pytest.raises(StorageDamaged):
+                        txn.get(table, both[: len(key)])
+                    assert find_damage(txn), (table, key, at)
+
+
+@pytest.mark.parametrize("raising", [c.format_6, c.format_7])
+def test_every_missing_row_is_found(storages, raising):
+    """Whether of keys, history or an index."""
+    with filled(storages, raising) as node:
+        with node.storage.read() as txn:
+            assert find_damage(txn) == ""
+        for table, key, _row in stored_rows(node, {*TABLES} - {"meta"}):
+            with replaced(node, table, key, b"", b"") as txn:
+                assert find_damage(txn), (table, key)
+
+
+def test_format_6_has_no_checksums_but_its_damage_is_never_copied(storages):
+    """Release 0.1.4 can read the rows. The scrub finds a flipped bit, and a snapshot fails."""
+    with filled(storages, c.format_6) as node:
+        assert not any(has_checksum(row) for _table, _key, row in stored_rows(node))
+        for table, key, row in stored_rows(node, ["kv", "lease", "dedupe", "members"]):
+            for at in range(len(row)):
+                with replaced(node, table, key, key, flipped(row, at)) as txn:
+                    assert find_damage(txn), (table, key, at)
+                    with pytest.raises(StorageDamaged):
+                        [*SnapshotSource(txn).chunks()]
+
+
+def test_a_bad_old_value_is_not_served(storages):
+    """Neither at its revision nor to a watch, while the newest one still is."""
+    with filled(storages, c.format_7) as node:
+        table, key, row = stored_rows(node, ["changes"])[1]
+        with replaced(node, table, key, key, flipped(row, len(row) - 1)) as txn:
+            assert reads.get(txn, b"a").value == b"2"
+            for read in (lambda: reads.get(txn, b"a", 1), lambda: reads.changes(txn, 0)):
+                with pytest.raises(StorageDamaged):
+                    read()
+
+
+def test_a_plugin_can_decode_the_records_that_it_stores(storages):
+    """With the released function."""
+    with filled(storages, c.format_7) as node:
+        assert [c.decode_record(row).value for _table, _key, row in stored_rows(node, ["kv"])] == [b"2", b"4"]
+
+
+def test_writes_between_the_steps_of_a_scrub_are_no_damage(storages, monkeypatch):
+    """Puts, deletes, leases and compactions land before and behind its cursor."""
+    monkeypatch.setattr(scrub, "STEP_ROWS", 5)
+    choice = random.Random(1)
+    with filled(storages, c.format_7) as node:
+        for _ in range(6):
+            running = Scrub()
+            while not running.is_done:
+                key, lease = b"%d" % choice.randrange(30), choice.randrange(1, 5)
+                writes = [c.put(key, choice.randbytes(3)), c.delete(key), c.put(key, b"", lease=lease)]
+                writes += [c.lease_grant(lease, 9_000), c.lease_revoke(lease), c.name_add(f"n{lease}")]
+                writes += [c.compact(max(1, node.machine.revision - 9)), c.put(key, b"", idempotency_key=key)]
+                node.do(*choice.sample(writes, 3))
+                layer = node.machine.begin_commit()
+                with node.storage.read() as txn:
+                    running.follow_commit(txn, layer.tables)
+                node.machine.write_commit(layer, sync=False)
+                node.machine.end_commit(layer, synced=False)
+                with node.storage.read() as txn:
+                    running.step(txn)
+            assert running.damage == ""
