@@ -208,7 +208,7 @@ class Node:
 
     def unchecked_stream(self) -> bytes:
         """Return the snapshot as release 0.1.4 sends it, even if its rows do not add up."""
-        with mock.patch.object(Recount, "differences", lambda *_: iter(())):
+        with mock.patch.object(Recount, "differences", return_value=iter(())):
             return self.stream()
 
     def install(self, data: bytes, piece: int = 1 << 16) -> None:
