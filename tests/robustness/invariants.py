@@ -58,9 +58,10 @@ def _page(node: Deployment, path: str) -> Any:
 
 
 def unsound(node: Deployment) -> list[str]:
-    """Return the inconsistencies in a ready node's store: digest, counters and indexes."""
+    """Return the inconsistencies in a ready node's store: digest, counters and indexes. Also return each
+    suspicion of damage in its log, as a repair would hide both an inconsistency and a false alarm."""
     with _transaction(node) as txn:
-        return contradictions(txn)
+        return [*contradictions(txn), *re.findall(r".*store (?:seems|is) damaged.*", node.output())]
 
 
 def duplicate_leaders(logs: Iterable[str]) -> list[str]:

@@ -1,0 +1,130 @@
+"""When a node scrubs, and what it decides about damage, in simulated time."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from unittest import mock
+
+import msgspec
+import pytest
+from structlog.testing import CapturingLogger
+
+from raftkv_core.config import Config, Selected
+from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.consensus import Member, Position, SurvivingLog
+from raftkv_server.fsm.storage.scrub import Scrub
+from raftkv_server.node.damage.files import RepairFiles
+from raftkv_server.node.damage.repair import Repair
+from raftkv_server.node.damage.scrubber import DAY_S, Scrubber
+from raftkv_server.node.damage.stand_in import StandInMachine
+from raftkv_server.process.datadir import Layout
+
+
+def peer(*, ready=True, **scrub):
+    scrub = {"passes": 1, "damage": "", "miscount": "", "repair": "", **scrub}
+    return {"ready": ready, "history_id": "h", "figures": {"digests": {"faulty": 0}}, "scrub": scrub}
+
+
+@asynccontextmanager
+async def running(folder, passes, others=(), *, lacking=0, is_repairing=False):
+    """Run scrub and repair. Each pass finds the next of `passes`; `others` are the other members' statuses."""
+    clock = SimpleNamespace(monotonic=asyncio.get_running_loop().time, sleep=asyncio.sleep)
+    shared = {"clock": clock, "now_s": clock.monotonic, "logger": CapturingLogger()}
+    files = RepairFiles(Layout(folder), is_durable=True)
+    files.store.mkdir()
+    if is_repairing:
+        files.set_aside("bad")
+    triage = SimpleNamespace(files=files, met="", is_repairing=is_repairing, is_unusable=False, scans_crash=False)
+    committer = SimpleNamespace(run_in_writer=mock.AsyncMock(side_effect=lambda work: work()), logged_bytes=0)
+    scrubber = Scrubber(mock.MagicMock(), None, committer, triage, **shared)
+    engine = mock.Mock(members=lambda: [Member(str(number), "") for number in range(len(others))])
+    engine.status().leader = None
+    engine.ask_description = mock.AsyncMock(side_effect=lambda name, _s: msgspec.json.encode(others[int(name)]))
+    engine.ask_member = mock.AsyncMock(side_effect=Unavailable("no answer"))
+    config = Config(storage=Selected(name="lmdb"), consensus=Selected(name="sidecar"), transports=[])
+    parts = config, engine, mock.Mock(), triage, scrubber, mock.Mock(), mock.Mock(), lambda: lacking
+    repair = Repair(*parts, random=random.Random(1), **shared)
+
+    def step(scrub, _txn):
+        scrub.is_done = True
+        scrub.damage = scrub.miscount = passes.pop(0)
+
+    with mock.patch.object(Scrub, "step", step):
+        tasks = [asyncio.ensure_future(each.run()) for each in (repair, scrubber)]
+        await asyncio.sleep(60)
+        yield repair, tasks[0]
+        for task in tasks:
+            task.cancel()
+
+
+def test_the_scrub_runs_daily_and_an_overdue_one_is_a_finding(virtual, tmp_path):
+    """A mismatch that the second pass does not confirm is no damage."""
+
+    async def work():
+        async with running(tmp_path, ["once", "", ""]) as (repair, _restart):
+            for wait_s, passes in ((DAY_S - 100, 1), (100, 2)):
+                await asyncio.sleep(wait_s)
+                repair.scrubber.poll()
+                await asyncio.sleep(1)
+                assert (repair.status()["passes"], repair.damage, [*repair.scrubber.findings()]) == (passes, "", [])
+            await asyncio.sleep(2 * DAY_S)
+            assert [each.check for each in repair.scrubber.findings()] == ["scrub"]
+
+    virtual(work())
+
+
+@pytest.mark.parametrize(
+    ("others", "lacking", "expected"),
+    [
+        ([peer()], 0, "repairs"),
+        ([peer(ready=False)], 0, "repairs"),
+        ([peer()], 1, "refuses"),
+        ([{"ready": True}], 0, "refuses"),
+        ([peer(ready=False)], 1, "serves"),
+        ([peer(passes=0), peer(damage="other")], 0, "serves"),
+        ([peer(), peer(damage="same", miscount="same")], 0, "serves"),
+        ([{}], 0, "serves"),
+        ([], 0, "serves"),
+    ],
+)
+def test_a_damaged_member_stops_serving_only_if_another_is_whole(virtual, tmp_path, others, lacking, expected):
+    """It has a critical finding in any case."""
+
+    async def work():
+        async with running(tmp_path, ["same", "same"], others, lacking=lacking) as (repair, restart):
+            assert [each[:2] for each in repair.findings()] == [("damage", "critical")]
+            if restart.done() and restart.result():
+                return "repairs"
+            return "refuses" if repair.set_faulty.call_args.args[0] else "serves"
+
+    assert virtual(work()) == expected
+
+
+def test_a_member_waits_for_its_turn_and_takes_its_store_back_without_a_source(virtual, tmp_path):
+    """It asks for a copy only after the other repair has ended."""
+
+    async def work():
+        others = [peer(), peer(damage="other", repair="copying")]
+        async with running(tmp_path, [], others, is_repairing=True) as (repair, restart):
+            assert (repair.status()["repair"], repair.engine.ask_member.called) == ("waiting", False)
+            others.pop()
+            await asyncio.sleep(60)
+            assert (repair.engine.ask_member.called, restart.done()) == (True, False)
+            others[0] = peer(damage="too")
+            (await restart)()
+            assert not repair.triage.files.is_set_aside
+
+    virtual(work())
+
+
+def test_a_copy_must_lie_within_the_log():
+    """Entries of an earlier term count only once they are known to be committed."""
+    log = SurvivingLog(True, 11, Position(30, 3), None, base=Position(10, 1))
+    machine = StandInMachine(mock.Mock(), log, None)
+    labels = [Position(9, 1), Position(10, 1), Position(20, 2), Position(30, 3), Position(30, 4), Position(31, 3)]
+    assert [label for label in labels if machine.continues(label)] == [(10, 1), (30, 3)]
+    machine.advance(20, 2)
+    assert machine.continues(Position(20, 2))
