@@ -35,6 +35,8 @@ __all__ = [
     "Machine",
     "Member",
     "MemberStatus",
+    "MemoryNotes",
+    "Notes",
     "Position",
     "Role",
     "Snapshot",
@@ -229,6 +231,28 @@ class Network(Protocol):
         """Raises OSError or asyncio.TimeoutError (which is not an OSError in Python 3.10)."""
 
 
+class Notes(Protocol):
+    """A few KiB that an engine keeps beside the log, on this node only. They are removed with the log."""
+
+    def load(self) -> bytes:
+        """Return what was saved last, b"" at first. Blocks. Raises OSError if it is damaged."""
+
+    async def save(self, data: bytes) -> None:
+        """Replace the notes durably; a crash leaves the old or the new ones. Raises OSError."""
+
+
+class MemoryNotes:
+    """`Notes` for tests and simulations."""
+
+    data = b""
+
+    def load(self) -> bytes:
+        return self.data
+
+    async def save(self, data: bytes) -> None:
+        self.data = data
+
+
 def _no_clients() -> Callable[[bytes, float], Awaitable[Outcome]]:
     """The default of `propose`, for older tests that create a context without it."""
 
@@ -273,6 +297,9 @@ class ConsensusContext:
     """The secret that is being replaced, or b"". Accept it too, and prove it to peers that refuse `secret`."""
     answer_member: Callable[[bytes], Awaitable[bytes]] | None = None
     """Returns this node's answer to another member's `Consensus.ask_member`: up to 2 MiB. It raises nothing."""
+    notes: Notes = field(default_factory=MemoryNotes)
+    syncs: bool = True
+    """False with `[log] sync = false`: a power loss may take entries that `open_log` has reported as synced."""
 
 
 @dataclass(frozen=True)

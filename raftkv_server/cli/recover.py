@@ -34,7 +34,8 @@ def recover(
 ) -> None:
     """Make a stopped node the only member of a new cluster, with its data.
 
-    Use this only when the majority of the members is lost for good: every
+    Use this only when the majority of the members is lost for good, or is
+    refused because its disks were put back to an earlier state: every
     acknowledged write that did not reach this node is lost. If several nodes
     survive, choose the one whose log ends with the highest term, and among
     those the one with the highest index. New revisions start far above the old
@@ -73,6 +74,7 @@ def _describe(found: Survivor) -> str:
             "The new cluster starts with this data and this node as its only member. Acknowledged writes that are "
             "not in this log are lost.",
             "Never start the other members on their old data: the new cluster refuses them. They can join with empty "
-            "data directories.",
+            "data directories. Keep the old ones until you have checked the data: a node that ended with `logs have "
+            "diverged` has writes that the others lack.",
         )
     )

@@ -31,6 +31,7 @@ from raftkv_core.interfaces.consensus import (
     Member,
     MemberStatus,
     Network,
+    Notes,
     Position,
     Role,
     Snapshot,
@@ -73,6 +74,7 @@ from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.incoming_copy import IncomingCopy
 from raftkv_server.node.storage.log_retention import log_budget, tail
+from raftkv_server.node.storage.notes_file import NotesFile
 from raftkv_server.node.storage.snapshot_file import SnapshotFile, make_storage
 from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
 from raftkv_server.node.storage.space import Reserves, SpaceMonitor, commit_bytes_max, low_bytes_of, queue_bytes_max
@@ -131,6 +133,7 @@ class NodeEnvironment:
         default_factory=lambda: lambda: ThreadExecutor(asyncio.get_running_loop())
     )
     log_reserve_bytes: int = LOG_RESERVE_BYTES
+    notes: Callable[[Path], Notes] = NotesFile
     begin_snapshot: SpoolSnapshot = SnapshotSender.begin
     free_bytes: Callable[[Path], int] = free_bytes
     used_bytes: Callable[[Path], int] = used_bytes
@@ -557,6 +560,8 @@ class Assembly:
             describe=lambda: describe(self.status.examined, env.logger),
             answer_member=lambda request: self.member_service.answer(request),  # noqa: PLW0108 - it is built later
             previous_secret=read_secret(config.cluster.previous_secret_file, "previous_secret_file"),
+            notes=env.notes(env.data.consensus),
+            syncs=config.log.sync,
         )
 
     def configured_members(self, config: Config | None = None) -> list[Member]:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import threading
 from collections.abc import Iterator
@@ -218,6 +219,40 @@ class Operations:
         assert three.stop() == 0, three.output()
         refused = raftkv("restore", backup, "--config", three.config)
         assert (refused.returncode, "holds data" in refused.stderr) == (3, True), refused.stderr
+
+    def test_the_newest_node_is_recovered_when_all_went_back(self, nodes: Nodes) -> None:
+        """After disk snapshots of different moments, the older nodes exit and stay out. The newest says why, and the
+        command that it names works."""
+        *older, newest = nodes.start_cluster("node1", "node2", "node3")
+        for node in older:
+            node.kill_all()
+            shutil.copytree(node.data, node.folder / "snapshot", ignore=shutil.ignore_patterns("*.sock"))
+            node.start()
+        change("transfer", newest.node_id, f"http://{newest.management}")
+        for node in (*older, *older):
+            node.put("key", b"newest")
+        for node in older:
+            node.kill_all()
+            node.lose_disk()
+            (node.folder / "snapshot").rename(node.data)
+        assert newest.stop() == 0, newest.output()
+        newest.start(wait=False)
+        wait_for(lambda: newest.ready_status() == 503, "it serves nothing")
+        for node in older:
+            node.start(wait=False)
+            assert node.ended() != 0
+            node.log.unlink()
+            node.start(wait=False)
+            assert node.ended() == 3
+            assert f"{node.node_id} lacks committed entry" in node.output()
+        url = f"http://127.0.0.1:{newest.port}"
+        wait_for(lambda: raftkv("doctor", "--json", "--url", url).stdout.count('"rolled_back"') == 2, "both findings")
+        assert newest.stop() == 0, newest.output()
+        for node in (newest, older[0]):  # a refused node may be all that is left
+            done = raftkv("recover", "--config", node.config, "--force-new-cluster", "--yes")
+            assert done.returncode == 0, done.stderr
+            node.start()
+        assert newest.get("key") == b"newest"
 
     def test_one_node_is_recovered_when_the_majority_is_lost(self, nodes: Nodes) -> None:
         """The recovered node has every entry of its log, acknowledged or not. Old members are refused, and new ones

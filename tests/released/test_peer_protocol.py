@@ -1,6 +1,7 @@
 """Members of a cluster may run different releases for as long as an upgrade takes: what they say to each other stays
-as it was recorded. With the engine `pysyncobj`, else the protocol gets another number, and its frames another file;
-with `sidecar`, messages may get new fields, and what is around them is in sidecar/internal/peers/released_test.go.
+as it was recorded. With the engine `pysyncobj`, a frame may get optional fields at its end; else the protocol gets
+another number, and its frames another file. With `sidecar`, messages may get new fields, and what is around them is
+in sidecar/internal/peers/released_test.go.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 import re
+import time
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -33,6 +35,13 @@ PACKAGE = "raftkv_consensus_pysyncobj"
 PROTOCOL = 1
 RECORDED = (HERE / f"pysyncobj-protocol-{PROTOCOL}.txt").read_text().splitlines()
 """Each line is a frame in hexadecimal digits, and what it says."""
+EXTENDED = {"Append", "Hello", "Welcome"}
+"""Frames to which 0.1.5 added a last field, which earlier releases skip."""
+
+
+def extended(frame: str) -> str:
+    """Return a recorded array with one more field, which is nil."""
+    return f"{int(frame[:2], 16) + 1:x}{frame[2:]}c0"
 
 
 def kinds() -> dict[str, type[msgspec.Struct]]:
@@ -51,7 +60,7 @@ def test_a_recorded_frame_is_read_and_written_as_then(line: str) -> None:
     frame, _, meaning = line.partition(" ")
     message = msgspec.msgpack.decode(bytes.fromhex(frame), type=kinds()[meaning.partition("(")[0]])
     assert message == eval(meaning, kinds())
-    assert msgspec.msgpack.encode(message).hex() == frame
+    assert msgspec.msgpack.encode(message).hex() == (extended(frame) if type(message).__name__ in EXTENDED else frame)
 
 
 @pytest.mark.pysyncobj
@@ -123,7 +132,9 @@ def test_members_greet_as_then() -> None:
 
     def member(number: int) -> object:
         identity = Identity(f"n{number}", "raftkv", "c" * 32, "h" * 32, f"d{number}")
-        context = SimpleNamespace(identity=identity, advertise=f"a:{number}", random=random.Random(number))
+        context = SimpleNamespace(
+            identity=identity, advertise=f"a:{number}", random=random.Random(number), clock=time
+        )
         return greeting.Greeting(context, b"secret", history_id=lambda: b"history")
 
     async def meet() -> list[str]:
@@ -135,7 +146,9 @@ def test_members_greet_as_then() -> None:
         )
         return [said.hex() for said in (caller.said, called.said)]
 
-    assert asyncio.run(meet()) == [CALLER, CALLED]
+    challenge, welcome = CALLED.split("00000027")
+    hello = CALLER.removeprefix("0000007e")
+    assert asyncio.run(meet()) == [f"0000007f{extended(hello)}", f"{challenge}00000028{extended(welcome)}"]
 
 
 # ---------------------------------------------------------------- sidecar

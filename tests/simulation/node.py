@@ -12,7 +12,7 @@ from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ
 from raftkv_core.config import ClusterSettings, Config, LimitSettings, LogSettings, NodeSettings, Selected
 from raftkv_core.errors import RaftkvError
 from raftkv_core.hookspecs import NoSettings, StoragePlugin
-from raftkv_core.interfaces.consensus import Member, Position
+from raftkv_core.interfaces.consensus import Member, MemoryNotes, Position
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
@@ -136,6 +136,7 @@ class Host:
         self.disk = SimDisk()
         self.disk.on_crash = self.power_loss
         self.disk.make_directory(Path("/data/log"))
+        self.notes = MemoryNotes()
         self.medium = StoreMedium(commits_at_risk=self.random.choice((None, 0, 1)))
         self.identity = DirectoryIdentity(
             format=FORMAT,
@@ -307,6 +308,7 @@ class Life:
             thread=self._thread,
             log_executor=lambda: self.executor,
             log_reserve_bytes=0,
+            notes=lambda _directory: host.notes,
             begin_snapshot=MemoryStream.begin,
             free_bytes=lambda _directory: 1 << 40,
             used_bytes=lambda _directory: 0,

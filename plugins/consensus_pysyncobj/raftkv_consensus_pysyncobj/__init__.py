@@ -24,6 +24,7 @@ and then as needed:
     wire, handshake, messages        links to peers, their handshake and their messages
     snapshot_transfer, throttle      snapshots for members that are far behind, and their rate limit
     bootstrap, changes, membership   checks before bootstrap; membership changes and leadership transfer
+    marks, clones                    members whose log went back; two processes of one member
     statuses                         status of the members
 """
 

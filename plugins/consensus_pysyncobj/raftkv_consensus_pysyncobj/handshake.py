@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, Literal
 
 import msgspec
 
+from raftkv_consensus_pysyncobj.marks import Introduction, Marks
+from raftkv_consensus_pysyncobj.messages import Mark
 from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, WireError
 from raftkv_core.interfaces.consensus import ConsensusContext
 
@@ -66,6 +68,11 @@ class Hello(msgspec.Struct, array_like=True, frozen=True):
     history_id: bytes
     nonce: bytes
     proof: bytes
+    introduction: Introduction | None = None
+
+    @property
+    def process(self) -> bytes:
+        return self.introduction.process if self.introduction else b""
 
 
 class Welcome(msgspec.Struct, array_like=True, frozen=True):
@@ -74,6 +81,8 @@ class Welcome(msgspec.Struct, array_like=True, frozen=True):
     refused: str
     directory_id: str
     proof: bytes
+    introduction: Introduction | None = None
+    """A refusal has one, and a proof, only if one of the two ends lacks its mark."""
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -101,6 +110,19 @@ class Greeting:
     """A member with an epoch that called while this node was closed. It evidently counts this node as a member."""
     refusal: str = ""
     """Why the latest caller was refused; empty if it was admitted, or only called before this node had started."""
+    marks: Marks | None = None
+    """None where connections are only tried."""
+    check_clone: Callable[[Hello, float], Awaitable[str]] | None = None
+    """See `Clones.check`."""
+    _process: bytes = b""
+    """This process is known by the first nonce that it introduces itself with."""
+
+    def _known_marks(self) -> dict[str, Mark]:
+        return self.marks.collect() if self.marks else {}
+
+    def _introduce(self, nonce: bytes, mark: Mark | None) -> Introduction | None:
+        self._process = self._process or nonce
+        return self.marks.introduce(self._process, mark) if self.marks else None
 
     def proof(self, *parts: bytes | str, previous: bool = False) -> bytes:
         """Sign `parts` with the secret, or the `previous` one. They are encoded as a list, so that adjacent parts
@@ -118,9 +140,11 @@ class Greeting:
             "hello", challenge, nonce, me.node_id, node_id, kind, me.directory_id, epoch, previous=previous
         )
         mine = PROTOCOL, me.cluster_name, me.cluster_id, me.node_id, self.context.advertise
-        connection.send_bytes(_encode(Hello(*mine, node_id, kind, me.directory_id, epoch, nonce, proof)))
+        mark = self._known_marks().get(node_id)
+        hello = Hello(*mine, node_id, kind, me.directory_id, epoch, nonce, proof, self._introduce(nonce, mark))
+        connection.send_bytes(_encode(hello))
         welcome = _WELCOME.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
-        if welcome.refused:
+        if welcome.refused and welcome.introduction is None:
             error = OtherSecret if welcome.refused.startswith(SECRETS_DIFFER) else WireError
             raise error(f"{node_id} refused: {welcome.refused}")
         directory = welcome.directory_id
@@ -129,6 +153,11 @@ class Greeting:
             raise WireError(f"{node_id} does not know the cluster's secret")
         if kind != "ask" and self.is_other(node_id, directory):
             raise OtherDirectory(lost_disk_message(node_id))
+        if kind != "ask" and self.marks:
+            refused = self.marks.meet(node_id, directory, mark, welcome.introduction) or welcome.refused
+            if refused:
+                raise WireError(f"{node_id} and this node refused each other: {refused}")
+        connection.process = welcome.introduction.process if welcome.introduction else b""
         return directory
 
     def is_other(self, node_id: str, directory_id: str) -> bool:
@@ -148,6 +177,7 @@ class Greeting:
         """Run the handshake as the listening side. Raises WireError."""
         me = self.context.identity
         challenge = self.context.random.randbytes(NONCE_BYTES)
+        marks, challenged_at = self._known_marks(), self.context.clock.monotonic()
         connection.send_bytes(_encode(challenge))
         hello = _HELLO.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         said = hello.nonce, hello.node_id, hello.to, hello.kind, hello.directory_id, hello.history_id
@@ -167,10 +197,16 @@ class Greeting:
             refused = f"this is node {me.node_id}"
         elif hello.kind != "ask":
             refused = self._refusal_reason(hello)
-        self.refusal = "" if refused == self.closed else refused
+            if not refused and self.check_clone:
+                refused = await self.check_clone(hello, challenged_at)
         parts = hello.nonce, challenge, me.node_id, hello.node_id, me.directory_id
         proof = b"" if refused else self.proof("welcome", *parts, previous=previous)
-        connection.send_bytes(_encode(Welcome(refused, me.directory_id, proof)))
+        mark = marks.get(hello.node_id)
+        introduction = None if refused else self._introduce(challenge, mark)
+        if not refused and hello.kind != "ask" and self.marks:
+            refused = self.marks.meet(hello.node_id, hello.directory_id, mark, hello.introduction)
+        self.refusal = "" if refused == self.closed else refused
+        connection.send_bytes(_encode(Welcome(refused, me.directory_id, proof, introduction)))
         if refused:
             raise WireError(f"{hello.node_id or 'somebody'} was refused: {refused}")
         return hello

@@ -17,6 +17,7 @@ __all__ = [
     "Change",
     "Commit",
     "Forward",
+    "Mark",
     "MembersAsked",
     "Message",
     "Newer",
@@ -34,6 +35,16 @@ class _Message(msgspec.Struct, array_like=True, gc=False):
     pass
 
 
+class Mark(msgspec.Struct, array_like=True, frozen=True):
+    """The newest committed entry that a member is known to have in a data directory; see marks.py."""
+
+    directory_id: str
+    index: int
+    term: int
+    is_synced: bool
+    """False if the member ran with `sync = false`."""
+
+
 class Append(_Message, tag="append"):
     """Entries to append after a position, or none as a heartbeat. The answer repeats `round`."""
 
@@ -43,6 +54,8 @@ class Append(_Message, tag="append"):
     prev_term: int
     commit: int
     entries: list[Entry]
+    marks: dict[str, Mark] | None = None
+    """The leader's marks by node id, about once a second. Releases before 0.1.5 ignore them."""
 
 
 class Beat(_Message, tag="beat"):

@@ -63,6 +63,8 @@ class PeerConnection:
         self._tls: TlsSession | None = None
         self.directory_id = ""
         """Data directory id of the other end, if this node opened the connection."""
+        self.process = b""
+        """Its process, likewise; b"" before release 0.1.5."""
 
     def end_when_silent(self, seconds: float) -> None:
         """Have the kernel close the connection when the other machine stops answering for `seconds`. A cut cable

@@ -9,11 +9,14 @@ from typing import Any, Final
 
 from raftkv_consensus_pysyncobj.bootstrap import BootstrapCheck
 from raftkv_consensus_pysyncobj.changes import ADD, REMOVE, TRANSFER, Changes
+from raftkv_consensus_pysyncobj.clones import Clones
 from raftkv_consensus_pysyncobj.election import PySyncObjElection
 from raftkv_consensus_pysyncobj.forwards import forward, forwarded
+from raftkv_consensus_pysyncobj.marks import Marks
 from raftkv_consensus_pysyncobj.membership import decode_members, encode_members
 from raftkv_consensus_pysyncobj.messages import Answer, Change, Forward, MembersAsked, Message, Question, ReadIndex
 from raftkv_consensus_pysyncobj.node import RaftNode
+from raftkv_consensus_pysyncobj.peer_connection import WireError
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_consensus_pysyncobj.reads import answer_read, read_index
@@ -53,6 +56,8 @@ TIMER_S: Final = 0.001
 DISK_STALL_TIMEOUTS: Final = 3
 """Election timeouts for which a leader's disk may stall before it steps down. A busy disk stalls for one of them now
 and then, and the next leader may well share it."""
+MARKS_INTERVAL_S: Final = 1.0
+"""How often the marks are saved, and sent by the leader."""
 HAND_OVER_TIMEOUT_S: Final = 2.0
 """Limit for handing over leadership at a stop; after it the others elect a leader themselves."""
 
@@ -68,6 +73,9 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.changes = Changes(self)
         self.statuses = Statuses(self)
         self.bootstrap_check = BootstrapCheck(self)
+        self.marks = self.wire.greeting.marks = Marks(context, self.log)
+        self.clones = Clones(self.wire)
+        self.wire.greeting.check_clone = self.clones.check
         self.wire.greeting.directory_of = lambda peer: self.membership.directories.get(peer, "")
         self.wire.greeting.is_alone = lambda: list(self.membership.now) == [self.me]
         self.wire.greeting.history_id = lambda: self.log.history_id
@@ -127,11 +135,13 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.me, self.log, self.settings, choice=self.context.random, monotonic=monotonic
         )
         self.raft = Raft(election, self.log, monotonic, machine.applied.index)
+        self.marks.start(self.raft, self._withdraw)
         self.replicator = Replicator(
             self.context,
             self.log,
             self.raft,
             self.settings,
+            marks=self.marks,
             send=self.send,
             queued_bytes=self.wire.queued_bytes,
             needs_snapshot=self.snapshots.needed,
@@ -163,6 +173,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.wire.greeting.closed = ""
         election.reset_timer()
         self.context.spawn(self._ticks(), "ticks")
+        self.context.spawn(self._keep_marks(), "marks")
         self.tick_often()  # for waits from before the start
         self._report_role()
 
@@ -183,6 +194,17 @@ class PySyncObjConsensus(RaftNode, Consensus):
                 answer.set_result(None)
         self.wire.close()
         self.log.close(deadline_s)
+        try:
+            await self.wire.with_timeout(self.marks.save(), deadline_s / 4)
+        except WireError:
+            self.context.logger.warning("the members' marks cannot be saved", reason="the disk does not answer")
+
+    def _withdraw(self, reason: str) -> None:
+        """Stop the node, and neither vote nor change the log until it has ended."""
+        self.replicator.stop()
+        self.wire.on_message = lambda _node_id, _message: None
+        self.wire.greeting.closed = f"{self.me} is stopping"
+        self.machine.fatal(reason)
 
     def _scan_log(self) -> None:
         index = self.log.first_index
@@ -201,6 +223,12 @@ class PySyncObjConsensus(RaftNode, Consensus):
                 await self.context.clock.sleep(shortest_s)
             else:
                 await self._tick_within(shortest_s)
+
+    async def _keep_marks(self) -> None:
+        while True:
+            await self.context.clock.sleep(MARKS_INTERVAL_S)
+            self.replicator.marks_due = True
+            await self.marks.save()
 
     def tick_often(self) -> None:
         if not self._ticks_often and self.started:
@@ -385,6 +413,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             return
         self.raft.set_connected(peer, connected)
         if not connected:
+            self.marks.collect()  # before the term ends
             for asked, future in self._asked.values():
                 if asked == peer and not future.done():
                     future.set_result(None)
@@ -459,7 +488,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         metrics = {**self.log.figures(), **self.statuses.metrics()}
         leader = None if role == "stopped" else raft.election.leader
         reason = "" if leader is not None else self._explain_no_leader()
-        return ConsensusStatus(role, raft.term, leader, raft.commit, self.log.last_index, metrics, reason)
+        findings = (*self.marks.findings(self.membership.now), *self.clones.findings())
+        return ConsensusStatus(role, raft.term, leader, raft.commit, self.log.last_index, metrics, reason, findings)
 
     def _explain_no_leader(self) -> str:
         """Explain why no leader is known. A member that lost its disk learns here what to do."""

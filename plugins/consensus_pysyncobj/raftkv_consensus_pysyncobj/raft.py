@@ -26,6 +26,10 @@ class Raft:
         self._connected: set[str] = set()
         self.commit = max(applied, log.base.index)
         """Entries up to this index are committed. A leader commits only what its own disk has too."""
+        self.earlier_commit = 0
+        """The commit index that an earlier process saved. It may be ahead of the store."""
+        self.synced: dict[str, tuple[int, int]] = {}
+        """(term, index) by node id: in that term, the node had synced the leader's log up to that index."""
         self.term_start = 0
         """Index of this leader's first entry."""
         self.followers: dict[str, Follower] = {}

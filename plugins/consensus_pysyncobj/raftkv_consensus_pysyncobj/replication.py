@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv_consensus_pysyncobj.follower import Follower
+from raftkv_consensus_pysyncobj.marks import Marks
 from raftkv_consensus_pysyncobj.messages import Ack, Append, Beat, Commit, Message, Newer
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
@@ -55,6 +56,7 @@ class Replicator(Votes):
         raft: Raft,
         settings: PySyncObjSettings,
         *,
+        marks: Marks,
         send: Callable[[str, Message], bool],
         queued_bytes: Callable[[str], int],
         needs_snapshot: Callable[[str], None],
@@ -69,6 +71,9 @@ class Replicator(Votes):
         self._needs_snapshot = needs_snapshot
         self._changed = changed
         self._fatal = fatal
+        self._marks = marks
+        self.marks_due = False
+        """Whether the next round carries the marks."""
         self._election_max_s = settings.election_max_ms / 1_000
         self.throttle = Throttle(context.clock, settings.catch_up_rate_bytes, burst_s=2 * self._heartbeat_s)
         self._stopped = False
@@ -134,6 +139,9 @@ class Replicator(Votes):
         if not self._follow(peer, append.term):
             return
         log, raft, entries = self._log, self.raft, append.entries
+        raft.synced[peer] = append.term, append.commit  # a leader commits only what it has synced
+        if append.marks:
+            self._marks.merge(append.marks)
         if self.installing:
             self._send(peer, Ack(append.term, append.round, False, 0))
             return
@@ -161,9 +169,10 @@ class Replicator(Votes):
         """Return the entries that are missing here, after cutting those that conflict; None if they cannot be
         appended."""
         log, raft, prev, known = self._log, self.raft, append.prev_index, 0
+        committed = max(raft.commit, raft.earlier_commit)
         if prev > log.last_index or (prev >= log.base.index and log.term_at(prev) != append.prev_term):
-            if prev <= raft.commit:
-                self._fatal(f"entry {prev} of the leader is not the one that was committed here: logs have diverged")
+            if prev <= committed:
+                self._marks.refuse_divergence(prev)
             else:
                 self._send(peer, Ack(append.term, append.round, False, self._conflict_index(prev)))
             return None
@@ -172,8 +181,8 @@ class Replicator(Votes):
                 break
             known += 1
         new = append.entries[known:]
-        if new and new[0].index <= raft.commit:
-            self._fatal(f"the leader would replace entry {new[0].index}, committed here: logs have diverged")
+        if new and new[0].index <= committed:
+            self._marks.refuse_divergence(new[0].index)
             return None
         if new and new[0].index <= log.last_index:
             raft.cut(new[0].index)
@@ -203,6 +212,7 @@ class Replicator(Votes):
         raft = self.raft
         if self._led_by == (peer, commit.term, self._election.state) and self._agreed_term == commit.term:
             raft.commit = max(raft.commit, min(commit.index, self._agreed_index))
+            raft.synced[peer] = commit.term, commit.index
 
     def _follow(self, peer: str, term: int) -> bool:
         """Follow a peer that claims to lead in `term`; return whether the claim is valid."""
@@ -271,7 +281,10 @@ class Replicator(Votes):
                 continue
             if append is None or append.prev_index != follower.next - 1:  # most followers lack the same entries
                 append, size = self._entries(follower.next)
+                if self.marks_due and append is not None:
+                    append.marks = self._marks.collect()
             self._serve(follower, append, size)
+        self.marks_due = False
 
     def serve_lagging(self) -> None:
         """Send more entries to lagging followers that may be sent more."""
@@ -361,6 +374,7 @@ class Replicator(Votes):
             follower.answered = ack.round
         follower.heard_at = self._context.clock.monotonic()
         if ack.matched:
+            raft.synced[peer] = ack.term, ack.index
             follower.acknowledged_at = follower.heard_at
             follower.acknowledged = max(follower.acknowledged, ack.index)
             follower.next = max(follower.next, follower.acknowledged + 1)

@@ -61,6 +61,8 @@ class Link:
         """Why the peer is not connected, as text for users."""
         self.directory_id = ""
         """Data directory id of the peer, once it has connected."""
+        self.process = b""
+        """Its process, likewise."""
         self.lost_disk = False
         """Whether the node there has another data directory than the member."""
         self._wire = wire
@@ -78,6 +80,18 @@ class Link:
     def close(self) -> None:
         self._closed = True
         self.task.cancel()
+        self._lost()
+
+    def leads_to_other(self, hello: Hello) -> bool:
+        """Whether the link is connected to another process than this caller, with the same data directory."""
+        is_same_member = (self.node_id, self.directory_id) == (hello.node_id, hello.directory_id)
+        return self.connected and is_same_member and self.process != hello.process
+
+    def reconnect(self, address: str) -> None:
+        """End the connection, and try this address first."""
+        self.address = address
+        if self.transport is not None:
+            self.transport.abort()
         self._lost()
 
     def _is_closed(self) -> bool:
@@ -107,9 +121,10 @@ class Link:
             delay = BACKOFF_S[0]
             self.refusal = ""
             self.lost_disk = False
-            self.directory_id = connection.directory_id
+            self.directory_id, self.process = connection.directory_id, connection.process
             self.transport = connection.transport
             self.write = connection.write if connection.is_encrypted else self.transport.write
+            self._wire.drop_other_processes(self)
             self._wire.on_connected(self.node_id, True)
             with suppress(OSError):
                 await connection.until_closed()
@@ -265,6 +280,12 @@ class Wire:
         for inbox in self._inboxes:
             if self.greeting.is_other(inbox.hello.node_id, inbox.hello.directory_id):
                 inbox.end(WireError(lost_disk_message(inbox.hello.node_id)))
+
+    def drop_other_processes(self, link: Link) -> None:
+        """Disconnect a member's other processes: an earlier one, or a clone, whose next call is refused."""
+        for inbox in self._inboxes:
+            if link.leads_to_other(inbox.hello):
+                inbox.end(ConnectionResetError())
 
     async def connect(self, node_id: str, address: str, kind: Kind) -> PeerConnection:
         """Open a connection and run the handshake. Raises WireError or an error in BROKEN."""

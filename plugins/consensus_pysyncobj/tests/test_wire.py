@@ -138,9 +138,9 @@ async def test_a_recorded_proof_is_of_no_use(rig: Rig) -> None:
     stranger = await rig.raw()
     await stranger.receive_bytes(HANDSHAKE_BYTES_MAX)
     stranger.send_bytes(sent[0])
-    refused, _directory, proof = msgspec.msgpack.decode(await stranger.receive_bytes(HANDSHAKE_BYTES_MAX))
+    refused, _directory, *shown = msgspec.msgpack.decode(await stranger.receive_bytes(HANDSHAKE_BYTES_MAX))
     assert "the secrets differ" in refused
-    assert proof == b""
+    assert shown == [b"", None], "neither a proof nor an introduction"
 
 
 def test_parts_of_a_proof_do_not_run_into_one() -> None:

@@ -37,6 +37,7 @@ from raftkv_consensus_sidecar_grpc.session import CallFailed, Session, SidecarEn
 from raftkv_consensus_sidecar_grpc.supervisor import Supervisor, refusal
 from raftkv_consensus_sidecar_grpc.translate import (
     entries_of,
+    finding_of,
     member_status,
     members_of,
     members_to,
@@ -297,7 +298,8 @@ class SidecarConsensus(Consensus):
         last = max(known.last_index, commit)
         metrics = {**metrics_of(known.figures), **self._metrics(last)}
         role = role_of(known.role) or "starting"
-        return ConsensusStatus(role, known.term, self._leader(), commit, last, metrics, self._reason())
+        findings = tuple(map(finding_of, known.findings))
+        return ConsensusStatus(role, known.term, self._leader(), commit, last, metrics, self._reason(), findings)
 
     def _reason(self) -> str:
         """Explain why the leader is unknown; empty if it is known or the sidecar gives no reason."""

@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
-from raftkv_core.interfaces.consensus import Entry, Machine, Member, MemberStatus, Position, Role
+from raftkv_core.interfaces.consensus import Entry, Finding, Machine, Member, MemberStatus, Position, Role
 
 __all__ = [
     "entries_of",
+    "finding_of",
     "member_status",
     "members_of",
     "members_to",
@@ -69,6 +70,12 @@ def member_status(status: pb.MemberStatus) -> MemberStatus:
         reachable=status.reachable if status.HasField("reachable") else None,
         match_index=status.match_index if status.HasField("match_index") else None,
         lag=status.lag if status.HasField("lag") else None,
+    )
+
+
+def finding_of(found: pb.Finding) -> Finding:
+    return Finding(
+        found.check, "critical" if found.critical else "warning", found.summary, found.remedy, found.command
     )
 
 

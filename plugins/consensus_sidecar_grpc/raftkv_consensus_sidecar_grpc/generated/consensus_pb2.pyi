@@ -278,7 +278,7 @@ class WatchRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class Status(_message.Message):
-    __slots__ = ("role", "term", "leader", "commit_index", "last_index", "membership", "members", "figures")
+    __slots__ = ("role", "term", "leader", "commit_index", "last_index", "membership", "members", "figures", "findings")
     class FiguresEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -294,6 +294,7 @@ class Status(_message.Message):
     MEMBERSHIP_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     FIGURES_FIELD_NUMBER: _ClassVar[int]
+    FINDINGS_FIELD_NUMBER: _ClassVar[int]
     role: Role
     term: int
     leader: str
@@ -302,7 +303,22 @@ class Status(_message.Message):
     membership: Membership
     members: _containers.RepeatedCompositeFieldContainer[MemberStatus]
     figures: _containers.ScalarMap[str, float]
-    def __init__(self, role: _Optional[_Union[Role, str]] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., figures: _Optional[_Mapping[str, float]] = ...) -> None: ...
+    findings: _containers.RepeatedCompositeFieldContainer[Finding]
+    def __init__(self, role: _Optional[_Union[Role, str]] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., figures: _Optional[_Mapping[str, float]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ...) -> None: ...
+
+class Finding(_message.Message):
+    __slots__ = ("check", "critical", "summary", "remedy", "command")
+    CHECK_FIELD_NUMBER: _ClassVar[int]
+    CRITICAL_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
+    REMEDY_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    check: str
+    critical: bool
+    summary: str
+    remedy: str
+    command: str
+    def __init__(self, check: _Optional[str] = ..., critical: bool = ..., summary: _Optional[str] = ..., remedy: _Optional[str] = ..., command: _Optional[str] = ...) -> None: ...
 
 class ListMembersRequest(_message.Message):
     __slots__ = ("timeout_ms",)

@@ -1718,6 +1718,7 @@ type Status struct {
 	Membership    *Membership            `protobuf:"bytes,6,opt,name=membership,proto3" json:"membership,omitempty"`
 	Members       []*MemberStatus        `protobuf:"bytes,7,rep,name=members,proto3" json:"members,omitempty"`                                                                             // as this node sees them, without asking others
 	Figures       map[string]float64     `protobuf:"bytes,8,rep,name=figures,proto3" json:"figures,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"` // metrics by snake_case name; see docs-boundary.md
+	Findings      []*Finding             `protobuf:"bytes,9,rep,name=findings,proto3" json:"findings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1808,6 +1809,90 @@ func (x *Status) GetFigures() map[string]float64 {
 	return nil
 }
 
+func (x *Status) GetFindings() []*Finding {
+	if x != nil {
+		return x.Findings
+	}
+	return nil
+}
+
+// Something that an operator must act on; see `Finding` of the core.
+type Finding struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Check         string                 `protobuf:"bytes,1,opt,name=check,proto3" json:"check,omitempty"`
+	Critical      bool                   `protobuf:"varint,2,opt,name=critical,proto3" json:"critical,omitempty"` // else a warning
+	Summary       string                 `protobuf:"bytes,3,opt,name=summary,proto3" json:"summary,omitempty"`
+	Remedy        string                 `protobuf:"bytes,4,opt,name=remedy,proto3" json:"remedy,omitempty"`
+	Command       string                 `protobuf:"bytes,5,opt,name=command,proto3" json:"command,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Finding) Reset() {
+	*x = Finding{}
+	mi := &file_consensus_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Finding) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Finding) ProtoMessage() {}
+
+func (x *Finding) ProtoReflect() protoreflect.Message {
+	mi := &file_consensus_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Finding.ProtoReflect.Descriptor instead.
+func (*Finding) Descriptor() ([]byte, []int) {
+	return file_consensus_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *Finding) GetCheck() string {
+	if x != nil {
+		return x.Check
+	}
+	return ""
+}
+
+func (x *Finding) GetCritical() bool {
+	if x != nil {
+		return x.Critical
+	}
+	return false
+}
+
+func (x *Finding) GetSummary() string {
+	if x != nil {
+		return x.Summary
+	}
+	return ""
+}
+
+func (x *Finding) GetRemedy() string {
+	if x != nil {
+		return x.Remedy
+	}
+	return ""
+}
+
+func (x *Finding) GetCommand() string {
+	if x != nil {
+		return x.Command
+	}
+	return ""
+}
+
 type ListMembersRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	TimeoutMs     uint64                 `protobuf:"varint,1,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
@@ -1817,7 +1902,7 @@ type ListMembersRequest struct {
 
 func (x *ListMembersRequest) Reset() {
 	*x = ListMembersRequest{}
-	mi := &file_consensus_proto_msgTypes[28]
+	mi := &file_consensus_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1829,7 +1914,7 @@ func (x *ListMembersRequest) String() string {
 func (*ListMembersRequest) ProtoMessage() {}
 
 func (x *ListMembersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[28]
+	mi := &file_consensus_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1842,7 +1927,7 @@ func (x *ListMembersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMembersRequest.ProtoReflect.Descriptor instead.
 func (*ListMembersRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{28}
+	return file_consensus_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListMembersRequest) GetTimeoutMs() uint64 {
@@ -1861,7 +1946,7 @@ type ListMembersResponse struct {
 
 func (x *ListMembersResponse) Reset() {
 	*x = ListMembersResponse{}
-	mi := &file_consensus_proto_msgTypes[29]
+	mi := &file_consensus_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1873,7 +1958,7 @@ func (x *ListMembersResponse) String() string {
 func (*ListMembersResponse) ProtoMessage() {}
 
 func (x *ListMembersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[29]
+	mi := &file_consensus_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1886,7 +1971,7 @@ func (x *ListMembersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMembersResponse.ProtoReflect.Descriptor instead.
 func (*ListMembersResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{29}
+	return file_consensus_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListMembersResponse) GetMembers() []*MemberStatus {
@@ -1907,7 +1992,7 @@ type DescribeMemberRequest struct {
 
 func (x *DescribeMemberRequest) Reset() {
 	*x = DescribeMemberRequest{}
-	mi := &file_consensus_proto_msgTypes[30]
+	mi := &file_consensus_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1919,7 +2004,7 @@ func (x *DescribeMemberRequest) String() string {
 func (*DescribeMemberRequest) ProtoMessage() {}
 
 func (x *DescribeMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[30]
+	mi := &file_consensus_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1932,7 +2017,7 @@ func (x *DescribeMemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeMemberRequest.ProtoReflect.Descriptor instead.
 func (*DescribeMemberRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{30}
+	return file_consensus_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DescribeMemberRequest) GetNodeId() string {
@@ -1965,7 +2050,7 @@ type DescribeRequest struct {
 
 func (x *DescribeRequest) Reset() {
 	*x = DescribeRequest{}
-	mi := &file_consensus_proto_msgTypes[31]
+	mi := &file_consensus_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1977,7 +2062,7 @@ func (x *DescribeRequest) String() string {
 func (*DescribeRequest) ProtoMessage() {}
 
 func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[31]
+	mi := &file_consensus_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1990,7 +2075,7 @@ func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeRequest.ProtoReflect.Descriptor instead.
 func (*DescribeRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{31}
+	return file_consensus_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *DescribeRequest) GetQuestion() []byte {
@@ -2009,7 +2094,7 @@ type Description struct {
 
 func (x *Description) Reset() {
 	*x = Description{}
-	mi := &file_consensus_proto_msgTypes[32]
+	mi := &file_consensus_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2021,7 +2106,7 @@ func (x *Description) String() string {
 func (*Description) ProtoMessage() {}
 
 func (x *Description) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[32]
+	mi := &file_consensus_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2034,7 +2119,7 @@ func (x *Description) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Description.ProtoReflect.Descriptor instead.
 func (*Description) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{32}
+	return file_consensus_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Description) GetData() []byte {
@@ -2058,7 +2143,7 @@ type MemberStatus struct {
 
 func (x *MemberStatus) Reset() {
 	*x = MemberStatus{}
-	mi := &file_consensus_proto_msgTypes[33]
+	mi := &file_consensus_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2070,7 +2155,7 @@ func (x *MemberStatus) String() string {
 func (*MemberStatus) ProtoMessage() {}
 
 func (x *MemberStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[33]
+	mi := &file_consensus_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2083,7 +2168,7 @@ func (x *MemberStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStatus.ProtoReflect.Descriptor instead.
 func (*MemberStatus) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{33}
+	return file_consensus_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MemberStatus) GetMember() *Member {
@@ -2136,7 +2221,7 @@ type ChangeRequest struct {
 
 func (x *ChangeRequest) Reset() {
 	*x = ChangeRequest{}
-	mi := &file_consensus_proto_msgTypes[34]
+	mi := &file_consensus_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2148,7 +2233,7 @@ func (x *ChangeRequest) String() string {
 func (*ChangeRequest) ProtoMessage() {}
 
 func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[34]
+	mi := &file_consensus_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2161,7 +2246,7 @@ func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeRequest.ProtoReflect.Descriptor instead.
 func (*ChangeRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{34}
+	return file_consensus_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ChangeRequest) GetChange() isChangeRequest_Change {
@@ -2238,7 +2323,7 @@ type ChangeResponse struct {
 
 func (x *ChangeResponse) Reset() {
 	*x = ChangeResponse{}
-	mi := &file_consensus_proto_msgTypes[35]
+	mi := &file_consensus_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2250,7 +2335,7 @@ func (x *ChangeResponse) String() string {
 func (*ChangeResponse) ProtoMessage() {}
 
 func (x *ChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[35]
+	mi := &file_consensus_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2263,7 +2348,7 @@ func (x *ChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeResponse.ProtoReflect.Descriptor instead.
 func (*ChangeResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{35}
+	return file_consensus_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ChangeResponse) GetOutcome() Outcome {
@@ -2296,7 +2381,7 @@ type RefuseToLeadRequest struct {
 
 func (x *RefuseToLeadRequest) Reset() {
 	*x = RefuseToLeadRequest{}
-	mi := &file_consensus_proto_msgTypes[36]
+	mi := &file_consensus_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2308,7 +2393,7 @@ func (x *RefuseToLeadRequest) String() string {
 func (*RefuseToLeadRequest) ProtoMessage() {}
 
 func (x *RefuseToLeadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[36]
+	mi := &file_consensus_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2321,7 +2406,7 @@ func (x *RefuseToLeadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefuseToLeadRequest.ProtoReflect.Descriptor instead.
 func (*RefuseToLeadRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{36}
+	return file_consensus_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RefuseToLeadRequest) GetReason() string {
@@ -2339,7 +2424,7 @@ type RefuseToLeadResponse struct {
 
 func (x *RefuseToLeadResponse) Reset() {
 	*x = RefuseToLeadResponse{}
-	mi := &file_consensus_proto_msgTypes[37]
+	mi := &file_consensus_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2351,7 +2436,7 @@ func (x *RefuseToLeadResponse) String() string {
 func (*RefuseToLeadResponse) ProtoMessage() {}
 
 func (x *RefuseToLeadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[37]
+	mi := &file_consensus_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2364,7 +2449,7 @@ func (x *RefuseToLeadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefuseToLeadResponse.ProtoReflect.Descriptor instead.
 func (*RefuseToLeadResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{37}
+	return file_consensus_proto_rawDescGZIP(), []int{38}
 }
 
 type TrimRequest struct {
@@ -2377,7 +2462,7 @@ type TrimRequest struct {
 
 func (x *TrimRequest) Reset() {
 	*x = TrimRequest{}
-	mi := &file_consensus_proto_msgTypes[38]
+	mi := &file_consensus_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2389,7 +2474,7 @@ func (x *TrimRequest) String() string {
 func (*TrimRequest) ProtoMessage() {}
 
 func (x *TrimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[38]
+	mi := &file_consensus_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2402,7 +2487,7 @@ func (x *TrimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimRequest.ProtoReflect.Descriptor instead.
 func (*TrimRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{38}
+	return file_consensus_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *TrimRequest) GetIndex() uint64 {
@@ -2431,7 +2516,7 @@ type LogBudget struct {
 
 func (x *LogBudget) Reset() {
 	*x = LogBudget{}
-	mi := &file_consensus_proto_msgTypes[39]
+	mi := &file_consensus_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2443,7 +2528,7 @@ func (x *LogBudget) String() string {
 func (*LogBudget) ProtoMessage() {}
 
 func (x *LogBudget) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[39]
+	mi := &file_consensus_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2456,7 +2541,7 @@ func (x *LogBudget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogBudget.ProtoReflect.Descriptor instead.
 func (*LogBudget) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{39}
+	return file_consensus_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LogBudget) GetAwayEntries() uint64 {
@@ -2489,7 +2574,7 @@ type TrimResponse struct {
 
 func (x *TrimResponse) Reset() {
 	*x = TrimResponse{}
-	mi := &file_consensus_proto_msgTypes[40]
+	mi := &file_consensus_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2501,7 +2586,7 @@ func (x *TrimResponse) String() string {
 func (*TrimResponse) ProtoMessage() {}
 
 func (x *TrimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[40]
+	mi := &file_consensus_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2514,7 +2599,7 @@ func (x *TrimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimResponse.ProtoReflect.Descriptor instead.
 func (*TrimResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{40}
+	return file_consensus_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *TrimResponse) GetFirstIndex() uint64 {
@@ -2533,7 +2618,7 @@ type HandshakeRequest struct {
 
 func (x *HandshakeRequest) Reset() {
 	*x = HandshakeRequest{}
-	mi := &file_consensus_proto_msgTypes[41]
+	mi := &file_consensus_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2545,7 +2630,7 @@ func (x *HandshakeRequest) String() string {
 func (*HandshakeRequest) ProtoMessage() {}
 
 func (x *HandshakeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[41]
+	mi := &file_consensus_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2558,7 +2643,7 @@ func (x *HandshakeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandshakeRequest.ProtoReflect.Descriptor instead.
 func (*HandshakeRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{41}
+	return file_consensus_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *HandshakeRequest) GetProtocol() uint32 {
@@ -2579,7 +2664,7 @@ type ApplyEntriesRequest struct {
 
 func (x *ApplyEntriesRequest) Reset() {
 	*x = ApplyEntriesRequest{}
-	mi := &file_consensus_proto_msgTypes[42]
+	mi := &file_consensus_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2591,7 +2676,7 @@ func (x *ApplyEntriesRequest) String() string {
 func (*ApplyEntriesRequest) ProtoMessage() {}
 
 func (x *ApplyEntriesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[42]
+	mi := &file_consensus_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2604,7 +2689,7 @@ func (x *ApplyEntriesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyEntriesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyEntriesRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{42}
+	return file_consensus_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ApplyEntriesRequest) GetPrevIndex() uint64 {
@@ -2637,7 +2722,7 @@ type MakeDurableRequest struct {
 
 func (x *MakeDurableRequest) Reset() {
 	*x = MakeDurableRequest{}
-	mi := &file_consensus_proto_msgTypes[43]
+	mi := &file_consensus_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2649,7 +2734,7 @@ func (x *MakeDurableRequest) String() string {
 func (*MakeDurableRequest) ProtoMessage() {}
 
 func (x *MakeDurableRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[43]
+	mi := &file_consensus_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2662,7 +2747,7 @@ func (x *MakeDurableRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MakeDurableRequest.ProtoReflect.Descriptor instead.
 func (*MakeDurableRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{43}
+	return file_consensus_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *MakeDurableRequest) GetIndex() uint64 {
@@ -2680,7 +2765,7 @@ type SnapshotRequest struct {
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_consensus_proto_msgTypes[44]
+	mi := &file_consensus_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2692,7 +2777,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[44]
+	mi := &file_consensus_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2705,7 +2790,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{44}
+	return file_consensus_proto_rawDescGZIP(), []int{45}
 }
 
 type SnapshotResponse struct {
@@ -2721,7 +2806,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_consensus_proto_msgTypes[45]
+	mi := &file_consensus_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2733,7 +2818,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[45]
+	mi := &file_consensus_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2746,7 +2831,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{45}
+	return file_consensus_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SnapshotResponse) GetPart() isSnapshotResponse_Part {
@@ -2803,7 +2888,7 @@ type RestoreRequest struct {
 
 func (x *RestoreRequest) Reset() {
 	*x = RestoreRequest{}
-	mi := &file_consensus_proto_msgTypes[46]
+	mi := &file_consensus_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2815,7 +2900,7 @@ func (x *RestoreRequest) String() string {
 func (*RestoreRequest) ProtoMessage() {}
 
 func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[46]
+	mi := &file_consensus_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2828,7 +2913,7 @@ func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{46}
+	return file_consensus_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RestoreRequest) GetPart() isRestoreRequest_Part {
@@ -2882,7 +2967,7 @@ type StreamHeader struct {
 
 func (x *StreamHeader) Reset() {
 	*x = StreamHeader{}
-	mi := &file_consensus_proto_msgTypes[47]
+	mi := &file_consensus_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2894,7 +2979,7 @@ func (x *StreamHeader) String() string {
 func (*StreamHeader) ProtoMessage() {}
 
 func (x *StreamHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[47]
+	mi := &file_consensus_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2907,7 +2992,7 @@ func (x *StreamHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamHeader.ProtoReflect.Descriptor instead.
 func (*StreamHeader) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{47}
+	return file_consensus_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *StreamHeader) GetLabel() *Position {
@@ -3020,7 +3105,7 @@ const file_consensus_proto_rawDesc = "" +
 	"\x11ReadIndexResponse\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x0e\n" +
-	"\fWatchRequest\"\xfb\x02\n" +
+	"\fWatchRequest\"\xab\x03\n" +
 	"\x06Status\x12#\n" +
 	"\x04role\x18\x01 \x01(\x0e2\x0f.consensus.RoleR\x04role\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +
@@ -3032,10 +3117,17 @@ const file_consensus_proto_rawDesc = "" +
 	"membership\x18\x06 \x01(\v2\x15.consensus.MembershipR\n" +
 	"membership\x121\n" +
 	"\amembers\x18\a \x03(\v2\x17.consensus.MemberStatusR\amembers\x128\n" +
-	"\afigures\x18\b \x03(\v2\x1e.consensus.Status.FiguresEntryR\afigures\x1a:\n" +
+	"\afigures\x18\b \x03(\v2\x1e.consensus.Status.FiguresEntryR\afigures\x12.\n" +
+	"\bfindings\x18\t \x03(\v2\x12.consensus.FindingR\bfindings\x1a:\n" +
 	"\fFiguresEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"3\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\x87\x01\n" +
+	"\aFinding\x12\x14\n" +
+	"\x05check\x18\x01 \x01(\tR\x05check\x12\x1a\n" +
+	"\bcritical\x18\x02 \x01(\bR\bcritical\x12\x18\n" +
+	"\asummary\x18\x03 \x01(\tR\asummary\x12\x16\n" +
+	"\x06remedy\x18\x04 \x01(\tR\x06remedy\x12\x18\n" +
+	"\acommand\x18\x05 \x01(\tR\acommand\"3\n" +
 	"\x12ListMembersRequest\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\x01 \x01(\x04R\ttimeoutMs\"H\n" +
@@ -3167,7 +3259,7 @@ func file_consensus_proto_rawDescGZIP() []byte {
 }
 
 var file_consensus_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_consensus_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
+var file_consensus_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_consensus_proto_goTypes = []any{
 	(Frame)(0),                         // 0: consensus.Frame
 	(Outcome)(0),                       // 1: consensus.Outcome
@@ -3201,27 +3293,28 @@ var file_consensus_proto_goTypes = []any{
 	(*ReadIndexResponse)(nil),          // 29: consensus.ReadIndexResponse
 	(*WatchRequest)(nil),               // 30: consensus.WatchRequest
 	(*Status)(nil),                     // 31: consensus.Status
-	(*ListMembersRequest)(nil),         // 32: consensus.ListMembersRequest
-	(*ListMembersResponse)(nil),        // 33: consensus.ListMembersResponse
-	(*DescribeMemberRequest)(nil),      // 34: consensus.DescribeMemberRequest
-	(*DescribeRequest)(nil),            // 35: consensus.DescribeRequest
-	(*Description)(nil),                // 36: consensus.Description
-	(*MemberStatus)(nil),               // 37: consensus.MemberStatus
-	(*ChangeRequest)(nil),              // 38: consensus.ChangeRequest
-	(*ChangeResponse)(nil),             // 39: consensus.ChangeResponse
-	(*RefuseToLeadRequest)(nil),        // 40: consensus.RefuseToLeadRequest
-	(*RefuseToLeadResponse)(nil),       // 41: consensus.RefuseToLeadResponse
-	(*TrimRequest)(nil),                // 42: consensus.TrimRequest
-	(*LogBudget)(nil),                  // 43: consensus.LogBudget
-	(*TrimResponse)(nil),               // 44: consensus.TrimResponse
-	(*HandshakeRequest)(nil),           // 45: consensus.HandshakeRequest
-	(*ApplyEntriesRequest)(nil),        // 46: consensus.ApplyEntriesRequest
-	(*MakeDurableRequest)(nil),         // 47: consensus.MakeDurableRequest
-	(*SnapshotRequest)(nil),            // 48: consensus.SnapshotRequest
-	(*SnapshotResponse)(nil),           // 49: consensus.SnapshotResponse
-	(*RestoreRequest)(nil),             // 50: consensus.RestoreRequest
-	(*StreamHeader)(nil),               // 51: consensus.StreamHeader
-	nil,                                // 52: consensus.Status.FiguresEntry
+	(*Finding)(nil),                    // 32: consensus.Finding
+	(*ListMembersRequest)(nil),         // 33: consensus.ListMembersRequest
+	(*ListMembersResponse)(nil),        // 34: consensus.ListMembersResponse
+	(*DescribeMemberRequest)(nil),      // 35: consensus.DescribeMemberRequest
+	(*DescribeRequest)(nil),            // 36: consensus.DescribeRequest
+	(*Description)(nil),                // 37: consensus.Description
+	(*MemberStatus)(nil),               // 38: consensus.MemberStatus
+	(*ChangeRequest)(nil),              // 39: consensus.ChangeRequest
+	(*ChangeResponse)(nil),             // 40: consensus.ChangeResponse
+	(*RefuseToLeadRequest)(nil),        // 41: consensus.RefuseToLeadRequest
+	(*RefuseToLeadResponse)(nil),       // 42: consensus.RefuseToLeadResponse
+	(*TrimRequest)(nil),                // 43: consensus.TrimRequest
+	(*LogBudget)(nil),                  // 44: consensus.LogBudget
+	(*TrimResponse)(nil),               // 45: consensus.TrimResponse
+	(*HandshakeRequest)(nil),           // 46: consensus.HandshakeRequest
+	(*ApplyEntriesRequest)(nil),        // 47: consensus.ApplyEntriesRequest
+	(*MakeDurableRequest)(nil),         // 48: consensus.MakeDurableRequest
+	(*SnapshotRequest)(nil),            // 49: consensus.SnapshotRequest
+	(*SnapshotResponse)(nil),           // 50: consensus.SnapshotResponse
+	(*RestoreRequest)(nil),             // 51: consensus.RestoreRequest
+	(*StreamHeader)(nil),               // 52: consensus.StreamHeader
+	nil,                                // 53: consensus.Status.FiguresEntry
 }
 var file_consensus_proto_depIdxs = []int32{
 	1,  // 0: consensus.ApplyResponse.outcome:type_name -> consensus.Outcome
@@ -3243,61 +3336,62 @@ var file_consensus_proto_depIdxs = []int32{
 	8,  // 16: consensus.SubmitResult.position:type_name -> consensus.Position
 	3,  // 17: consensus.Status.role:type_name -> consensus.Role
 	11, // 18: consensus.Status.membership:type_name -> consensus.Membership
-	37, // 19: consensus.Status.members:type_name -> consensus.MemberStatus
-	52, // 20: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
-	37, // 21: consensus.ListMembersResponse.members:type_name -> consensus.MemberStatus
-	10, // 22: consensus.MemberStatus.member:type_name -> consensus.Member
-	3,  // 23: consensus.MemberStatus.role:type_name -> consensus.Role
-	10, // 24: consensus.ChangeRequest.add:type_name -> consensus.Member
-	1,  // 25: consensus.ChangeResponse.outcome:type_name -> consensus.Outcome
-	43, // 26: consensus.TrimRequest.budget:type_name -> consensus.LogBudget
-	9,  // 27: consensus.ApplyEntriesRequest.entries:type_name -> consensus.Entry
-	51, // 28: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
-	51, // 29: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
-	8,  // 30: consensus.StreamHeader.label:type_name -> consensus.Position
-	5,  // 31: consensus.RaftNode.Propose:input_type -> consensus.Command
-	13, // 32: consensus.RaftNode.Hello:input_type -> consensus.HelloRequest
-	15, // 33: consensus.RaftNode.AskBeforeBootstrap:input_type -> consensus.AskBeforeBootstrapRequest
-	17, // 34: consensus.RaftNode.Bootstrap:input_type -> consensus.BootstrapRequest
-	19, // 35: consensus.RaftNode.ReadLog:input_type -> consensus.ReadLogRequest
-	21, // 36: consensus.RaftNode.Start:input_type -> consensus.StartRequest
-	23, // 37: consensus.RaftNode.Stop:input_type -> consensus.StopRequest
-	30, // 38: consensus.RaftNode.Watch:input_type -> consensus.WatchRequest
-	32, // 39: consensus.RaftNode.ListMembers:input_type -> consensus.ListMembersRequest
-	34, // 40: consensus.RaftNode.DescribeMember:input_type -> consensus.DescribeMemberRequest
-	38, // 41: consensus.RaftNode.Change:input_type -> consensus.ChangeRequest
-	40, // 42: consensus.RaftNode.RefuseToLead:input_type -> consensus.RefuseToLeadRequest
-	42, // 43: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
-	5,  // 44: consensus.StateMachine.Apply:input_type -> consensus.Command
-	45, // 45: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
-	47, // 46: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
-	48, // 47: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
-	50, // 48: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
-	35, // 49: consensus.StateMachine.Describe:input_type -> consensus.DescribeRequest
-	6,  // 50: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
-	14, // 51: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
-	16, // 52: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
-	18, // 53: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
-	20, // 54: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
-	22, // 55: consensus.RaftNode.Start:output_type -> consensus.StartResponse
-	24, // 56: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
-	31, // 57: consensus.RaftNode.Watch:output_type -> consensus.Status
-	33, // 58: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
-	36, // 59: consensus.RaftNode.DescribeMember:output_type -> consensus.Description
-	39, // 60: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
-	41, // 61: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
-	44, // 62: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
-	7,  // 63: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
-	12, // 64: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
-	12, // 65: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
-	49, // 66: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
-	12, // 67: consensus.StateMachine.Restore:output_type -> consensus.NodeState
-	36, // 68: consensus.StateMachine.Describe:output_type -> consensus.Description
-	50, // [50:69] is the sub-list for method output_type
-	31, // [31:50] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	38, // 19: consensus.Status.members:type_name -> consensus.MemberStatus
+	53, // 20: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
+	32, // 21: consensus.Status.findings:type_name -> consensus.Finding
+	38, // 22: consensus.ListMembersResponse.members:type_name -> consensus.MemberStatus
+	10, // 23: consensus.MemberStatus.member:type_name -> consensus.Member
+	3,  // 24: consensus.MemberStatus.role:type_name -> consensus.Role
+	10, // 25: consensus.ChangeRequest.add:type_name -> consensus.Member
+	1,  // 26: consensus.ChangeResponse.outcome:type_name -> consensus.Outcome
+	44, // 27: consensus.TrimRequest.budget:type_name -> consensus.LogBudget
+	9,  // 28: consensus.ApplyEntriesRequest.entries:type_name -> consensus.Entry
+	52, // 29: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
+	52, // 30: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
+	8,  // 31: consensus.StreamHeader.label:type_name -> consensus.Position
+	5,  // 32: consensus.RaftNode.Propose:input_type -> consensus.Command
+	13, // 33: consensus.RaftNode.Hello:input_type -> consensus.HelloRequest
+	15, // 34: consensus.RaftNode.AskBeforeBootstrap:input_type -> consensus.AskBeforeBootstrapRequest
+	17, // 35: consensus.RaftNode.Bootstrap:input_type -> consensus.BootstrapRequest
+	19, // 36: consensus.RaftNode.ReadLog:input_type -> consensus.ReadLogRequest
+	21, // 37: consensus.RaftNode.Start:input_type -> consensus.StartRequest
+	23, // 38: consensus.RaftNode.Stop:input_type -> consensus.StopRequest
+	30, // 39: consensus.RaftNode.Watch:input_type -> consensus.WatchRequest
+	33, // 40: consensus.RaftNode.ListMembers:input_type -> consensus.ListMembersRequest
+	35, // 41: consensus.RaftNode.DescribeMember:input_type -> consensus.DescribeMemberRequest
+	39, // 42: consensus.RaftNode.Change:input_type -> consensus.ChangeRequest
+	41, // 43: consensus.RaftNode.RefuseToLead:input_type -> consensus.RefuseToLeadRequest
+	43, // 44: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
+	5,  // 45: consensus.StateMachine.Apply:input_type -> consensus.Command
+	46, // 46: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
+	48, // 47: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
+	49, // 48: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
+	51, // 49: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
+	36, // 50: consensus.StateMachine.Describe:input_type -> consensus.DescribeRequest
+	6,  // 51: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
+	14, // 52: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
+	16, // 53: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
+	18, // 54: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
+	20, // 55: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
+	22, // 56: consensus.RaftNode.Start:output_type -> consensus.StartResponse
+	24, // 57: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
+	31, // 58: consensus.RaftNode.Watch:output_type -> consensus.Status
+	34, // 59: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
+	37, // 60: consensus.RaftNode.DescribeMember:output_type -> consensus.Description
+	40, // 61: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
+	42, // 62: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
+	45, // 63: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
+	7,  // 64: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
+	12, // 65: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
+	12, // 66: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
+	50, // 67: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
+	12, // 68: consensus.StateMachine.Restore:output_type -> consensus.NodeState
+	37, // 69: consensus.StateMachine.Describe:output_type -> consensus.Description
+	51, // [51:70] is the sub-list for method output_type
+	32, // [32:51] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_consensus_proto_init() }
@@ -3305,17 +3399,17 @@ func file_consensus_proto_init() {
 	if File_consensus_proto != nil {
 		return
 	}
-	file_consensus_proto_msgTypes[33].OneofWrappers = []any{}
-	file_consensus_proto_msgTypes[34].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[34].OneofWrappers = []any{}
+	file_consensus_proto_msgTypes[35].OneofWrappers = []any{
 		(*ChangeRequest_Add)(nil),
 		(*ChangeRequest_Remove)(nil),
 		(*ChangeRequest_Transfer)(nil),
 	}
-	file_consensus_proto_msgTypes[45].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[46].OneofWrappers = []any{
 		(*SnapshotResponse_Header)(nil),
 		(*SnapshotResponse_Chunk)(nil),
 	}
-	file_consensus_proto_msgTypes[46].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[47].OneofWrappers = []any{
 		(*RestoreRequest_Header)(nil),
 		(*RestoreRequest_Chunk)(nil),
 	}
@@ -3325,7 +3419,7 @@ func file_consensus_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_consensus_proto_rawDesc), len(file_consensus_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   49,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -10,6 +10,7 @@
 //	changes.go    membership changes and leadership transfer
 //	members.go    the current members
 //	greetings.go  data for checking peers' greetings
+//	marks.go      members whose log went back
 //	leading.go    a member that must not lead
 //	statuses.go   status of this member and the others
 //	trimming.go   trimming the log
@@ -68,6 +69,7 @@ type Engine struct {
 	locked     *os.File
 	remembered *state.File
 	store      *logstore.Store
+	marks      *marks
 	port       *peers.Port
 	calls      *peers.Calls
 	asked      *grpc.Server
@@ -125,6 +127,9 @@ func (e *Engine) Start(found *pb.NodeState) error {
 	if err := e.fit(found); err != nil {
 		return err
 	}
+	if err := e.marks.start(found.GetApplied()); err != nil {
+		return err
+	}
 	feeder, err := node.NewFeeder(e.machine, e.store, e.remembered, found, e.faults, e.logger, e.config.MaxAppendEntries)
 	if err != nil {
 		return refused("%v", err)
@@ -133,6 +138,7 @@ func (e *Engine) Start(found *pb.NodeState) error {
 	transport := peers.NewTransport(e.ctx, e.port.Raft(), config.Milliseconds(e.config.PeerTimeoutMS), e.mayLead,
 		report.Hclog(e.logger))
 	transport.OnInstall, transport.Holds, transport.Rebase = snapshots.Announce, e.holds, e.rebase
+	transport.CheckLeader = e.marks.checkLeader
 	transport.Await, transport.Taken = e.store.Await, feeder.AwaitTaken
 	transport.TakeOver = config.Milliseconds(e.config.ElectionTimeoutMS) / 2
 	transport.Patience = config.Milliseconds(e.config.LeaderLeaseTimeoutMS) / 4

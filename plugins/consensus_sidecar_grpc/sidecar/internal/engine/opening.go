@@ -129,6 +129,8 @@ func (e *Engine) openPort(wire *frames.Wire) error {
 	if err != nil {
 		return err
 	}
+	e.marks = loadMarks(e)
+	greeter.Consult(e.marks)
 	if e.config.Secret == "" && e.config.TLS == nil && e.config.Insecure {
 		e.logger.Warn("peers are not asked for a secret (insecure = true)", "bind", e.config.Bind)
 	}

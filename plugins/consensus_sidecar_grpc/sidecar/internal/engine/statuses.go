@@ -69,6 +69,7 @@ func (e *Engine) probed() *peerpb.ProbeResponse {
 	answer.Last = e.position(running.raft.LastIndex())
 	answer.CommitIndex = running.raft.CommitIndex()
 	answer.AppliedIndex = running.feeder.Position()
+	answer.Marks = e.marks.Marks()
 	return answer
 }
 
@@ -131,6 +132,8 @@ func (e *Engine) probeAll(ctx context.Context, wait time.Duration) {
 			said, err := e.probe(ctx, address)
 			if err != nil {
 				said = nil
+			} else {
+				e.marks.merge(address.NodeID, said.GetMarks())
 			}
 			mu.Lock()
 			defer mu.Unlock()
@@ -248,6 +251,7 @@ func (e *Engine) ListMembers(ctx context.Context, timeoutMS uint64) []*pb.Member
 func (e *Engine) Status() *pb.Status {
 	status := e.Standing()
 	status.Members, status.Figures = e.Members(), e.figures()
+	status.Findings = append(e.marks.findings(), e.port.Findings()...)
 	return status
 }
 

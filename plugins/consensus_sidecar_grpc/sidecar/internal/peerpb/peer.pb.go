@@ -186,6 +186,7 @@ type Greeting struct {
 	HistoryId     []byte                 `protobuf:"bytes,8,opt,name=history_id,json=historyId,proto3" json:"history_id,omitempty"`
 	Nonce         []byte                 `protobuf:"bytes,9,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	ToDirectoryId string                 `protobuf:"bytes,10,opt,name=to_directory_id,json=toDirectoryId,proto3" json:"to_directory_id,omitempty"` // data directory id of that node in the sender's membership; "": unknown
+	Introduction  *Introduction          `protobuf:"bytes,11,opt,name=introduction,proto3" json:"introduction,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -290,10 +291,18 @@ func (x *Greeting) GetToDirectoryId() string {
 	return ""
 }
 
+func (x *Greeting) GetIntroduction() *Introduction {
+	if x != nil {
+		return x.Introduction
+	}
+	return nil
+}
+
 type Welcome struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Refused       string                 `protobuf:"bytes,1,opt,name=refused,proto3" json:"refused,omitempty"` // reason for a refusal, or ""
 	DirectoryId   string                 `protobuf:"bytes,2,opt,name=directory_id,json=directoryId,proto3" json:"directory_id,omitempty"`
+	Introduction  *Introduction          `protobuf:"bytes,3,opt,name=introduction,proto3" json:"introduction,omitempty"` // a refusal has one only if the caller lacks its mark
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -342,6 +351,196 @@ func (x *Welcome) GetDirectoryId() string {
 	return ""
 }
 
+func (x *Welcome) GetIntroduction() *Introduction {
+	if x != nil {
+		return x.Introduction
+	}
+	return nil
+}
+
+// What both ends add since release 0.1.5.
+type Introduction struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Process       string                 `protobuf:"bytes,1,opt,name=process,proto3" json:"process,omitempty"`                       // differs between any two processes
+	Address       string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`                       // that the sender gives for itself
+	LastIndex     uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"` // of the sender's log
+	Mark          *Mark                  `protobuf:"bytes,4,opt,name=mark,proto3" json:"mark,omitempty"`                             // the receiver's; the sender knew it before the receiver read its own last_index
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Introduction) Reset() {
+	*x = Introduction{}
+	mi := &file_peer_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Introduction) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Introduction) ProtoMessage() {}
+
+func (x *Introduction) ProtoReflect() protoreflect.Message {
+	mi := &file_peer_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Introduction.ProtoReflect.Descriptor instead.
+func (*Introduction) Descriptor() ([]byte, []int) {
+	return file_peer_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Introduction) GetProcess() string {
+	if x != nil {
+		return x.Process
+	}
+	return ""
+}
+
+func (x *Introduction) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *Introduction) GetLastIndex() uint64 {
+	if x != nil {
+		return x.LastIndex
+	}
+	return 0
+}
+
+func (x *Introduction) GetMark() *Mark {
+	if x != nil {
+		return x.Mark
+	}
+	return nil
+}
+
+// The newest committed entry that a member is known to have synced in a data directory.
+type Mark struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	DirectoryId   string                 `protobuf:"bytes,1,opt,name=directory_id,json=directoryId,proto3" json:"directory_id,omitempty"`
+	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
+	Term          uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Mark) Reset() {
+	*x = Mark{}
+	mi := &file_peer_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Mark) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Mark) ProtoMessage() {}
+
+func (x *Mark) ProtoReflect() protoreflect.Message {
+	mi := &file_peer_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Mark.ProtoReflect.Descriptor instead.
+func (*Mark) Descriptor() ([]byte, []int) {
+	return file_peer_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Mark) GetDirectoryId() string {
+	if x != nil {
+		return x.DirectoryId
+	}
+	return ""
+}
+
+func (x *Mark) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *Mark) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+// The content of the file `marks`, after a CRC-32.
+type SavedMarks struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Marks         map[string]*Mark       `protobuf:"bytes,1,rep,name=marks,proto3" json:"marks,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by node id
+	Refusal       string                 `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`                                                                       // why this member never takes part again, or ""
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SavedMarks) Reset() {
+	*x = SavedMarks{}
+	mi := &file_peer_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SavedMarks) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SavedMarks) ProtoMessage() {}
+
+func (x *SavedMarks) ProtoReflect() protoreflect.Message {
+	mi := &file_peer_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SavedMarks.ProtoReflect.Descriptor instead.
+func (*SavedMarks) Descriptor() ([]byte, []int) {
+	return file_peer_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *SavedMarks) GetMarks() map[string]*Mark {
+	if x != nil {
+		return x.Marks
+	}
+	return nil
+}
+
+func (x *SavedMarks) GetRefusal() string {
+	if x != nil {
+		return x.Refusal
+	}
+	return ""
+}
+
 type StandRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -350,7 +549,7 @@ type StandRequest struct {
 
 func (x *StandRequest) Reset() {
 	*x = StandRequest{}
-	mi := &file_peer_proto_msgTypes[4]
+	mi := &file_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -362,7 +561,7 @@ func (x *StandRequest) String() string {
 func (*StandRequest) ProtoMessage() {}
 
 func (x *StandRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[4]
+	mi := &file_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -375,7 +574,7 @@ func (x *StandRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StandRequest.ProtoReflect.Descriptor instead.
 func (*StandRequest) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{4}
+	return file_peer_proto_rawDescGZIP(), []int{7}
 }
 
 type StandResponse struct {
@@ -389,7 +588,7 @@ type StandResponse struct {
 
 func (x *StandResponse) Reset() {
 	*x = StandResponse{}
-	mi := &file_peer_proto_msgTypes[5]
+	mi := &file_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -401,7 +600,7 @@ func (x *StandResponse) String() string {
 func (*StandResponse) ProtoMessage() {}
 
 func (x *StandResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[5]
+	mi := &file_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -414,7 +613,7 @@ func (x *StandResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StandResponse.ProtoReflect.Descriptor instead.
 func (*StandResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{5}
+	return file_peer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StandResponse) GetBegun() bool {
@@ -449,7 +648,7 @@ type ForwardRequest struct {
 
 func (x *ForwardRequest) Reset() {
 	*x = ForwardRequest{}
-	mi := &file_peer_proto_msgTypes[6]
+	mi := &file_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -461,7 +660,7 @@ func (x *ForwardRequest) String() string {
 func (*ForwardRequest) ProtoMessage() {}
 
 func (x *ForwardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[6]
+	mi := &file_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -474,7 +673,7 @@ func (x *ForwardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRequest.ProtoReflect.Descriptor instead.
 func (*ForwardRequest) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{6}
+	return file_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ForwardRequest) GetEntries() [][]byte {
@@ -507,7 +706,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_peer_proto_msgTypes[7]
+	mi := &file_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -519,7 +718,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[7]
+	mi := &file_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -532,7 +731,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{7}
+	return file_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ConfirmRequest) GetTerm() uint64 {
@@ -551,7 +750,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_peer_proto_msgTypes[8]
+	mi := &file_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -563,7 +762,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[8]
+	mi := &file_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -576,7 +775,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{8}
+	return file_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ConfirmResponse) GetConfirmed() bool {
@@ -596,7 +795,7 @@ type PeerChangeResponse struct {
 
 func (x *PeerChangeResponse) Reset() {
 	*x = PeerChangeResponse{}
-	mi := &file_peer_proto_msgTypes[9]
+	mi := &file_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -608,7 +807,7 @@ func (x *PeerChangeResponse) String() string {
 func (*PeerChangeResponse) ProtoMessage() {}
 
 func (x *PeerChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[9]
+	mi := &file_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -621,7 +820,7 @@ func (x *PeerChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerChangeResponse.ProtoReflect.Descriptor instead.
 func (*PeerChangeResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{9}
+	return file_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PeerChangeResponse) GetResponse() *consensuspb.ChangeResponse {
@@ -646,7 +845,7 @@ type ProbeRequest struct {
 
 func (x *ProbeRequest) Reset() {
 	*x = ProbeRequest{}
-	mi := &file_peer_proto_msgTypes[10]
+	mi := &file_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -658,7 +857,7 @@ func (x *ProbeRequest) String() string {
 func (*ProbeRequest) ProtoMessage() {}
 
 func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[10]
+	mi := &file_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -671,7 +870,7 @@ func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
 func (*ProbeRequest) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{10}
+	return file_peer_proto_rawDescGZIP(), []int{13}
 }
 
 type ProbeResponse struct {
@@ -680,13 +879,14 @@ type ProbeResponse struct {
 	CommitIndex   uint64                 `protobuf:"varint,2,opt,name=commit_index,json=commitIndex,proto3" json:"commit_index,omitempty"`
 	AppliedIndex  uint64                 `protobuf:"varint,3,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"` // applied by the member's node
 	DirectoryId   string                 `protobuf:"bytes,4,opt,name=directory_id,json=directoryId,proto3" json:"directory_id,omitempty"`
+	Marks         map[string]*Mark       `protobuf:"bytes,5,rep,name=marks,proto3" json:"marks,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // all that the member knows, by node id
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ProbeResponse) Reset() {
 	*x = ProbeResponse{}
-	mi := &file_peer_proto_msgTypes[11]
+	mi := &file_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -698,7 +898,7 @@ func (x *ProbeResponse) String() string {
 func (*ProbeResponse) ProtoMessage() {}
 
 func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[11]
+	mi := &file_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -711,7 +911,7 @@ func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeResponse.ProtoReflect.Descriptor instead.
 func (*ProbeResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{11}
+	return file_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ProbeResponse) GetLast() *consensuspb.Position {
@@ -742,6 +942,13 @@ func (x *ProbeResponse) GetDirectoryId() string {
 	return ""
 }
 
+func (x *ProbeResponse) GetMarks() map[string]*Mark {
+	if x != nil {
+		return x.Marks
+	}
+	return nil
+}
+
 var File_peer_proto protoreflect.FileDescriptor
 
 const file_peer_proto_rawDesc = "" +
@@ -752,7 +959,7 @@ const file_peer_proto_rawDesc = "" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\"2\n" +
 	"\x06Sealed\x12\x12\n" +
 	"\x04body\x18\x01 \x01(\fR\x04body\x12\x14\n" +
-	"\x05proof\x18\x02 \x01(\fR\x05proof\"\xc0\x02\n" +
+	"\x05proof\x18\x02 \x01(\fR\x05proof\"\x87\x03\n" +
 	"\bGreeting\x12\x1a\n" +
 	"\bprotocol\x18\x01 \x01(\rR\bprotocol\x12!\n" +
 	"\fcluster_name\x18\x02 \x01(\tR\vclusterName\x12\x1d\n" +
@@ -766,10 +973,30 @@ const file_peer_proto_rawDesc = "" +
 	"history_id\x18\b \x01(\fR\thistoryId\x12\x14\n" +
 	"\x05nonce\x18\t \x01(\fR\x05nonce\x12&\n" +
 	"\x0fto_directory_id\x18\n" +
-	" \x01(\tR\rtoDirectoryId\"F\n" +
+	" \x01(\tR\rtoDirectoryId\x12E\n" +
+	"\fintroduction\x18\v \x01(\v2!.raftkv.sidecar.peer.IntroductionR\fintroduction\"\x8d\x01\n" +
 	"\aWelcome\x12\x18\n" +
 	"\arefused\x18\x01 \x01(\tR\arefused\x12!\n" +
-	"\fdirectory_id\x18\x02 \x01(\tR\vdirectoryId\"\x0e\n" +
+	"\fdirectory_id\x18\x02 \x01(\tR\vdirectoryId\x12E\n" +
+	"\fintroduction\x18\x03 \x01(\v2!.raftkv.sidecar.peer.IntroductionR\fintroduction\"\x90\x01\n" +
+	"\fIntroduction\x12\x18\n" +
+	"\aprocess\x18\x01 \x01(\tR\aprocess\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1d\n" +
+	"\n" +
+	"last_index\x18\x03 \x01(\x04R\tlastIndex\x12-\n" +
+	"\x04mark\x18\x04 \x01(\v2\x19.raftkv.sidecar.peer.MarkR\x04mark\"S\n" +
+	"\x04Mark\x12!\n" +
+	"\fdirectory_id\x18\x01 \x01(\tR\vdirectoryId\x12\x14\n" +
+	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\"\xbd\x01\n" +
+	"\n" +
+	"SavedMarks\x12@\n" +
+	"\x05marks\x18\x01 \x03(\v2*.raftkv.sidecar.peer.SavedMarks.MarksEntryR\x05marks\x12\x18\n" +
+	"\arefusal\x18\x02 \x01(\tR\arefusal\x1aS\n" +
+	"\n" +
+	"MarksEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
+	"\x05value\x18\x02 \x01(\v2\x19.raftkv.sidecar.peer.MarkR\x05value:\x028\x01\"\x0e\n" +
 	"\fStandRequest\"\x7f\n" +
 	"\rStandResponse\x12\x14\n" +
 	"\x05begun\x18\x01 \x01(\bR\x05begun\x125\n" +
@@ -789,12 +1016,17 @@ const file_peer_proto_rawDesc = "" +
 	"\x12PeerChangeResponse\x125\n" +
 	"\bresponse\x18\x01 \x01(\v2\x19.consensus.ChangeResponseR\bresponse\x12\x14\n" +
 	"\x05moved\x18\x02 \x01(\bR\x05moved\"\x0e\n" +
-	"\fProbeRequest\"\xa3\x01\n" +
+	"\fProbeRequest\"\xbd\x02\n" +
 	"\rProbeResponse\x12'\n" +
 	"\x04last\x18\x01 \x01(\v2\x13.consensus.PositionR\x04last\x12!\n" +
 	"\fcommit_index\x18\x02 \x01(\x04R\vcommitIndex\x12#\n" +
 	"\rapplied_index\x18\x03 \x01(\x04R\fappliedIndex\x12!\n" +
-	"\fdirectory_id\x18\x04 \x01(\tR\vdirectoryId*I\n" +
+	"\fdirectory_id\x18\x04 \x01(\tR\vdirectoryId\x12C\n" +
+	"\x05marks\x18\x05 \x03(\v2-.raftkv.sidecar.peer.ProbeResponse.MarksEntryR\x05marks\x1aS\n" +
+	"\n" +
+	"MarksEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
+	"\x05value\x18\x02 \x01(\v2\x19.raftkv.sidecar.peer.MarkR\x05value:\x028\x01*I\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tKIND_RAFT\x10\x01\x12\x0e\n" +
@@ -825,59 +1057,71 @@ func file_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_peer_proto_goTypes = []any{
 	(Kind)(0),                               // 0: raftkv.sidecar.peer.Kind
 	(*Challenge)(nil),                       // 1: raftkv.sidecar.peer.Challenge
 	(*Sealed)(nil),                          // 2: raftkv.sidecar.peer.Sealed
 	(*Greeting)(nil),                        // 3: raftkv.sidecar.peer.Greeting
 	(*Welcome)(nil),                         // 4: raftkv.sidecar.peer.Welcome
-	(*StandRequest)(nil),                    // 5: raftkv.sidecar.peer.StandRequest
-	(*StandResponse)(nil),                   // 6: raftkv.sidecar.peer.StandResponse
-	(*ForwardRequest)(nil),                  // 7: raftkv.sidecar.peer.ForwardRequest
-	(*ConfirmRequest)(nil),                  // 8: raftkv.sidecar.peer.ConfirmRequest
-	(*ConfirmResponse)(nil),                 // 9: raftkv.sidecar.peer.ConfirmResponse
-	(*PeerChangeResponse)(nil),              // 10: raftkv.sidecar.peer.PeerChangeResponse
-	(*ProbeRequest)(nil),                    // 11: raftkv.sidecar.peer.ProbeRequest
-	(*ProbeResponse)(nil),                   // 12: raftkv.sidecar.peer.ProbeResponse
-	(*consensuspb.Membership)(nil),          // 13: consensus.Membership
-	(*consensuspb.ChangeResponse)(nil),      // 14: consensus.ChangeResponse
-	(*consensuspb.Position)(nil),            // 15: consensus.Position
-	(*consensuspb.ReadIndexRequest)(nil),    // 16: consensus.ReadIndexRequest
-	(*consensuspb.ChangeRequest)(nil),       // 17: consensus.ChangeRequest
-	(*consensuspb.ListMembersRequest)(nil),  // 18: consensus.ListMembersRequest
-	(*consensuspb.DescribeRequest)(nil),     // 19: consensus.DescribeRequest
-	(*consensuspb.SubmitResponse)(nil),      // 20: consensus.SubmitResponse
-	(*consensuspb.ReadIndexResponse)(nil),   // 21: consensus.ReadIndexResponse
-	(*consensuspb.ListMembersResponse)(nil), // 22: consensus.ListMembersResponse
-	(*consensuspb.Description)(nil),         // 23: consensus.Description
+	(*Introduction)(nil),                    // 5: raftkv.sidecar.peer.Introduction
+	(*Mark)(nil),                            // 6: raftkv.sidecar.peer.Mark
+	(*SavedMarks)(nil),                      // 7: raftkv.sidecar.peer.SavedMarks
+	(*StandRequest)(nil),                    // 8: raftkv.sidecar.peer.StandRequest
+	(*StandResponse)(nil),                   // 9: raftkv.sidecar.peer.StandResponse
+	(*ForwardRequest)(nil),                  // 10: raftkv.sidecar.peer.ForwardRequest
+	(*ConfirmRequest)(nil),                  // 11: raftkv.sidecar.peer.ConfirmRequest
+	(*ConfirmResponse)(nil),                 // 12: raftkv.sidecar.peer.ConfirmResponse
+	(*PeerChangeResponse)(nil),              // 13: raftkv.sidecar.peer.PeerChangeResponse
+	(*ProbeRequest)(nil),                    // 14: raftkv.sidecar.peer.ProbeRequest
+	(*ProbeResponse)(nil),                   // 15: raftkv.sidecar.peer.ProbeResponse
+	nil,                                     // 16: raftkv.sidecar.peer.SavedMarks.MarksEntry
+	nil,                                     // 17: raftkv.sidecar.peer.ProbeResponse.MarksEntry
+	(*consensuspb.Membership)(nil),          // 18: consensus.Membership
+	(*consensuspb.ChangeResponse)(nil),      // 19: consensus.ChangeResponse
+	(*consensuspb.Position)(nil),            // 20: consensus.Position
+	(*consensuspb.ReadIndexRequest)(nil),    // 21: consensus.ReadIndexRequest
+	(*consensuspb.ChangeRequest)(nil),       // 22: consensus.ChangeRequest
+	(*consensuspb.ListMembersRequest)(nil),  // 23: consensus.ListMembersRequest
+	(*consensuspb.DescribeRequest)(nil),     // 24: consensus.DescribeRequest
+	(*consensuspb.SubmitResponse)(nil),      // 25: consensus.SubmitResponse
+	(*consensuspb.ReadIndexResponse)(nil),   // 26: consensus.ReadIndexResponse
+	(*consensuspb.ListMembersResponse)(nil), // 27: consensus.ListMembersResponse
+	(*consensuspb.Description)(nil),         // 28: consensus.Description
 }
 var file_peer_proto_depIdxs = []int32{
 	0,  // 0: raftkv.sidecar.peer.Greeting.kind:type_name -> raftkv.sidecar.peer.Kind
-	13, // 1: raftkv.sidecar.peer.StandResponse.membership:type_name -> consensus.Membership
-	14, // 2: raftkv.sidecar.peer.PeerChangeResponse.response:type_name -> consensus.ChangeResponse
-	15, // 3: raftkv.sidecar.peer.ProbeResponse.last:type_name -> consensus.Position
-	5,  // 4: raftkv.sidecar.peer.Beginning.Stand:input_type -> raftkv.sidecar.peer.StandRequest
-	7,  // 5: raftkv.sidecar.peer.Peer.Forward:input_type -> raftkv.sidecar.peer.ForwardRequest
-	16, // 6: raftkv.sidecar.peer.Peer.ReadIndex:input_type -> consensus.ReadIndexRequest
-	8,  // 7: raftkv.sidecar.peer.Peer.Confirm:input_type -> raftkv.sidecar.peer.ConfirmRequest
-	17, // 8: raftkv.sidecar.peer.Peer.Change:input_type -> consensus.ChangeRequest
-	18, // 9: raftkv.sidecar.peer.Peer.ListMembers:input_type -> consensus.ListMembersRequest
-	11, // 10: raftkv.sidecar.peer.Peer.Probe:input_type -> raftkv.sidecar.peer.ProbeRequest
-	19, // 11: raftkv.sidecar.peer.Peer.Describe:input_type -> consensus.DescribeRequest
-	6,  // 12: raftkv.sidecar.peer.Beginning.Stand:output_type -> raftkv.sidecar.peer.StandResponse
-	20, // 13: raftkv.sidecar.peer.Peer.Forward:output_type -> consensus.SubmitResponse
-	21, // 14: raftkv.sidecar.peer.Peer.ReadIndex:output_type -> consensus.ReadIndexResponse
-	9,  // 15: raftkv.sidecar.peer.Peer.Confirm:output_type -> raftkv.sidecar.peer.ConfirmResponse
-	10, // 16: raftkv.sidecar.peer.Peer.Change:output_type -> raftkv.sidecar.peer.PeerChangeResponse
-	22, // 17: raftkv.sidecar.peer.Peer.ListMembers:output_type -> consensus.ListMembersResponse
-	12, // 18: raftkv.sidecar.peer.Peer.Probe:output_type -> raftkv.sidecar.peer.ProbeResponse
-	23, // 19: raftkv.sidecar.peer.Peer.Describe:output_type -> consensus.Description
-	12, // [12:20] is the sub-list for method output_type
-	4,  // [4:12] is the sub-list for method input_type
-	4,  // [4:4] is the sub-list for extension type_name
-	4,  // [4:4] is the sub-list for extension extendee
-	0,  // [0:4] is the sub-list for field type_name
+	5,  // 1: raftkv.sidecar.peer.Greeting.introduction:type_name -> raftkv.sidecar.peer.Introduction
+	5,  // 2: raftkv.sidecar.peer.Welcome.introduction:type_name -> raftkv.sidecar.peer.Introduction
+	6,  // 3: raftkv.sidecar.peer.Introduction.mark:type_name -> raftkv.sidecar.peer.Mark
+	16, // 4: raftkv.sidecar.peer.SavedMarks.marks:type_name -> raftkv.sidecar.peer.SavedMarks.MarksEntry
+	18, // 5: raftkv.sidecar.peer.StandResponse.membership:type_name -> consensus.Membership
+	19, // 6: raftkv.sidecar.peer.PeerChangeResponse.response:type_name -> consensus.ChangeResponse
+	20, // 7: raftkv.sidecar.peer.ProbeResponse.last:type_name -> consensus.Position
+	17, // 8: raftkv.sidecar.peer.ProbeResponse.marks:type_name -> raftkv.sidecar.peer.ProbeResponse.MarksEntry
+	6,  // 9: raftkv.sidecar.peer.SavedMarks.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
+	6,  // 10: raftkv.sidecar.peer.ProbeResponse.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
+	8,  // 11: raftkv.sidecar.peer.Beginning.Stand:input_type -> raftkv.sidecar.peer.StandRequest
+	10, // 12: raftkv.sidecar.peer.Peer.Forward:input_type -> raftkv.sidecar.peer.ForwardRequest
+	21, // 13: raftkv.sidecar.peer.Peer.ReadIndex:input_type -> consensus.ReadIndexRequest
+	11, // 14: raftkv.sidecar.peer.Peer.Confirm:input_type -> raftkv.sidecar.peer.ConfirmRequest
+	22, // 15: raftkv.sidecar.peer.Peer.Change:input_type -> consensus.ChangeRequest
+	23, // 16: raftkv.sidecar.peer.Peer.ListMembers:input_type -> consensus.ListMembersRequest
+	14, // 17: raftkv.sidecar.peer.Peer.Probe:input_type -> raftkv.sidecar.peer.ProbeRequest
+	24, // 18: raftkv.sidecar.peer.Peer.Describe:input_type -> consensus.DescribeRequest
+	9,  // 19: raftkv.sidecar.peer.Beginning.Stand:output_type -> raftkv.sidecar.peer.StandResponse
+	25, // 20: raftkv.sidecar.peer.Peer.Forward:output_type -> consensus.SubmitResponse
+	26, // 21: raftkv.sidecar.peer.Peer.ReadIndex:output_type -> consensus.ReadIndexResponse
+	12, // 22: raftkv.sidecar.peer.Peer.Confirm:output_type -> raftkv.sidecar.peer.ConfirmResponse
+	13, // 23: raftkv.sidecar.peer.Peer.Change:output_type -> raftkv.sidecar.peer.PeerChangeResponse
+	27, // 24: raftkv.sidecar.peer.Peer.ListMembers:output_type -> consensus.ListMembersResponse
+	15, // 25: raftkv.sidecar.peer.Peer.Probe:output_type -> raftkv.sidecar.peer.ProbeResponse
+	28, // 26: raftkv.sidecar.peer.Peer.Describe:output_type -> consensus.Description
+	19, // [19:27] is the sub-list for method output_type
+	11, // [11:19] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_peer_proto_init() }
@@ -891,7 +1135,7 @@ func file_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_peer_proto_rawDesc), len(file_peer_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   12,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

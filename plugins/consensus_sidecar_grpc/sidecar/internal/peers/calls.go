@@ -88,7 +88,7 @@ func (c *Calls) Close() { c.Keep(nil) }
 // another one may belong to an earlier node with that id.
 func (p *Port) Stand(ctx context.Context, address Address) (*peerpb.StandResponse, error) {
 	// Greet here rather than in gRPC, to return a refusal unchanged.
-	connection, err := p.DialAt(ctx, address, peerpb.Kind_KIND_ASK)
+	connection, err := p.dialAt(ctx, address, peerpb.Kind_KIND_ASK)
 	if err != nil {
 		return nil, err
 	}

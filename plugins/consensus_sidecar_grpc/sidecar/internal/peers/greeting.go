@@ -42,6 +42,7 @@ type Known interface {
 
 // Greeter runs the handshake of a connection; peer.proto has the messages.
 type Greeter struct {
+	*introducer
 	config *config.Config
 	secret []byte // empty: anyone can make a valid proof, which is meant for loopback
 	known  Known
@@ -55,9 +56,9 @@ type Greeter struct {
 func NewGreeter(c *config.Config, known Known) (*Greeter, error) {
 	secret, err := c.SecretBytes()
 	previous, previousErr := c.PreviousSecretBytes()
-	g := &Greeter{config: c, secret: secret, known: known}
+	g := &Greeter{introducer: &introducer{}, config: c, secret: secret, known: known}
 	if len(previous) > 0 {
-		g.previous = &Greeter{config: c, secret: previous, known: known}
+		g.previous = &Greeter{introducer: g.introducer, config: c, secret: previous, known: known}
 	}
 	return g, errors.Join(err, previousErr)
 }
@@ -151,13 +152,17 @@ func nonce() []byte {
 }
 
 // Greet runs the handshake as the connecting side. The deadline applies only to the handshake.
-func (g *Greeter) Greet(connection net.Conn, to string, kind peerpb.Kind, deadline time.Time) error {
+func (g *Greeter) Greet(connection net.Conn, to string, kind peerpb.Kind, deadline time.Time) (*peerpb.Welcome, error) {
 	if err := connection.SetDeadline(deadline); err != nil {
-		return err
+		return nil, err
 	}
 	var challenge peerpb.Challenge
 	if err := read(connection, &challenge); err != nil {
-		return fmt.Errorf("%s sent no challenge: %w", to, err)
+		return nil, fmt.Errorf("%s sent no challenge: %w", to, err)
+	}
+	introduction, err := g.introduce(g.config.Advertise, g.marks()[to])
+	if err != nil {
+		return nil, err
 	}
 	history, clusterID := g.known.History()
 	mine := nonce()
@@ -173,25 +178,32 @@ func (g *Greeter) Greet(connection net.Conn, to string, kind peerpb.Kind, deadli
 		Nonce:       mine,
 
 		ToDirectoryId: g.known.DirectoryOf(to),
+		Introduction:  introduction,
 	}
 	if err := g.send(connection, "greeting", greeting, challenge.GetNonce()); err != nil {
-		return err
+		return nil, err
 	}
 	var welcome peerpb.Welcome
 	proved, err := g.receive(connection, "welcome", &welcome, challenge.GetNonce(), mine)
+	if theirs := welcome.GetIntroduction(); proved != nil && g.checks(kind, theirs) {
+		if err := cmp.Or(g.witness.CheckOwn(theirs.GetMark()),
+			g.witness.CheckPeer(to, welcome.GetDirectoryId(), theirs.GetLastIndex(), introduction.GetMark())); err != nil {
+			return nil, fmt.Errorf("the connection to %s is %w: %w", to, ErrRefused, err)
+		}
+	}
 	switch {
 	case err != nil:
-		return fmt.Errorf("%s did not answer the greeting: %w", to, err)
+		return nil, fmt.Errorf("%s did not answer the greeting: %w", to, err)
 	case strings.HasPrefix(welcome.GetRefused(), secretsDiffer):
-		return fmt.Errorf("%s %w: %s", to, errOtherSecret, welcome.GetRefused())
+		return nil, fmt.Errorf("%s %w: %s", to, errOtherSecret, welcome.GetRefused())
 	case welcome.GetRefused() != "":
-		return fmt.Errorf("%s %w: %s", to, ErrRefused, welcome.GetRefused())
+		return nil, fmt.Errorf("%s %w: %s", to, ErrRefused, welcome.GetRefused())
 	case proved == nil:
-		return fmt.Errorf("%s does not know the cluster's secret", to)
+		return nil, fmt.Errorf("%s does not know the cluster's secret", to)
 	case kind != peerpb.Kind_KIND_ASK && g.isOther(to, welcome.GetDirectoryId()):
-		return Replacement(to)
+		return nil, Replacement(to)
 	}
-	return connection.SetDeadline(time.Time{})
+	return &welcome, connection.SetDeadline(time.Time{})
 }
 
 // Receive runs the handshake as the listening side, and returns the peer's greeting.
@@ -199,7 +211,7 @@ func (g *Greeter) Receive(connection net.Conn, deadline time.Time) (*peerpb.Gree
 	if err := connection.SetDeadline(deadline); err != nil {
 		return nil, err
 	}
-	challenge := nonce()
+	challenge, marks, began := nonce(), g.marks(), time.Now()
 	if err := write(connection, &peerpb.Challenge{Nonce: challenge}); err != nil {
 		return nil, err
 	}
@@ -208,18 +220,43 @@ func (g *Greeter) Receive(connection net.Conn, deadline time.Time) (*peerpb.Gree
 	if err != nil {
 		return nil, err
 	}
-	refused := g.whyNot(&greeting, proved != nil)
-	welcome := &peerpb.Welcome{Refused: refused}
-	if refused == "" {
-		welcome.DirectoryId = g.config.DirectoryID
+	welcome := &peerpb.Welcome{Refused: g.whyNot(&greeting, proved != nil)}
+	if welcome.GetRefused() == "" {
+		if err := g.admit(&greeting, welcome, marks[greeting.GetNodeId()], began); err != nil {
+			welcome.Refused = err.Error()
+		}
 	}
 	if err := cmp.Or(proved, g).send(connection, "welcome", welcome, challenge, greeting.GetNonce()); err != nil {
 		return nil, err
 	}
-	if refused != "" {
+	if welcome.GetIntroduction() != nil && g.checks(greeting.GetKind(), greeting.GetIntroduction()) {
+		// After the welcome, from which the caller learns why this member ends.
+		if err := g.witness.CheckOwn(greeting.GetIntroduction().GetMark()); err != nil {
+			return nil, err
+		}
+	}
+	if refused := welcome.GetRefused(); refused != "" {
 		return nil, fmt.Errorf("%q was refused: %s", greeting.GetNodeId(), refused)
 	}
 	return &greeting, connection.SetDeadline(time.Time{})
+}
+
+// admit fills in the welcome for a caller of this cluster, and returns the reason to refuse it. A clone is not shown
+// the member's mark: it would advise replacing the member.
+func (g *Greeter) admit(greeting *peerpb.Greeting, welcome *peerpb.Welcome, mark *peerpb.Mark, began time.Time) (err error) {
+	theirs := greeting.GetIntroduction()
+	peer := Address{HostPort: theirs.GetAddress(), DirectoryID: greeting.GetDirectoryId(), NodeID: greeting.GetNodeId()}
+	isChecked := g.checks(greeting.GetKind(), theirs)
+	if isChecked {
+		if err := g.checkClone(peer, theirs.GetProcess(), began); err != nil {
+			return err
+		}
+	}
+	welcome.DirectoryId = g.config.DirectoryID
+	if welcome.Introduction, err = g.introduce(g.config.Advertise, mark); err != nil || !isChecked {
+		return err
+	}
+	return g.witness.CheckPeer(peer.NodeID, peer.DirectoryID, theirs.GetLastIndex(), mark)
 }
 
 func (g *Greeter) whyNot(greeting *peerpb.Greeting, proved bool) string {

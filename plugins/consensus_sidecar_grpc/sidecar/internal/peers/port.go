@@ -1,12 +1,14 @@
 package peers
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"net"
 	"net/netip"
 	"os"
@@ -38,9 +40,10 @@ type Port struct {
 	greeting chan struct{}
 	ctx      context.Context // cancels outgoing connection attempts
 	end      context.CancelFunc
+	clones   clones
 
 	mu     sync.Mutex
-	open   map[net.Conn]struct{}
+	open   map[net.Conn]string // the process at the other end, if known
 	closed bool
 	said   map[string]string    // addresses that members give for themselves, by node id
 	saidAt map[string]time.Time // when each refusal was last logged
@@ -62,9 +65,11 @@ func Listen(c *config.Config, greeter *Greeter, logger *slog.Logger) (*Port, err
 	p := &Port{
 		config: c, greeter: greeter, logger: logger, listener: listener, tls: secured,
 		timeout: config.Milliseconds(c.PeerTimeoutMS), lines: map[peerpb.Kind]*line{},
-		greeting: make(chan struct{}, greetingsMax), open: map[net.Conn]struct{}{}, said: map[string]string{},
+		greeting: make(chan struct{}, greetingsMax), open: map[net.Conn]string{}, said: map[string]string{},
 		saidAt: map[string]time.Time{},
+		clones: clones{residents: map[string]resident{}, refusals: map[string]cloneRefusal{}},
 	}
+	greeter.checkClone = p.checkClone
 	p.ctx, p.end = context.WithCancel(context.Background())
 	for _, kind := range []peerpb.Kind{peerpb.Kind_KIND_RAFT, peerpb.Kind_KIND_CALLS, peerpb.Kind_KIND_ASK} {
 		p.lines[kind] = &line{port: p, accepted: make(chan net.Conn), ended: make(chan struct{})}
@@ -159,6 +164,7 @@ func (p *Port) receive(connection net.Conn) {
 		p.sayRefused(connection.RemoteAddr(), p.hinted(err))
 		return
 	}
+	p.noteProcess(tracked, greeting.GetIntroduction().GetProcess())
 	if greeting.GetKind() == peerpb.Kind_KIND_RAFT {
 		accepted = &raftConnection{Conn: accepted, patience: p.timeout}
 	}
@@ -240,7 +246,7 @@ func (p *Port) Dial(ctx context.Context, address Address, kind peerpb.Kind) (net
 		at := address
 		at.HostPort = hostPort
 		go func() {
-			connection, err := p.DialAt(ctx, at, kind)
+			connection, err := p.dialMember(ctx, at, kind)
 			answers <- answer{connection, err}
 		}()
 	}
@@ -263,14 +269,14 @@ func (p *Port) Dial(ctx context.Context, address Address, kind peerpb.Kind) (net
 	return nil, errors.Join(failed...)
 }
 
-// places returns the addresses where a member may be: from the membership, from the configuration, and from the
-// member itself. Any of them may be outdated, as ports change and members are replaced.
-func (p *Port) places(address Address) []string {
+// places returns the addresses where a member may be, the likeliest first: from the configuration, from the
+// membership, and from the member itself. Any of them may be outdated, as ports change and members are replaced.
+func (p *Port) places(address Address, more ...string) []string {
 	p.mu.Lock()
 	said := p.said[address.NodeID]
 	p.mu.Unlock()
-	found := []string{address.HostPort}
-	for _, hostPort := range []string{p.config.Members[address.NodeID], said} {
+	found := []string{cmp.Or(p.config.Members[address.NodeID], address.HostPort)}
+	for _, hostPort := range append([]string{address.HostPort, said}, more...) {
 		if hostPort != "" && !slices.Contains(found, hostPort) {
 			found = append(found, hostPort)
 		}
@@ -287,8 +293,30 @@ func (p *Port) note(address raft.ServerAddress) {
 	}
 }
 
-// DialAt connects to one address and runs the handshake.
-func (p *Port) DialAt(ctx context.Context, address Address, kind peerpb.Kind) (net.Conn, error) {
+// greeted is a connection that this port has opened.
+type greeted struct {
+	net.Conn
+	welcome *peerpb.Welcome
+}
+
+// dialMember connects to one address, unless the process there is a clone.
+func (p *Port) dialMember(ctx context.Context, address Address, kind peerpb.Kind) (net.Conn, error) {
+	began := time.Now()
+	connection, err := p.dialAt(ctx, address, kind)
+	if err != nil {
+		return nil, err
+	}
+	if theirs := connection.welcome.GetIntroduction(); p.greeter.checks(kind, theirs) {
+		address.DirectoryID = connection.welcome.GetDirectoryId()
+		if err := p.checkClone(address, theirs.GetProcess(), began); err != nil {
+			return nil, errors.Join(err, connection.Close())
+		}
+	}
+	return connection.Conn, nil
+}
+
+// dialAt connects to one address and runs the handshake.
+func (p *Port) dialAt(ctx context.Context, address Address, kind peerpb.Kind) (*greeted, error) {
 	ctx, cancel := context.WithTimeout(ctx, p.timeout)
 	defer cancel()
 	defer context.AfterFunc(p.ctx, cancel)()
@@ -305,7 +333,7 @@ func (p *Port) DialAt(ctx context.Context, address Address, kind peerpb.Kind) (n
 	return connection, nil
 }
 
-func (p *Port) dialWithEitherSecret(ctx context.Context, address Address, kind peerpb.Kind, encrypt bool) (net.Conn, error) {
+func (p *Port) dialWithEitherSecret(ctx context.Context, address Address, kind peerpb.Kind, encrypt bool) (*greeted, error) {
 	connection, err := p.dial(ctx, address, kind, encrypt, p.greeter)
 	if errors.Is(err, errOtherSecret) && p.greeter.previous != nil {
 		return p.dial(ctx, address, kind, encrypt, p.greeter.previous)
@@ -313,16 +341,17 @@ func (p *Port) dialWithEitherSecret(ctx context.Context, address Address, kind p
 	return connection, err
 }
 
-func (p *Port) dial(ctx context.Context, address Address, kind peerpb.Kind, encrypt bool, greeter *Greeter) (net.Conn, error) {
+func (p *Port) dial(ctx context.Context, address Address, kind peerpb.Kind, encrypt bool, greeter *Greeter) (*greeted, error) {
 	connection, err := (&net.Dialer{KeepAliveConfig: keepAlive}).DialContext(ctx, "tcp", address.HostPort)
 	if err != nil {
 		return nil, err
 	}
 	tune(connection)
-	connection, ok := p.track(connection)
+	tracked, ok := p.track(connection)
 	if !ok {
 		return nil, net.ErrClosed
 	}
+	connection = tracked
 	if encrypt {
 		host, _, _ := net.SplitHostPort(address.HostPort)
 		shared, _ := p.tls.current()
@@ -331,11 +360,13 @@ func (p *Port) dial(ctx context.Context, address Address, kind peerpb.Kind, encr
 		connection = tls.Client(&skipping{Conn: connection}, secured)
 	}
 	deadline, _ := ctx.Deadline()
-	if err := greeter.Greet(connection, address.NodeID, kind, deadline); err != nil {
+	welcome, err := greeter.Greet(connection, address.NodeID, kind, deadline)
+	if err != nil {
 		_ = connection.Close()
 		return nil, p.hinted(err)
 	}
-	return connection, nil
+	p.noteProcess(tracked, welcome.GetIntroduction().GetProcess())
+	return &greeted{connection, welcome}, nil
 }
 
 // tune makes unacknowledged data end a connection sooner; by default that takes a quarter of an hour.
@@ -361,7 +392,7 @@ func (p *Port) HangUp() {
 	p.mu.Lock()
 	p.closed = true
 	open := p.open
-	p.open = map[net.Conn]struct{}{}
+	p.open = map[net.Conn]string{}
 	p.mu.Unlock()
 	for connection := range open {
 		_ = connection.Close()
@@ -396,8 +427,28 @@ func (p *Port) track(connection net.Conn) (net.Conn, bool) {
 		_ = connection.Close()
 		return nil, false
 	}
-	p.open[tracked] = struct{}{}
+	p.open[tracked] = ""
 	return tracked, true
+}
+
+func (p *Port) noteProcess(tracked net.Conn, process string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if _, isOpen := p.open[tracked]; isOpen {
+		p.open[tracked] = process
+	}
+}
+
+// hangUpOn closes all connections with one process.
+func (p *Port) hangUpOn(process string) {
+	p.mu.Lock()
+	open := maps.Clone(p.open)
+	p.mu.Unlock()
+	for connection, other := range open {
+		if other == process {
+			_ = connection.Close()
+		}
+	}
 }
 
 // raftConnection is an accepted connection with a read timeout within messages: a leader that falls silent there

@@ -71,6 +71,38 @@ func (t *Transport) heard(id raft.ServerID, target raft.ServerAddress, request *
 	t.tell(id, member)
 }
 
+// noteLeader records the commit index of an incoming message. A leader commits only what it has synced.
+func (t *Transport) noteLeader(request *raft.AppendEntriesRequest) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if request.LeaderCommitIndex > t.leaderCommitted {
+		t.leader, t.leaderCommitted = t.DecodePeer(request.Addr), request.LeaderCommitIndex
+	}
+}
+
+// Synced returns the newest committed index that this member's leader, or each of its followers, is known to have
+// synced. An acknowledgement counts only for entries that were committed in its term: after that, another leader may
+// have replaced them.
+func (t *Transport) Synced() map[Address]uint64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	found := map[Address]uint64{}
+	add := func(member raft.ServerAddress, index uint64) {
+		if address, err := Decode(member); err == nil {
+			found[address] = max(found[address], index)
+		}
+	}
+	add(t.leader, t.leaderCommitted)
+	for _, member := range t.told {
+		committed := member.said.LeaderCommitIndex
+		if t.leads(member.said.Term) {
+			committed = max(committed, t.committed)
+		}
+		add(member.target, min(committed, member.said.PrevLogEntry))
+	}
+	return found
+}
+
 // Committed tells members that have all entries about a new commit index at once, as their clients wait for it. Raft
 // would send it with the next entries, or after commit_timeout_ms.
 func (t *Transport) Committed(index uint64) {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -33,15 +34,19 @@ type Transport struct {
 	checked chan raft.RPC
 	ended   chan struct{}
 
-	mu        sync.Mutex
-	absent    map[raft.ServerID]chan struct{} // members that did not answer a heartbeat; closed when they do
-	told      map[raft.ServerID]*told
-	committed uint64
+	mu              sync.Mutex
+	absent          map[raft.ServerID]chan struct{} // members that did not answer a heartbeat; closed when they do
+	told            map[raft.ServerID]*told
+	committed       uint64
+	leader          raft.ServerAddress // the sender of the highest commit index that has arrived
+	leaderCommitted uint64
 
 	// OnInstall is called with the length of an incoming stream.
 	OnInstall func(bytes int64)
 	// Holds reports whether this log has a committed entry, so that a stream up to it is not needed.
 	Holds func(index, term uint64) bool
+	// CheckLeader returns an error if the entry that a leader has at an index contradicts a committed one.
+	CheckLeader func(leaderTerm, index, term uint64) error
 	// Rebase adapts an append to a trimmed log.
 	Rebase func(*raft.AppendEntriesRequest)
 	// Await waits until this log has synced an entry. Raft itself assumes that the leader's log is synced.
@@ -108,6 +113,8 @@ func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, 
 		Await:     func(uint64) {},
 		Taken:     func(uint64, time.Duration) {},
 		mayLead:   mayLead,
+
+		CheckLeader: func(uint64, uint64, uint64) error { return nil },
 	}
 	go t.check()
 	return t
@@ -288,7 +295,8 @@ const pooledMax = 3 + QuestionsMax
 // vote only once, so each of them would cost an election.
 func pastClosed(ask func() error) (err error) {
 	for range pooledMax + 1 {
-		if err = ask(); !errors.Is(err, io.EOF) && !errors.Is(err, syscall.ECONNRESET) && !errors.Is(err, syscall.EPIPE) {
+		if err = ask(); !errors.Is(err, io.EOF) && !errors.Is(err, syscall.ECONNRESET) && !errors.Is(err, syscall.EPIPE) &&
+			!errors.Is(err, net.ErrClosed) {
 			break
 		}
 	}
@@ -417,7 +425,14 @@ func passOver(message raft.RPC, stream *raft.InstallSnapshotRequest) {
 func (t *Transport) refuse(command any) error {
 	switch request := command.(type) {
 	case *raft.AppendEntriesRequest:
+		if err := t.CheckLeader(request.Term, request.PrevLogEntry, request.PrevLogTerm); err != nil {
+			return err
+		}
+		t.noteLeader(request)
 		for _, entry := range request.Entries {
+			if err := t.CheckLeader(request.Term, entry.Index, entry.Term); err != nil {
+				return err
+			}
 			if entry.Type == raft.LogCommand {
 				if err := entries.Check(entry.Data); err != nil {
 					return err
@@ -427,6 +442,9 @@ func (t *Transport) refuse(command any) error {
 		commitCompared(request) // leaders of earlier releases do not do this
 		t.Rebase(request)
 	case *raft.InstallSnapshotRequest:
+		if err := t.CheckLeader(request.Term, request.LastLogIndex, request.LastLogTerm); err != nil {
+			return err
+		}
 		t.OnInstall(request.Size)
 	case *raft.TimeoutNowRequest:
 		if !t.mayLead() {

@@ -75,7 +75,7 @@ func Try(c *config.Config, members map[string]string) (map[string]string, error)
 	}
 	p := &Port{
 		config: c, greeter: greeter, logger: quiet, tls: secured, ctx: context.Background(),
-		timeout: min(trialTimeMax, config.Milliseconds(c.PeerTimeoutMS)), open: map[net.Conn]struct{}{},
+		timeout: min(trialTimeMax, config.Milliseconds(c.PeerTimeoutMS)), open: map[net.Conn]string{},
 	}
 	failed := map[string]string{}
 	var mu sync.Mutex

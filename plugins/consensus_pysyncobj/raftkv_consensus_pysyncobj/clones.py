@@ -1,0 +1,81 @@
+"""Choose between two processes that run on copies of one data directory: the one at the member's address wins.
+
+Messages to a member go only to its address, so a clone gets no entries and no votes. This module also refuses its
+calls, and reports it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from raftkv_consensus_pysyncobj.handshake import Hello
+from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
+from raftkv_consensus_pysyncobj.wire import Link, Wire
+from raftkv_core.interfaces.consensus import Finding
+
+__all__ = ["Clones"]
+
+SHOWN_S: Final = 15.0
+"""How long a clone stays a finding after its last call."""
+
+
+class _Refusal(NamedTuple):
+    node_id: str
+    address: str
+    """Where the member runs."""
+    at: float
+    is_repeated: bool
+    """Whether the process called again after the member was found. A single call may come from the member's previous
+    process, just before it ended."""
+
+
+class Clones:
+    """Checks callers against the process that this node's link leads to."""
+
+    def __init__(self, wire: Wire) -> None:
+        self._wire = wire
+        self._now = wire.context.clock.monotonic
+        self._refusals: dict[bytes, _Refusal] = {}
+
+    async def check(self, hello: Hello, challenged_at: float) -> str:
+        """Return the reason to refuse a caller as a clone, or ""."""
+        link = self._wire.links.get(hello.node_id)
+        if link is None or not link.leads_to_other(hello):
+            return ""
+        address, process = await self._locate(link)
+        if link.process != process:  # the member has restarted, or is back at its address
+            link.reconnect(address)
+        if process in (None, hello.process):
+            return ""
+        self._forget_old()
+        earlier = self._refusals.get(hello.process)
+        is_repeated = earlier is not None and (earlier.is_repeated or earlier.at < challenged_at)
+        self._refusals[hello.process] = _Refusal(hello.node_id, address, self._now(), is_repeated)
+        return f"{hello.node_id} runs at {address}, and the caller is a clone of it; stop the clone"
+
+    async def _locate(self, link: Link) -> tuple[str, bytes | None]:
+        """Return the likeliest address at which the member answers, and its process; None if there is none."""
+        for address in link.addresses:
+            try:
+                connection = await self._wire.connect(link.node_id, address, "ask")
+            except (*BROKEN, WireError):
+                continue
+            connection.close()
+            if connection.directory_id == link.directory_id:
+                return address, connection.process
+        return link.address, None
+
+    def _forget_old(self) -> None:
+        self._refusals = {key: each for key, each in self._refusals.items() if self._now() < each.at + SHOWN_S}
+
+    def findings(self) -> Iterator[Finding]:
+        self._forget_old()
+        cloned = {each.node_id: each.address for each in self._refusals.values() if each.is_repeated}
+        for node_id, address in cloned.items():
+            yield Finding(
+                "cloned_member",
+                "warning",
+                f"refuses a second process that runs as {node_id}, on a copy of its data directory",
+                f"Stop the copy. The member is the process at {address}",
+            )

@@ -1,0 +1,259 @@
+package engine
+
+// A member's mark is the newest committed entry that it is known to have synced. Raft never takes such an entry out of
+// a log, so a member that lacks its mark has lost data, as after its machine was put back to a disk snapshot. Each
+// member keeps the marks of all, and shows a peer its mark in every greeting.
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/peerpb"
+	"raftkv/sidecar/internal/peers"
+	"raftkv/sidecar/internal/report"
+	"raftkv/sidecar/internal/state"
+)
+
+const recoverAdvice = "stop all nodes, keep their data directories, and run `raftkv recover`"
+
+// marks implements peers.Witness.
+type marks struct {
+	engine *Engine
+	own    atomic.Uint64 // index of this member's mark
+
+	mu      sync.Mutex
+	all     map[string]*peerpb.Mark // by node id
+	refused map[string]*peerpb.Mark // the marks that members were found to lack
+	refusal string                  // why this member never takes part again
+
+	saving     sync.Mutex
+	saved      *peerpb.SavedMarks
+	saveFailed bool
+}
+
+func loadMarks(e *Engine) *marks {
+	saved, err := state.LoadMarks(e.config.Directory)
+	if err != nil {
+		e.logger.Warn("the members' marks cannot be read, and are learned anew", "reason", err.Error())
+	}
+	m := &marks{
+		engine: e, all: map[string]*peerpb.Mark{}, refused: map[string]*peerpb.Mark{},
+		refusal: saved.GetRefusal(), saved: saved,
+	}
+	for nodeID, mark := range saved.GetMarks() {
+		m.advance(nodeID, mark)
+	}
+	return m
+}
+
+// start returns ErrRefused if this member must not take part.
+func (m *marks) start(applied *pb.Position) error {
+	e := m.engine
+	if reason := cmp.Or(m.ownRefusal(), m.ownLoss(m.known()[e.config.NodeID])); reason != "" {
+		return refused("%s", reason)
+	}
+	if e.termAt(applied.GetIndex()) == applied.GetTerm() {
+		m.note(e.config.NodeID, e.config.DirectoryID, applied.GetIndex())
+	}
+	return nil
+}
+
+// ------------------------------------------------------------------------------------------------------------ learning
+
+// Marks brings the marks up to date, and returns a copy.
+func (m *marks) Marks() map[string]*peerpb.Mark {
+	e := m.engine
+	if running, err := e.now(); err == nil {
+		committed := running.raft.CommitIndex()
+		m.note(e.config.NodeID, e.config.DirectoryID, committed)
+		for member, index := range running.transport.Synced() {
+			if m.isPeer(member.NodeID, member.DirectoryID) {
+				m.note(member.NodeID, member.DirectoryID, min(index, committed))
+			}
+		}
+	}
+	return m.known()
+}
+
+func (m *marks) known() map[string]*peerpb.Mark {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return maps.Clone(m.all)
+}
+
+// note records that a member has synced a committed entry of this log.
+func (m *marks) note(nodeID, directoryID string, index uint64) {
+	if term := m.engine.termAt(index); term > 0 && directoryID != "" {
+		m.advance(nodeID, &peerpb.Mark{DirectoryId: directoryID, Index: index, Term: term})
+	}
+}
+
+// merge adopts the marks of a member that has answered a probe.
+func (m *marks) merge(from string, theirs map[string]*peerpb.Mark) {
+	for nodeID, mark := range theirs {
+		if m.isPeer(nodeID, mark.GetDirectoryId()) {
+			m.advance(nodeID, mark)
+		}
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	delete(m.refused, from) // the refused process was a stale clone, or the right disk is back
+}
+
+// isPeer reports whether a data directory is that of another member.
+func (m *marks) isPeer(nodeID, directoryID string) bool {
+	member, isMember := m.AddressOf(nodeID)
+	return isMember && nodeID != m.engine.config.NodeID && cmp.Or(member.DirectoryID, directoryID) == directoryID
+}
+
+func (m *marks) advance(nodeID string, mark *peerpb.Mark) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if old := m.all[nodeID]; old.GetDirectoryId() == mark.GetDirectoryId() && old.GetIndex() >= mark.GetIndex() {
+		return
+	}
+	m.all[nodeID] = mark
+	if nodeID == m.engine.config.NodeID {
+		m.own.Store(mark.GetIndex())
+	}
+}
+
+func (m *marks) keepSaving(ctx context.Context) {
+	for ctx.Err() == nil {
+		select {
+		case <-ctx.Done():
+		case <-time.After(probeEvery):
+		}
+		m.save()
+	}
+}
+
+// save makes the marks durable. A failure only weakens the check, so the sidecar goes on.
+func (m *marks) save() {
+	m.saving.Lock()
+	defer m.saving.Unlock()
+	now := &peerpb.SavedMarks{Marks: m.Marks(), Refusal: m.ownRefusal()}
+	if proto.Equal(now, m.saved) {
+		return
+	}
+	err := state.SaveMarks(m.engine.config.Directory, now)
+	if err == nil {
+		m.saved = now
+	} else if !m.saveFailed {
+		m.engine.logger.Warn("the members' marks cannot be saved", "reason", err.Error())
+	}
+	m.saveFailed = err != nil
+}
+
+// ------------------------------------------------------------------------------------------------------------ checking
+
+func (m *marks) AddressOf(nodeID string) (peers.Address, bool) {
+	server, _ := find(m.engine.servers(), nodeID)
+	address, err := peers.Decode(server.Address)
+	return address, err == nil
+}
+
+// LastIndex reads the log before its base: the log is trimmed only after the base has moved.
+func (m *marks) LastIndex() (uint64, error) {
+	last, err := m.engine.store.LastIndex()
+	return max(last, m.engine.remembered.Get().Base.Index), err
+}
+
+func (m *marks) CheckPeer(nodeID, directoryID string, lastIndex uint64, mark *peerpb.Mark) error {
+	if mark.GetDirectoryId() != directoryID || lastIndex >= mark.GetIndex() {
+		return nil
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.refused[nodeID] = mark
+	return errors.New(describeLoss(nodeID, mark))
+}
+
+func (m *marks) CheckOwn(mark *peerpb.Mark) error {
+	if reason := m.ownLoss(mark); reason != "" {
+		return m.refuse(reason)
+	}
+	return nil
+}
+
+// ownLoss returns the reason to stop if this member lacks its mark, else "". It reads in the order of LastIndex.
+func (m *marks) ownLoss(mark *peerpb.Mark) string {
+	e := m.engine
+	if mark.GetDirectoryId() != e.config.DirectoryID || e.termAt(mark.GetIndex()) == mark.GetTerm() ||
+		mark.GetIndex() < e.remembered.Get().Base.Index || e.ctx.Err() != nil { // a closed log shows no entries
+		return ""
+	}
+	return fmt.Sprintf("%s. If the other members have a leader, start a node with a new id and an empty data directory, "+
+		"then `raftkv members replace %s NEW_ID ADDRESS`. If no majority is left, %s on the newest",
+		describeLoss(e.config.NodeID, mark), e.config.NodeID, recoverAdvice)
+}
+
+// checkLeader stops this member if a current leader has another entry than the one that was committed here. Raft would
+// overwrite it.
+func (m *marks) checkLeader(leaderTerm, index, term uint64) error {
+	e := m.engine
+	if index > m.own.Load() {
+		return nil
+	}
+	if here := e.termAt(index); here == 0 || here == term {
+		return nil
+	}
+	if running, err := e.now(); err != nil || leaderTerm < running.raft.CurrentTerm() {
+		return err
+	}
+	return m.refuse(fmt.Sprintf("entry %d of the leader is not the one that was committed here: logs have diverged. "+
+		"Other members have lost data, and %s may have the only copy of acknowledged writes, so keep its data "+
+		"directory. To go on from its data, %s here", index, e.config.NodeID, recoverAdvice))
+}
+
+// refuse ends this sidecar, and keeps all later ones from starting.
+func (m *marks) refuse(reason string) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.refusal == "" {
+		m.refusal = reason
+		go func() {
+			m.engine.port.HangUp()
+			m.save()
+			m.engine.faults.Fatal(report.ExitMisfit, reason)
+		}()
+	}
+	return errors.New(reason)
+}
+
+func (m *marks) ownRefusal() string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.refusal
+}
+
+func (m *marks) findings() (found []*pb.Finding) {
+	servers := m.engine.servers()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, server := range servers {
+		if mark := m.refused[string(server.ID)]; mark != nil {
+			found = append(found, &pb.Finding{
+				Check: "rolled_back", Critical: true, Summary: "refuses a member: " + describeLoss(string(server.ID), mark),
+				Remedy: fmt.Sprintf("Replace %s with a new node. If no majority is left, %s on the newest",
+					server.ID, recoverAdvice),
+				Command: fmt.Sprintf("raftkv members replace %s NEW_ID ADDRESS", server.ID),
+			})
+		}
+	}
+	return found
+}
+
+func describeLoss(nodeID string, mark *peerpb.Mark) string {
+	return fmt.Sprintf("%s lacks committed entry %d, which it had synced: its disk was put back to an earlier state, "+
+		"it is an old clone, or the end of its log is damaged", nodeID, mark.GetIndex())
+}

@@ -1,0 +1,160 @@
+package engine_test
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/report"
+	"raftkv/sidecar/internal/state"
+	"raftkv/sidecar/internal/testnode"
+)
+
+const loss = "lacks committed entry"
+
+// copied stops a member, and returns one with a copy of its directory. That one's node replays the log.
+func (m *member) copied() *member {
+	m.t.Helper()
+	m.stop()
+	twin := &member{t: m.t, config: m.config, node: testnode.New(m.t), faults: testnode.NewFaults()}
+	twin.config.Directory, twin.config.NodeAddress = m.t.TempDir(), twin.node.Address
+	if err := os.CopyFS(twin.config.Directory, os.DirFS(m.config.Directory)); err != nil {
+		m.t.Fatal(err)
+	}
+	return twin
+}
+
+func (m *member) finds(check string) bool {
+	return slices.ContainsFunc(m.engine.Status().GetFindings(), func(f *pb.Finding) bool { return f.GetCheck() == check })
+}
+
+// endsForGood checks that the sidecar ends with these words, and that the next one refuses to start with them.
+func (m *member) endsForGood(words string) {
+	m.t.Helper()
+	waitFor(m.t, "the end of "+m.config.NodeID, func() bool { return len(m.faults.Found()) > 0 })
+	if fault := m.faults.Found()[0]; fault.Status != report.ExitMisfit || !strings.Contains(fault.Reason, words) {
+		m.t.Fatal(fault)
+	}
+	m.stop()
+	m.refusesToStart(words)
+}
+
+func (m *member) refusesToStart(words string) {
+	m.t.Helper()
+	m.open()
+	if err := m.engine.Start(m.node.State()); err == nil || !strings.Contains(err.Error(), words) {
+		m.t.Fatal(err)
+	}
+	m.stop()
+}
+
+// The leader knows of an acknowledgement at once, so one missing entry is enough.
+func TestAMemberThatWentBackIsRefused(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, nil)
+	member, other := c.others(leader)[0], c.others(leader)[1]
+	old := member.copied()
+	member.again()
+	other.stop()
+	leader.mustSubmit("newest")
+	waitFor(t, "the commit", func() bool { return leader.has("newest") })
+	member.stop()
+	old.again()
+	old.endsForGood(loss)
+	waitFor(t, "the finding", func() bool { return leader.finds("rolled_back") })
+	member.again()
+	member.mustSubmit("the right disk is back")
+	waitFor(t, "the end of the finding", func() bool { return !leader.finds("rolled_back") })
+}
+
+// A follower that was restarted forms no majority with such a member. The member's own marks also show it a lost end
+// of its log, and damaged marks accuse nobody.
+func TestMarksAreSaved(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, nil)
+	member, other := c.others(leader)[0], c.others(leader)[1]
+	old, cut := member.copied(), member.copied()
+	member.again()
+	index := member.mustSubmit("newest")[0].GetIndex()
+	agree(t, c.members, "newest")
+	waitFor(t, "the saved mark", func() bool {
+		saved, _ := state.LoadMarks(other.config.Directory)
+		return saved.GetMarks()[member.config.NodeID].GetIndex() >= index
+	})
+	for _, each := range c.members {
+		each.stop()
+	}
+	other.again()
+	old.again()
+	old.endsForGood(loss)
+	other.stop()
+
+	marks, err := os.ReadFile(filepath.Join(member.config.Directory, "marks"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	putMarks := func() {
+		if err := os.WriteFile(filepath.Join(cut.config.Directory, "marks"), marks, 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	putMarks()
+	cut.refusesToStart(loss)
+	marks[len(marks)-1] ^= 1
+	putMarks()
+	cut.again()
+}
+
+// A rollback that no running member could see costs writes. The member that has them keeps them, and says so.
+func TestTheOnlyCopyIsKept(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, nil)
+	second, other := c.others(leader)[0], c.others(leader)[1]
+	old := second.copied()
+	second.again()
+	other.stop()
+	leader.mustSubmit("lost")
+	agree(t, []*member{leader, second}, "lost")
+	leader.stop()
+	second.stop()
+	old.again()
+	other.again()
+	other.mustSubmit("instead")
+	agree(t, []*member{old, other}, "instead")
+	leader.again()
+	leader.endsForGood("only copy")
+}
+
+// A clone that starts first gets no part in the cluster, and the member at the address does.
+func TestTheMemberAtTheAddressWins(t *testing.T) {
+	t.Parallel()
+	c, original := three(t, nil)
+	clone, other := original.copied(), c.others(original)[0]
+	clone.config.Bind = testnode.FreeAddress(t)
+	clone.again()
+	leaderOf(t, c.others(original)).mustSubmit("before")
+	original.again()
+	agree(t, c.members, "before")
+	waitFor(t, "the finding", func() bool { return other.finds("cloned_member") })
+	if leader := clone.engine.Status().GetLeader(); leader != "" || other.finds("rolled_back") {
+		t.Fatal(leader, other.engine.Status().GetFindings())
+	}
+}
+
+// A member comes back at an address that only it knows.
+func TestAMovedMemberIsNoClone(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, nil)
+	moved := c.others(leader)[0].copied()
+	moved.config.Bind = testnode.FreeAddress(t)
+	moved.config.Advertise = moved.config.Bind
+	moved.again()
+	leader.mustSubmit("moved")
+	agree(t, []*member{leader, moved}, "moved")
+	if found := leader.engine.Status().GetFindings(); len(found) > 0 {
+		t.Fatal(found)
+	}
+}

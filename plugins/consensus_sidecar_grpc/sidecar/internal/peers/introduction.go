@@ -1,0 +1,56 @@
+package peers
+
+// The part of a handshake that finds members whose log went back, and clones.
+
+import (
+	"encoding/hex"
+	"time"
+
+	"raftkv/sidecar/internal/peerpb"
+)
+
+// Witness knows which committed entries the members have synced; see engine/marks.go.
+type Witness interface {
+	// Marks returns the current marks by node id.
+	Marks() map[string]*peerpb.Mark
+	// LastIndex returns the end of this member's log.
+	LastIndex() (uint64, error)
+	// CheckPeer returns the reason to refuse a peer whose log ends before its mark, which may be nil.
+	CheckPeer(nodeID, directoryID string, lastIndex uint64, mark *peerpb.Mark) error
+	// CheckOwn returns an error, and ends the sidecar, if this member lacks its mark, which may be nil.
+	CheckOwn(mark *peerpb.Mark) error
+	// AddressOf returns a node's address in the membership; false if it is no member.
+	AddressOf(nodeID string) (Address, bool)
+}
+
+// introducer is shared by the greeters of both secrets.
+type introducer struct {
+	witness    Witness // nil in a process without a log, which neither sends nor checks introductions
+	process    string
+	checkClone func(peer Address, process string, began time.Time) error
+}
+
+// Consult makes the greeter check introductions. Call it before Listen.
+func (i *introducer) Consult(witness Witness) {
+	i.witness, i.process = witness, hex.EncodeToString(nonce())
+}
+
+func (i *introducer) marks() map[string]*peerpb.Mark {
+	if i.witness == nil {
+		return nil
+	}
+	return i.witness.Marks()
+}
+
+func (i *introducer) introduce(advertise string, mark *peerpb.Mark) (*peerpb.Introduction, error) {
+	if i.witness == nil {
+		return nil, nil
+	}
+	last, err := i.witness.LastIndex()
+	return &peerpb.Introduction{Process: i.process, Address: advertise, LastIndex: last, Mark: mark}, err
+}
+
+// checks reports whether a peer's introduction is to be checked. Releases before 0.1.5 send none.
+func (i *introducer) checks(kind peerpb.Kind, theirs *peerpb.Introduction) bool {
+	return i.witness != nil && theirs != nil && kind != peerpb.Kind_KIND_ASK
+}

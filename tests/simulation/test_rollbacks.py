@@ -1,0 +1,235 @@
+"""Whole nodes whose disks go back in time, or are cloned. That no other fault causes a refusal, every seed shows: its
+referee complains of a node that stops by itself."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Awaitable, Callable
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv_core.interfaces.consensus import MemoryNotes
+from raftkv_testing.simulation.virtual import run_virtual
+from tests.simulation.clients import write_once
+from tests.simulation.node import Host
+from tests.simulation.world import World
+
+pytestmark = pytest.mark.pysyncobj
+
+SETTLE_S = 4.0
+"""Simulated time for an election, and for marks to be sent and saved."""
+LOSS = "lacks committed entry"
+
+
+def on_three(scene: Callable[[Host, Host, Host], Awaitable[None]]) -> Callable[[], None]:
+    """Run a test with the leader and the two followers of a new cluster."""
+
+    async def run() -> None:
+        world = World(1, 0, {"founders": 3, "unreliable": 0.0})
+        try:
+            await start(*world.hosts.values())
+            await scene(*sorted(world.hosts.values(), key=lambda host: host.node_id != leader_at(host)))
+        finally:
+            world.end()
+
+    def test() -> None:
+        run_virtual(run())
+
+    test.__name__, test.__doc__ = scene.__name__, scene.__doc__
+    return test
+
+
+async def start(*hosts: Host) -> None:
+    for host in hosts:
+        host.start()
+    await asyncio.sleep(SETTLE_S)
+
+
+async def write(host: Host) -> None:
+    await host.calls(lambda parts: write_once(parts, b"key", b"value", SETTLE_S))
+
+
+def leader_at(host: Host) -> str | None:
+    return host.parts.engine.status().leader
+
+
+def findings(*hosts: Host) -> set[tuple[str, str]]:
+    return {(each.check, each.severity) for host in hosts for each in host.parts.engine.status().findings}
+
+
+def failure(host: Host) -> str:
+    """Return why the last process of a node that is down has ended."""
+    assert host.life is None
+    return [line for line in host.world.lines if f"('failed', '{host}'" in line][-1]
+
+
+def snapshot(host: Host) -> Callable[[Host], None]:
+    """Copy a machine's disks, and return the function that puts them into a machine."""
+    disks = copy.deepcopy((host.disk, host.medium, host.notes, host.identity), {id(host): host})
+
+    def put_back(target: Host) -> None:
+        target.kill()
+        target.disk, target.medium, target.notes, target.identity = copy.deepcopy(disks, {id(host): target})
+        target.registry = type(target.registry)(target.medium)
+
+    return put_back
+
+
+def clone_of(host: Host, *, advertises_itself: bool) -> Host:
+    clone = host.world.add_host()
+    snapshot(host)(clone)
+    advertise = (clone if advertises_itself else host).member.address
+    node = replace(host.config.node, raft_bind=clone.member.address, raft_advertise=advertise)
+    clone.config = replace(host.config, node=node)
+    return clone
+
+
+@on_three
+async def test_a_member_that_lacks_one_entry_is_refused_for_good(leader: Host, member: Host, other: Host) -> None:
+    """The leader knows of an acknowledgement at once. Later the member refuses to start, with no peer to tell it."""
+    other.kill()
+    put_back = snapshot(member)
+    await write(leader)
+    put_back(member)
+    await start(member)
+    assert LOSS in failure(member)
+    assert findings(leader) == {("rolled_back", "critical")}
+    await start(other)
+    await write(other)
+    leader.kill()
+    other.kill()
+    await start(member)
+    assert f"raftkv members replace {member}" in failure(member)
+
+
+@on_three
+async def test_a_follower_remembers_through_a_power_loss(leader: Host, member: Host, other: Host) -> None:
+    """Without the leader, it forms no majority with the member, which would overwrite the newest writes."""
+    put_back = snapshot(member)
+    await write(leader)
+    await asyncio.sleep(SETTLE_S)
+    other.power_loss()
+    await write(leader)
+    leader.power_loss()
+    put_back(member)
+    await start(member, other)
+    assert LOSS in failure(member)
+    assert leader_at(other) is None
+    await start(leader)
+    assert leader_at(other) == leader.node_id
+
+
+@on_three
+async def test_followers_refuse_a_leader_that_went_back(leader: Host, member: Host, other: Host) -> None:
+    """They know from its commit index what it had synced."""
+    put_back = snapshot(leader)
+    await write(member)
+    put_back(leader)
+    await start(leader)
+    assert LOSS in failure(leader)
+    await write(other)
+
+
+@on_three
+async def test_a_member_misses_the_end_of_its_own_log(leader: Host, member: Host, other: Host) -> None:
+    """Its saved mark shows that the lost end was no torn write."""
+    put_back = snapshot(member)
+    await write(leader)
+    await asyncio.sleep(SETTLE_S)
+    notes = member.notes
+    put_back(member)
+    member.notes = notes
+    leader.kill()
+    other.kill()
+    await start(member)
+    assert LOSS in failure(member)
+
+
+@on_three
+async def test_the_only_copy_is_kept(leader: Host, member: Host, other: Host) -> None:
+    """A rollback that no running member could see costs writes. The node that has them keeps them, and says so."""
+    other.kill()
+    put_back = snapshot(member)
+    await write(leader)
+    await asyncio.sleep(SETTLE_S)
+    leader.power_loss()
+    put_back(member)
+    await start(member, other)
+    await write(other)
+    await start(leader)
+    assert "only copy" in failure(leader)
+    assert "replace" not in failure(leader)
+    assert LOSS in failure(member)
+
+
+@on_three
+async def test_without_syncs_a_loss_is_only_a_finding(leader: Host, member: Host, other: Host) -> None:
+    """That also holds if the member comes back with `sync = true`."""
+    synced = member.config
+    member.kill()
+    member.config = replace(synced, log=replace(synced.log, sync=False, unsafe=True))
+    await start(member)
+    put_back = snapshot(member)
+    await write(leader)
+    await asyncio.sleep(SETTLE_S)
+    put_back(member)
+    member.config = synced
+    await start(member)
+    await write(member)
+    assert findings(leader, member, other) == {("rolled_back", "warning")}
+
+
+@on_three
+async def test_a_copy_that_lacks_nothing_is_taken_back(leader: Host, member: Host, other: Host) -> None:
+    """So is a member without its marks, as after an upgrade."""
+    snapshot(member)(member)
+    member.notes = MemoryNotes()
+    await write(leader)
+    await start(member)
+    await write(member)
+    assert not findings(leader, member, other)
+
+
+@on_three
+async def test_a_clone_is_refused_and_reported_while_it_runs(leader: Host, member: Host, other: Host) -> None:
+    """That its data is old does not count against the member."""
+    clone = clone_of(member, advertises_itself=True)
+    await write(member)
+    await start(clone)
+    await write(member)
+    assert "stop the clone" in clone.parts.engine.status().reason
+    assert findings(leader) == findings(other) == {("cloned_member", "warning")}
+    clone.kill()
+    await asyncio.sleep(5 * SETTLE_S)
+    assert not findings(leader, member, other)
+
+
+@on_three
+async def test_a_clone_that_starts_first_does_not_take_over(leader: Host, member: Host, other: Host) -> None:
+    """The member at the address serves, although the cluster went on before its start."""
+    member.kill()
+    clone = clone_of(member, advertises_itself=False)
+    await start(clone)
+    await write(leader)
+    await start(member)
+    await write(member)
+    assert leader_at(clone) is None
+    assert findings(leader, other) == {("cloned_member", "warning")}
+
+
+@on_three
+async def test_a_moved_member_yields_to_the_one_at_the_address(leader: Host, member: Host, other: Host) -> None:
+    """Alone, the process at the new address is the member."""
+    member.kill()
+    moved = clone_of(member, advertises_itself=True)
+    await start(moved)
+    await write(moved)
+    await asyncio.sleep(SETTLE_S)
+    assert not findings(leader, moved, other)
+    snapshot(moved)(member)
+    await start(member)
+    await write(member)
+    assert leader_at(moved) is None
+    assert findings(leader, other) == {("cloned_member", "warning")}
