@@ -7,7 +7,9 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from raftkv_server.wal.format import MAGIC
+from raftkv_server.wal.disk import RealDisk
+from raftkv_server.wal.format import HEADER_BYTES, MAGIC, decode_header, segment_seed
+from raftkv_server.wal.pointer import PointerFile
 
 __all__ = ["KINDS", "Damage", "damage_file"]
 
@@ -30,13 +32,13 @@ def damage_file(directory: Path, kind: str, dice: random.Random, *, running: boo
     """While the node is `running`, the memory that its processes share is spared: it never comes from the disk."""
     files: dict[str, list[Path]] = {}
     for path in sorted(directory.rglob("*")):
-        shared = path.name == "lock.mdb" or path.parent.name == "run"
-        if path.is_file() and not (running and shared) and _is_used(path):
+        spared = path.name == "reserve" or (running and (path.name == "lock.mdb" or path.parent.name == "run"))
+        if path.is_file() and not spared and any(_content(path)[:PAGE_BYTES]):
             part = next((part for pattern, part in PARTS.items() if path.match(pattern)), "other")
             files.setdefault(part, []).append(path)
     [part] = dice.choices(list(files), [WEIGHTS[part] for part in files])
     path = dice.choice(files[part])
-    data = path.read_bytes()
+    data = _content(path)
     pages = [at for at in range(0, len(data), PAGE_BYTES) if not ZEROS.startswith(data[at : at + PAGE_BYTES])]
     page = pages[-1] if dice.random() < 0.15 else dice.choice(pages)  # the end is the hard case
     page_end = min(page + PAGE_BYTES, len(data))
@@ -56,9 +58,17 @@ def damage_file(directory: Path, kind: str, dice: random.Random, *, running: boo
     return Damage(part, f"{path.relative_to(directory)} at {offset}", in_last_frame)
 
 
-def _is_used(path: Path) -> bool:
-    with path.open("rb") as file:
-        return any(file.read(PAGE_BYTES))
+def _content(path: Path) -> bytes:
+    """Return a file's bytes, without what a reused segment holds of its earlier life."""
+    data = path.read_bytes()
+    if path.suffix != ".segment":
+        return data
+    pointer = PointerFile.load(RealDisk(), path.parent)
+    assert pointer is not None
+    seed, end = segment_seed(pointer.value.log_id, int(path.stem)), 0
+    while header := decode_header(seed, data[end : end + HEADER_BYTES]):
+        end += header.size
+    return data[:end]
 
 
 def _last_frame(segment: bytes) -> int:

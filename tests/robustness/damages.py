@@ -194,14 +194,14 @@ class Rig:
     # ---------------------------------------------------------------- outcomes
 
     def _settle(self, case: Case, victim: Node, others: list[Node]) -> str:
-        """Read from the victim until it has ended, or serves after a scrub that began after the damage."""
+        """Read from the victim until it is refused, or serves after a scrub that began after the damage."""
         since_s = time.time()
 
         def is_settled() -> bool:
             time.sleep(0.05)
             hidden = self._model.hidden_from_list(victim)
             if hidden is None:
-                return _has_ended(victim)
+                return bool(_refusal(victim))
             if hidden | self._model.hidden_from_gets(victim):
                 case.unseen = "hidden row"
             self._model.write(others, self._dice, 3)
@@ -220,7 +220,8 @@ class Rig:
         except AssertionError as error:
             status = _status(victim)
             raise AssertionError(f"{error}; {status.get('reasons')}; {_last_errors(victim)}") from None
-        if _has_ended(victim):
+        if refusal := _refusal(victim):
+            assert REPLACE.search(refusal), f"no remedy: {refusal}"
             self._replace(victim, others)
             return "refused"
         if (repaired := victim.data / "repaired").exists():
@@ -229,8 +230,6 @@ class Rig:
         return "harmless"
 
     def _replace(self, victim: Node, others: list[Node]) -> None:
-        said = _last_errors(victim)
-        assert REPLACE.search(said), f"it ended with status {victim.ended()} and no remedy: {said}"
         victim.clean_up()
         new = self._members[self._members.index(victim)] = self._make()
         new.configure()
@@ -248,6 +247,13 @@ def _status(node: Node) -> dict[str, Any]:
 
 def _has_ended(node: Node) -> bool:
     return node.process is None or node.process.poll() is not None
+
+
+def _refusal(node: Node) -> str:
+    """Return why the node has ended, or why its peers refuse it; "" if neither has happened."""
+    if _has_ended(node):
+        return f"it ended: {_last_errors(node)}"
+    return "".join(each for each in _status(node).get("reasons", []) if f"members replace {node.node_id} " in each)
 
 
 def _last_errors(node: Node) -> str:
