@@ -67,6 +67,7 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
         node.request("POST", "/v1/names/red", port=node.management_port)
         node.request("PATCH", "/v1/limits/red", b'{"writes": 5}', {"Content-Type": "application/json"})
         wait_for(lambda: b"_reach_s" in node.request("GET", "/metrics").body, "the time of the put")
+        wait_for(lambda: b"_scrub_ended_s" in node.request("GET", "/metrics").body, "the first scrub")
         wait_for(lambda: b"raftkv_quota_" in node.request("GET", "/metrics").body, "its metrics")
         wait_for(lambda: b"_etcd_" in node.request("GET", "/metrics").body, "the metrics of etcd's transport")
         shown.update(re.findall(r"^# TYPE (\S+) (\w+)", node.request("GET", "/metrics").body.decode(), re.MULTILINE))

@@ -73,7 +73,7 @@ def test_the_scrub_runs_daily_and_an_overdue_one_is_a_finding(virtual, tmp_path)
             await asyncio.sleep(2 * DAY_S)
             assert [each.check for each in repair.scrubber.findings()] == ["scrub"]
 
-    virtual(work())
+    virtual(work(), limit_s=4 * DAY_S)
 
 
 @pytest.mark.parametrize(
