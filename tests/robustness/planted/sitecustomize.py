@@ -31,7 +31,7 @@ def no_sync() -> None:
     """The log reports entries as durable without syncing them. It still syncs the creation of a segment.
 
     The sidecar has its own log: see no_sync.go. Storage skips its syncs too, or a power loss would lose only the last
-    few writes, and sometimes none.
+    few writes, and sometimes none. Members keep no marks, or they would refuse to go on after the loss.
     """
     import lmdb
 
@@ -44,20 +44,16 @@ def no_sync() -> None:
 
     disk._RealFile.write = planted  # type: ignore[method-assign]
     lmdb.open = partial(lmdb.open, sync=False)
+    same_disk()
 
 
 def same_disk() -> None:
-    """A data directory is identified by its node's name, so a wiped one passes for the old member."""
-    from raftkv_server.process import datadir
+    """The engine is not told which data directory it has. So a wiped one passes for the old member, and nobody keeps
+    marks of what a directory has synced."""
+    from raftkv_server.node import assembly
 
-    identify = datadir.identify
-
-    def planted(layout: Any, config: Any) -> Any:
-        found = identify(layout, config)
-        found.directory_id = config.node.id.encode().hex().zfill(32)
-        return found
-
-    datadir.identify = planted
+    identity = assembly.Identity
+    assembly.Identity = lambda **fields: identity(**{**fields, "directory_id": ""})
 
 
 def half_an_entry() -> None:
