@@ -165,7 +165,8 @@ class _Inbox(FrameProtocol[list[Message], Message]):
     def __init__(self, wire: Wire, hello: Hello) -> None:
         super().__init__(DECODER, frame_bytes_max=FRAME_BYTES_MAX)
         self.hello = hello
-        self.ended: asyncio.Future[None] = self._loop.create_future()
+        self.ended: asyncio.Future[Exception] = self._loop.create_future()
+        """Why it ended; a result, because nobody awaits it if the connection breaks before its first message."""
         self._wire = wire
 
     def frame_received(self, frame: list[Message]) -> None:
@@ -184,7 +185,7 @@ class _Inbox(FrameProtocol[list[Message], Message]):
 
     def end(self, error: Exception) -> None:
         if not self.ended.done():
-            self.ended.set_exception(error)
+            self.ended.set_result(error)
 
 
 class Wire:
@@ -384,7 +385,7 @@ class Wire:
         try:
             self.check_directories()  # the members may have changed since the handshake
             await connection.give_to(inbox)
-            await inbox.ended
+            raise await inbox.ended
         finally:
             self._inboxes.remove(inbox)
 
