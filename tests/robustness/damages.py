@@ -51,7 +51,7 @@ class Case:
     place: str = ""
     unseen: str = ""
     """The reason why the member cannot see it at once, if there is one."""
-    outcome: str = "failed"
+    outcome: str = ""
     failure: str = ""
 
     def __str__(self) -> str:
@@ -89,6 +89,9 @@ class Rig:
         self._members = [self._make() for _ in range(3)]
         self._model = Model(patience_s)
         self._dice = random.Random(0)
+        self._unmended: dict[str, Case] = {}
+        """The last damage in each member's store that has seemed harmless. The scrub does not read LMDB's list of
+        free pages, so a later write may still meet it."""
 
     def start(self) -> None:
         addresses = {node.node_id: node.raft for node in self._members}
@@ -118,12 +121,17 @@ class Rig:
         harm = {"rollback": self._roll_back, "clone": self._clone}.get(case.kind, self._damage)
         outcome = harm(case, victim, others)
         assert outcome != "harmless" or case.unseen != "hidden row", "nobody noticed the hidden row"
-        self._model.write(self._members, self._dice, 5)
+        if (case.part, outcome) == ("store", "harmless"):
+            self._unmended[victim.node_id] = case
+        case.outcome = outcome
+        self._model.write(self._members, self._dice, 10)
         for node in self._members:
             self._wait(partial(self._has_all, node), f"a list at {node.node_id}")
-            assert not (node.data / "repaired").exists(), f"{node.node_id} repaired itself without a new damage"
+            if _forget_repair(node):
+                earlier = self._unmended.pop(node.node_id, None)
+                assert earlier, f"{node.node_id} repaired a store that was not damaged"
+                earlier.outcome, earlier.unseen = "mended", "met by a later write"
         assert not (found := duplicate_leaders(log.read_text() for log in self._folder.glob("*/output.log"))), found
-        case.outcome = outcome
 
     def _has_all(self, node: Node) -> bool:
         assert not _has_ended(node), f"{node.node_id} has ended: {_last_errors(node)}"
@@ -141,12 +149,15 @@ class Rig:
             damage = damage_file(victim.data, case.kind, self._dice, running=state == "running")
         case.part, case.place = damage.part, f"{state} {victim.node_id}, {damage.place}"
         case.unseen = "damaged last frame" if damage.in_last_frame else ""
+        rewritten = False
         if state == "running":
             if (outcome := self._settle(case, victim, others)) != "harmless":
                 return outcome
+            rewritten = any("snapshot file" in each for each in _findings(victim, "disk"))
             victim.kill_all()  # most files are read only at a start
         victim.start(wait=False)
-        return self._settle(case, victim, others)
+        outcome = self._settle(case, victim, others)
+        return "mended" if rewritten and outcome == "harmless" else outcome
 
     def _roll_back(self, case: Case, victim: Node, others: list[Node]) -> str:
         snapshot = victim.folder / "snapshot"
@@ -173,10 +184,8 @@ class Rig:
         def is_refused() -> bool:
             self._model.write(others, self._dice, 1)
             assert not self._model.hidden_from_list(clone), "the clone serves a short list"
-            findings = [each for node in self._members for each in _status(node).get("findings", [])]
-            return _has_ended(clone) or any(
-                each["check"] == "cloned_member" and victim.node_id in each["summary"] for each in findings
-            )
+            findings = [each for node in self._members for each in _findings(node, "cloned_member")]
+            return _has_ended(clone) or any(victim.node_id in each for each in findings)
 
         try:
             clone.start(wait=False)
@@ -224,8 +233,8 @@ class Rig:
             assert REPLACE.search(refusal), f"no remedy: {refusal}"
             self._replace(victim, others)
             return "refused"
-        if (repaired := victim.data / "repaired").exists():
-            repaired.unlink()  # as if a day had passed
+        if case.part in ("store", "other") and _forget_repair(victim):
+            self._unmended.pop(victim.node_id, None)
             return "mended"
         return "harmless"
 
@@ -243,6 +252,17 @@ class Rig:
 def _status(node: Node) -> dict[str, Any]:
     answer = ask(node, "GET", "/v1/status")
     return answer.json() if answer else {}
+
+
+def _findings(node: Node, check: str) -> list[str]:
+    return [each["summary"] for each in _status(node).get("findings", []) if each["check"] == check]
+
+
+def _forget_repair(node: Node) -> bool:
+    """Return whether the node has repaired itself, and let it do so again, as if a day had passed."""
+    if has_repaired := (node.data / "repaired").exists():
+        (node.data / "repaired").unlink()
+    return has_repaired
 
 
 def _has_ended(node: Node) -> bool:
@@ -304,7 +324,7 @@ def soak(
                     try:
                         rig.run(case)
                     except (AssertionError, OSError, subprocess.SubprocessError) as error:
-                        case.failure = f"see {root}: {error}"
+                        case.outcome, case.failure = "failed", f"see {root}: {error}"
                     tally.cases.append(case)
                     say(case)
                     if case.failure:
