@@ -158,9 +158,7 @@ def test(*, race: bool) -> int:
 def _run_tests(go: Go, *, race: bool) -> tuple[Counter[str], list[str], str]:
     own = {"GOFLAGS": FLAGS, "GOTOOLCHAIN": "local", "CGO_ENABLED": str(int(race))}
     options = ["-json", "-count=1", "-timeout", "600s", "-parallel", "4"]  # most tests wait for elections
-    if race:  # the detector's check of pointers would end the tests that give bbolt damaged pages
-        options += ["-race", "-gcflags=go.etcd.io/bbolt=-d=checkptr=0"]
-    command = [str(go.path), "test", *options, "./..."]
+    command = [str(go.path), "test", *options, *(["-race"] if race else []), "./..."]
     done = subprocess.run(  # noqa: S603 - our own command line
         command, cwd=MODULE, env={**os.environ, **own}, capture_output=True, text=True, check=False
     )

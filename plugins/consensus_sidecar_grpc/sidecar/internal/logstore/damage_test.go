@@ -1,3 +1,6 @@
+// The race detector ends the process when bbolt follows a pointer of a damaged page.
+//go:build !race
+
 package logstore
 
 import (
