@@ -13,6 +13,7 @@ import pytest
 
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.registry import Registry
+from raftkv_server.fsm.storage.checksums import CheckedRead
 from raftkv_server.fsm.storage.meta import read_meta, read_state
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.verify import contradictions
@@ -39,13 +40,14 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 @contextmanager
 def stored(node: Node) -> Iterator[ReadTransaction]:
-    """Open a read transaction on a stopped node's store."""
+    """Open a read transaction on a stopped node's store, which must be sound."""
     registry = Registry.discover()
     plugin = registry.storage("lmdb")
     storage = registry.load(plugin)(node.data / "storage", registry.settings(plugin, {}))
     try:
         with storage.read() as txn:
-            yield txn
+            assert contradictions(txn) == []
+            yield CheckedRead(txn)
     finally:
         storage.close()
 
@@ -53,7 +55,6 @@ def stored(node: Node) -> Iterator[ReadTransaction]:
 def rows(node: Node) -> dict[str, dict[bytes, bytes]]:
     """Return the clients' data in the store, including the changes above the compacted revision."""
     with stored(node) as txn:
-        assert contradictions(txn) == []
         first = (read_state(txn).compacted + 1).to_bytes(8, "big")
         tables = {table: dict(txn.scan(table)) for table in ("kv", "dedupe", "members", "tombstones")}
         return {**tables, "changes": dict(txn.scan("changes", first))}
