@@ -72,7 +72,7 @@ class Tally:
     def __str__(self) -> str:
         rows: dict[str, Counter[str]] = {}
         for case in self.cases:
-            for name in ("total", f"{case.part}: {case.unseen or case.kind}"):
+            for name in ("all", f"{case.part}: {case.unseen or case.kind}"):
                 rows.setdefault(name, Counter())[case.outcome] += 1
         outcomes = ("harmless", "mended", "refused", "failed")
         lines = [f"{name:28}" + "".join(f"{rows[name][each]:5} {each}" for each in outcomes) for name in sorted(rows)]
