@@ -48,6 +48,8 @@ _DAMAGED: Final = (
     lmdb.BadTxnError,
 )
 """A table is only missing or of another kind in a damaged file, and a transaction only bad after such an error."""
+_UNWRITTEN_BYTES_MAX: Final = 1 << 30
+"""More than the pages that one commit can take and free again."""
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 _TOO_LARGE_FOR_THE_SYSTEM: Final = (errno.ENOMEM, errno.EOVERFLOW, errno.EFBIG)
 
@@ -71,6 +73,8 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
             )
         except lmdb.Error as error:
             if error.code not in _TOO_LARGE_FOR_THE_SYSTEM or map_size // 2 < _file_bytes(folder) + (1 << 20):
+                if error.code == errno.ENOMEM and _file_bytes(folder) and can_map(map_size + _UNWRITTEN_BYTES_MAX):
+                    raise _too_short(folder) from error  # LMDB maps as much as the header says
                 raise to_storage_error(error, f"opening {folder}") from error
         map_size //= 2
 
@@ -78,8 +82,15 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
 def fill_up_file(env: lmdb.Environment, folder: Path) -> None:
     """Extend a data file that ends before its last page, so that reading a page which was cut off is an error and
     not SIGBUS. A short file alone proves no damage: LMDB need not write pages that are free."""
-    if (size := (env.info()["last_pgno"] + 1) * env.stat()["psize"]) > _file_bytes(folder):
+    size = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
+    if (missing := size - _file_bytes(folder)) > _UNWRITTEN_BYTES_MAX:
+        raise _too_short(folder)
+    if missing > 0:
         os.truncate(folder / DATA_NAME, size)
+
+
+def _too_short(folder: Path) -> StorageDamaged:
+    return StorageDamaged(f"lmdb: {folder / DATA_NAME} is far shorter than its header says")
 
 
 def can_map(size: int) -> bool:
