@@ -30,7 +30,7 @@ class SchemaCheck(WriteCheck):
         if key.startswith(_SCHEMAS):
             return await self._validator.fault(value)
         for prefix, schema in self._schemas.items():
-            if key.startswith(prefix) and (fault := await self._validator.fault(schema, value)):
+            if key.startswith(prefix) and (fault := await self._validator.fault(schema, value, key[len(prefix) :])):
                 return f"{fault} (schema for {prefix.decode(errors='backslashreplace')!r})"
         return ""
 

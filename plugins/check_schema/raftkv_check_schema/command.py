@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterable, Mapping
 from importlib.util import find_spec
 from itertools import islice
@@ -10,6 +11,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from raftkv_check_schema.models import import_model, schema_of, unchecked
 from raftkv_check_schema.plugin import SCHEMA, SCHEMAS
 from raftkv_check_schema.validator import Validator
 from raftkv_client import ClientError, Entry, InvalidRequest
@@ -24,6 +26,7 @@ app = typer.Typer(
     no_args_is_help=True,
 )
 
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Only list the keys that break it.")]
 Prefix = Annotated[str, typer.Argument(help="The start of the keys, such as flags/.", show_default=False)]
 
 
@@ -33,16 +36,38 @@ def set_schema(
     connect: Connect,
     prefix: Prefix,
     file: Annotated[typer.FileBinaryRead, typer.Argument(help="The JSON Schema; - for standard input.")],
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list the keys that break it.")] = False,
+    dry_run: DryRun = False,
     as_json: Json = False,
 ) -> None:
     """Set a schema, and list the keys that already break it. They keep their values. Needs an admin."""
+    _set(connect, prefix, file.read(), dry_run=dry_run, as_json=as_json)
+
+
+@app.command("from-model")
+@client_command
+def set_from_model(
+    connect: Connect,
+    prefix: Prefix,
+    name: Annotated[str, typer.Argument(metavar="MODEL", help="The class to import, such as config:Settings.")],
+    dry_run: DryRun = False,
+    as_json: Json = False,
+) -> None:
+    """Hold a folder of typed settings to a pydantic model, and say what stays unchecked. Needs an admin."""
+    if not prefix.endswith("/"):
+        raise InvalidRequest(f"the prefix must name a folder, such as 'shop/', not {prefix!r}")
+    model = import_model(name)
+    _set(connect, prefix, json.dumps(schema_of(model), indent=2).encode(), dry_run=dry_run, as_json=as_json)
+    for gap in unchecked(model):
+        typer.echo(printable(f"not checked: {gap}"), err=True)
+
+
+def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json: bool) -> None:
     for module, extra in SCHEMA.requires.items():
         if find_spec(module) is None:
             raise InvalidRequest(f"module {module!r} is missing; install it with: pip install '{extra}'")
     if prefix.endswith("*"):
         raise InvalidRequest(f"a prefix has no *; use {prefix.rstrip('*')!r}")
-    schema, revision = file.read(), None
+    revision = None
     asyncio.run(_require_usable(schema))
     with connect() as db:
         if not dry_run:
@@ -50,7 +75,7 @@ def set_schema(
             revision = db.put(SCHEMAS + prefix, schema, content_type="application/json")
             if not as_json:
                 typer.echo(f"revision {revision}: puts under {printable(repr(prefix))} must fit the schema")
-        broken = asyncio.run(_broken(schema, db.range(prefix)))
+        broken = asyncio.run(_broken(schema, prefix, db.range(prefix)))
     lines = [printable(f"{each['key']}: {each['fault']}") for each in broken]
     lines.append(f"{len(broken) or 'no'} {'key breaks' if len(broken) < 2 else 'keys break'} it")
     print_result({"prefix": prefix, "revision": revision, "broken": broken}, "\n".join(lines), as_json=as_json)
@@ -119,13 +144,14 @@ async def _require_usable(schema: bytes) -> None:
         await validator.close()
 
 
-async def _broken(schema: bytes, entries: Iterable[Entry]) -> list[dict[str, str]]:
+async def _broken(schema: bytes, prefix: str, entries: Iterable[Entry]) -> list[dict[str, str]]:
     """Return key and fault of each entry that breaks the schema. Schemas and the claims of locks are not checked."""
     checked = (each for each in entries if not (each.key.startswith(SCHEMAS) or _is_claim(each)))
     validator, broken = Validator(), []
     try:
         while batch := [*islice(checked, _BATCH_KEYS)]:
-            faults = await asyncio.gather(*(validator.fault(schema, each.value) for each in batch))
+            asked = [(each.value, each.key.removeprefix(prefix).encode(errors="surrogateescape")) for each in batch]
+            faults = await asyncio.gather(*(validator.fault(schema, value, rest) for value, rest in asked))
             broken += [{"key": each.key, "fault": fault} for each, fault in zip(batch, faults, strict=True) if fault]
     finally:
         await validator.close()

@@ -12,23 +12,25 @@ import signal
 import struct
 import sys
 from decimal import Decimal
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, NoReturn
 
-__all__ = ["LIMIT_S", "encode"]
+__all__ = ["FOLDER", "LIMIT_S", "encode"]
 
+FOLDER: Final = "x-raftkv-folder"
+"""Holds a schema that sees a value nested under the rest of its key: `db/port` as `{"db": {"port": VALUE}}`."""
 LIMIT_S: Final = 1.0
 """Processor time for compiling a schema, and again for one value. A busy machine does not shorten it."""
 MEMORY_BYTES_MAX: Final = 1 << 30
 TEXT_CHARACTERS_MAX: Final = 300
 
-_HEAD: Final = struct.Struct("!Ii")
-"""The lengths of the schema and of the value; -1 without a value."""
+_HEAD: Final = struct.Struct("!IIi")
+"""The lengths of the schema, the rest of the key, and the value; -1 without a value."""
 
 
-def encode(schema: bytes, value: bytes | None) -> bytes:
+def encode(schema: bytes, rest: bytes, value: bytes | None) -> bytes:
     """Encode a request. Without a value, it asks whether the schema is usable."""
-    return _HEAD.pack(len(schema), -1 if value is None else len(value)) + schema + (value or b"")
+    return _HEAD.pack(len(schema), len(rest), -1 if value is None else len(value)) + schema + rest + (value or b"")
 
 
 def _refuse_constant(name: str) -> NoReturn:
@@ -57,7 +59,7 @@ def _shortened(text: str) -> str:
 
 @lru_cache(maxsize=256)
 def _compile(text: bytes) -> Any:
-    """Return the validator, or the schema's fault."""
+    """Return the validators of the value and of the folder, or the schema's fault."""
     import jsonschema_rs  # noqa: PLC0415 - the parent imports this module too, and does not need it
 
     try:
@@ -68,7 +70,9 @@ def _compile(text: bytes) -> Any:
         return "a schema is a JSON object"
     try:
         linear = jsonschema_rs.RegexOptions()
-        return jsonschema_rs.validator_for(schema, offline=True, pattern_options=linear, validate_formats=True)
+        build = partial(jsonschema_rs.validator_for, offline=True, pattern_options=linear, validate_formats=True)
+        folder = schema.get(FOLDER) if isinstance(schema, dict) else None
+        return build(schema), build(folder, mask="the value") if folder else None
     except (ValueError, jsonschema_rs.ReferencingError) as error:
         return (
             f"the schema is not usable: {_describe(error)}. A schema cannot refer to other files, and its patterns "
@@ -76,11 +80,12 @@ def _compile(text: bytes) -> Any:
         )
 
 
-def _fault(schema: bytes, text: bytes | None) -> str:
+def _fault(schema: bytes, rest: bytes, text: bytes | None) -> str:
     signal.setitimer(signal.ITIMER_PROF, LIMIT_S)
-    validator = _compile(schema)
-    if isinstance(validator, str) or text is None:
-        return validator if isinstance(validator, str) else ""
+    compiled = _compile(schema)
+    if isinstance(compiled, str) or text is None:
+        return compiled if isinstance(compiled, str) else ""
+    validator, folder = compiled
     signal.setitimer(signal.ITIMER_PROF, LIMIT_S)
     try:
         value = _parse(text)
@@ -88,6 +93,10 @@ def _fault(schema: bytes, text: bytes | None) -> str:
         return f"the value is not JSON: {_describe(error)}"
     try:
         validator.validate(value)
+        if folder is not None:
+            for name in reversed(rest.decode(errors="replace").split("/")):
+                value = {name: value}
+            folder.validate(value)
     except ValueError as error:
         return _describe(error)
     return ""
@@ -104,8 +113,8 @@ def main() -> None:
         resource.setrlimit(kind, (limit if hard == resource.RLIM_INFINITY else min(limit, hard), hard))
     read = sys.stdin.buffer.read
     while len(head := read(_HEAD.size)) == _HEAD.size:
-        schema_bytes, value_bytes = _HEAD.unpack(head)
-        fault = _fault(read(schema_bytes), None if value_bytes < 0 else read(value_bytes))
+        schema_bytes, rest_bytes, value_bytes = _HEAD.unpack(head)
+        fault = _fault(read(schema_bytes), read(rest_bytes), None if value_bytes < 0 else read(value_bytes))
         signal.setitimer(signal.ITIMER_PROF, 0)
         sys.stdout.write(json.dumps(fault) + "\n")
         sys.stdout.flush()

@@ -25,6 +25,7 @@ _ENDINGS: Final = {
 
 class _Request(NamedTuple):
     schema: bytes
+    rest: bytes
     value: bytes | None
     answer: asyncio.Future[str]
 
@@ -37,10 +38,10 @@ class Validator:
         self._sending: asyncio.Task[None] | None = None
         self._process: asyncio.subprocess.Process | None = None
 
-    async def fault(self, schema: bytes, value: bytes | None = None) -> str:
+    async def fault(self, schema: bytes, value: bytes | None = None, rest: bytes = b"") -> str:
         """Return what is wrong with the schema or the value; "" if nothing is. Raises OSError if the process cannot
-        start or ends for another reason than its limits."""
-        request = _Request(schema, value, asyncio.get_running_loop().create_future())
+        start or ends for another reason than its limits. `rest` is the key without the schema's prefix."""
+        request = _Request(schema, rest, value, asyncio.get_running_loop().create_future())
         self._waiting.append(request)
         if self._sending is None or self._sending.done():
             self._sending = asyncio.ensure_future(self._send_all())
@@ -86,7 +87,7 @@ class Validator:
         assert process.stdin is not None
         assert process.stdout is not None
         if not process.stdin.is_closing():
-            process.stdin.write(b"".join(validation.encode(each.schema, each.value) for each in batch))
+            process.stdin.write(b"".join(validation.encode(each.schema, each.rest, each.value) for each in batch))
         while batch and (line := await process.stdout.readline()):
             _answer(batch.popleft(), json.loads(line))
         if batch:

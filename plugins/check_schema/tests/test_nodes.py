@@ -199,3 +199,17 @@ def test_a_schema_needs_every_member_and_then_holds_at_each(engine: str, tmp_pat
         assert "write check" not in raftkv(first, "doctor")[1]
         assert raftkv(last, "schema", "remove", "flags/")[0] == 0
         assert statuses() == {204}
+
+
+@pytest.mark.long
+def test_a_model_guards_its_folder(site: Site) -> None:
+    """The command lists the keys that break it already, and what it cannot check."""
+    with site.client("team") as db:
+        db.put("shop/pool", "0")
+        code, said = site.run("schema", "from-model", "shop/", "plugins.check_schema.tests.test_models:Settings")
+        assert (code, "shop/pool: at /pool" in said, "not checked: deletes" in said) == (0, True, True), said
+        db.put("shop/pool_name", '"main"')
+        with pytest.raises(InvalidRequest, match="at /pool: the value is not"):
+            db.put("shop/pool", '"main"')
+    assert site.run("schema", "remove", "shop/")[0] == 0
+    assert [site.run("schema", "from-model", "shop/", name)[0] for name in ("json:Nothing", "json:loads")] == [2, 2]

@@ -1,0 +1,108 @@
+"""Turns a pydantic model into the schema of its typed folder. pydantic itself comes with the model."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from pkgutil import resolve_name
+from typing import Any, Final
+
+from raftkv_check_schema.validation import FOLDER
+from raftkv_client import InvalidRequest
+
+__all__ = ["import_model", "schema_of", "unchecked"]
+
+_PART: Final = ".part"
+_LEFT_OUT: Final = ("default", "examples", "description", "title", "discriminator")
+"""They check nothing, and some may have secrets."""
+_NOT_LINEAR: Final = re.compile(r"\(\?<?[=!]|\\[1-9]")
+
+
+def import_model(name: str) -> Any:
+    """Import `module:Class`, also from the current directory. Raises InvalidRequest."""
+    sys.path.insert(0, "")
+    try:
+        model = resolve_name(name)
+    except Exception as error:  # the text of most may show the values of settings
+        why = error if isinstance(error, ImportError | AttributeError) else type(error).__name__
+        raise InvalidRequest(
+            f"{name!r} cannot be imported ({why}); give MODULE:CLASS, where the project itself can import it"
+        ) from error
+    finally:
+        sys.path.remove("")
+    if not hasattr(model, "model_json_schema"):
+        raise InvalidRequest(f"{name!r} is no model of pydantic 2; give one such as config:Settings")
+    return model
+
+
+def schema_of(model: Any) -> dict[str, Any]:
+    """Return a schema that checks each key alone. Keys that are no fields pass, as they stop no program."""
+    try:
+        root = model.model_json_schema()
+    except (TypeError, RuntimeError) as error:
+        raise InvalidRequest(f"the model has no JSON Schema; mark that field SkipJsonSchema: {error}") from error
+    folds = not model.model_config.get("case_sensitive")
+    definitions = {
+        name + _PART * is_part: _convert(each, is_part=is_part, folds=folds)
+        for name, each in root.pop("$defs", {}).items()
+        for is_part in (False, True)
+    }
+    root.pop("additionalProperties", None)
+    return {FOLDER: {**_convert(root, is_part=True, folds=folds), "$defs": definitions}}
+
+
+def unchecked(model: Any) -> list[str]:
+    """Say what of the model its schema cannot express."""
+    return ["deletes, missing keys, and rules across keys", *sorted(set(_gaps(model.__pydantic_core_schema__, "")))]
+
+
+def _convert(schema: Any, *, is_part: bool, folds: bool) -> Any:
+    """`is_part`: other keys may have the rest of an object. In a list, objects are whole."""
+    if isinstance(schema, list):
+        return [_convert(each, is_part=is_part, folds=folds) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    found = {word: value for word, value in schema.items() if word not in _LEFT_OUT}
+    if _NOT_LINEAR.search(found.get("pattern", "")):
+        del found["pattern"]
+    for word in found.keys() & {"items", "prefixItems", "propertyNames", "contentSchema"}:
+        found[word] = _convert(found[word], is_part=False, folds=folds)
+    for word in found.keys() & {"anyOf", "oneOf", "allOf", "additionalProperties"}:
+        found[word] = _convert(found[word], is_part=is_part, folds=folds)
+    for word in found.keys() & {"properties", "patternProperties"}:
+        found[word] = {name: _convert(each, is_part=is_part, folds=folds) for name, each in found[word].items()}
+    if is_part:
+        found.pop("required", None)
+        found.pop("minProperties", None)
+        if "$ref" in found:
+            found["$ref"] += _PART
+        if "oneOf" in found:
+            found["anyOf"] = found.pop("oneOf")
+        if folds and "properties" in found:
+            found["patternProperties"] = {_in_any_case(name): each for name, each in found.pop("properties").items()}
+    return found
+
+
+def _in_any_case(name: str) -> str:
+    letters = (f"[{each.lower()}{each.upper()}]" if each.isalpha() else re.escape(each) for each in name)
+    return f"^{''.join(letters)}$"
+
+
+def _gaps(node: Any, path: str) -> Iterator[str]:
+    """Walk the schema that pydantic validates with."""
+    if isinstance(node, list | tuple):
+        for each in node:
+            yield from _gaps(each, path)
+    elif isinstance(node, dict):
+        kind, alias, where = str(node.get("type")), node.get("validation_alias", ""), path or "the model"
+        if kind.startswith("function-") or kind == "decimal" or _NOT_LINEAR.search(str(node.get("pattern"))):
+            yield f"what Python code checks in {where}"
+        if not isinstance(alias, str) or "/" in alias:
+            yield f"the further aliases and paths of {where}"
+        for word, inner in node.items():
+            if word == "fields" and isinstance(inner, dict):
+                for name, field in inner.items():
+                    yield from _gaps(field, f"{path}/{name}".lstrip("/"))
+            elif word not in ("default", "metadata", "serialization"):
+                yield from _gaps(inner, path)
