@@ -12,7 +12,7 @@ Clients of RAFTKV_URL go there during the test, even those that were made before
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -25,6 +25,25 @@ if TYPE_CHECKING:
 __all__ = ["raftkv", "raftkv_cluster"]
 
 _CREDENTIALS = ("RAFTKV_TOKEN_FILE", "RAFTKV_MANAGEMENT_TOKEN_FILE", "RAFTKV_CA_FILE", "RAFTKV_CERT_FILE")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addini("raftkv_at_import", "start an empty store for modules that read one at import", type="bool")
+
+
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Let a store stand in for the real one, before a `conftest.py` can import the project."""
+    if early_config.getini("raftkv_at_import"):
+        from raftkv_testing.local_cluster import LocalCluster  # noqa: PLC0415 - only when it is asked for
+
+        stack = ExitStack()
+        early_config.add_cleanup(stack.close)
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        for name in _CREDENTIALS:
+            patch.delenv(name, raising=False)
+        url = stack.enter_context(LocalCluster(1)).url
+        patch.setenv("RAFTKV_URL", url)
+        patch.setenv("RAFTKV_MANAGEMENT_URL", url)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -12,15 +12,19 @@ live = LiveSettings(Settings)
 
 from __future__ import annotations
 
+import asyncio
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, nullcontext
 from contextvars import ContextVar
+from functools import lru_cache, partial
+from inspect import isawaitable
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from pydantic import ValidationError
+from pydantic import AliasPath, ValidationError
 from pydantic.fields import FieldInfo
-from pydantic_settings import BaseSettings, EnvSettingsSource
+from pydantic_core import InitErrorDetails, PydanticCustomError
+from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
 from pydantic_settings.sources.types import EnvNoneType
 from pydantic_settings.sources.utils import parse_env_vars
 
@@ -35,6 +39,7 @@ __all__ = ["LiveSettings", "SettingsSource"]
 S = TypeVar("S", bound=BaseSettings)
 F = TypeVar("F", bound=Callable[[Any], object])
 
+_NAMED_KEYS_MAX: Final = 20
 _NULL: Final = "\0null"
 """Stands for JSON's null, because None tells the library that a field has no value."""
 _READER: Final[ContextVar[Callable[[Client | None, str], Mapping[str, bytes]] | None]] = ContextVar(
@@ -66,13 +71,28 @@ class SettingsSource(EnvSettingsSource):
     def __repr__(self) -> str:
         return f"SettingsSource({self._prefix!r})"
 
+    def __call__(self) -> dict[str, Any]:
+        fields = {
+            path: Any if isinstance(field.validation_alias, AliasPath) else field.annotation
+            for name, field in self.settings_cls.model_fields.items()
+            for _key, path, _is_complex in self._extract_field_info(field, name)
+        }
+        if unused := tuple(self._document.unused(fields)):
+            _warn_once(self.settings_cls.__name__, self._prefix, unused)
+        try:
+            return super().__call__()
+        except SettingsError as error:
+            if isinstance(error.__cause__, SettingsError):  # ours, which names the key
+                raise error.__cause__ from None
+            raise
+
     def _load_env_vars(self) -> Mapping[str, str | None]:
         values = (_READER.get() or _read)(self._client, self._prefix)
         # pydantic refuses text that was no UTF-8, but only in a field.
         texts = {name: value.decode("utf-8", "surrogateescape") for name, value in values.items()}
+        self._document = TypedDocument(self._prefix, texts, self.config)
         if not self._is_typed:
             return parse_env_vars(texts, self.case_sensitive, self.env_ignore_empty, self.env_parse_none_str)
-        self._document = TypedDocument(self._prefix, texts, self.config)
         # The library finds a field's path by its name and aliases, and passes it to `prepare_field_value`.
         return {path: path for path in self._document.paths()}
 
@@ -84,6 +104,15 @@ class SettingsSource(EnvSettingsSource):
             if not isinstance(value, str) or value_is_complex or self._field_is_complex(field)[0]:
                 return value
         return super().prepare_field_value(field_name, field, value, value_is_complex)
+
+
+@lru_cache(maxsize=64)
+def _warn_once(model: str, prefix: str, unused: tuple[str, ...]) -> None:
+    keys = ", ".join(repr(prefix + name) for name in unused[:_NAMED_KEYS_MAX])
+    remedy = "A key is the prefix and a field's name, nested by / and without `env_prefix`"
+    if any(name.startswith("/") for name in unused) and not prefix.endswith("/"):
+        remedy = f"Did you mean the prefix {prefix + '/'!r}?"
+    log.warning("%s has no field for %d of its keys: %s. %s", model, len(unused), keys, remedy)
 
 
 def _read(client: Client | None, prefix: str) -> Mapping[str, bytes]:
@@ -150,8 +179,15 @@ class LiveSettings(Generic[S]):
         return self._view
 
     def on_change(self, callback: F) -> F:
-        """Call `callback(settings)` in the view's thread after each valid change. This works as a decorator too."""
-        self._callbacks += (callback,)
+        """Call `callback(settings)` in the view's thread after each valid change. This works as a decorator too.
+
+        An async one runs on the event loop that runs now; if there is none, on one of its own.
+        """
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            loop = None
+        self._callbacks += (partial(_call, callback, loop),)
         return callback
 
     def _build_from_view(self) -> S:
@@ -159,6 +195,8 @@ class LiveSettings(Generic[S]):
         reset = _READER.set(self._read)
         try:
             settings = self._build()
+        except ValidationError as error:
+            raise _with_hidden_input(error) from None
         finally:
             _READER.reset(reset)
         if self._view is None:
@@ -184,7 +222,7 @@ class LiveSettings(Generic[S]):
             settings = self._build_from_view()
         except Exception as error:  # noqa: BLE001 - a model's validators may raise anything
             self._built = _Built(last, error)
-            log.error("keeping the last valid settings of %r: %s", self._prefix, _without_values(error))
+            log.error("keeping the last valid settings of %r: %s", self._prefix, _in_one_line(error))
             return
         self._built = _Built(settings, None)
         for callback in self._callbacks if settings != last else ():
@@ -194,8 +232,34 @@ class LiveSettings(Generic[S]):
                 log.exception("callback %r of the settings of %r failed", callback, self._prefix)
 
 
-def _without_values(error: Exception) -> str:
-    """Describe an error for the log. pydantic's own text shows the values, which may be secrets."""
+def _call(callback: Callable[[S], object], loop: asyncio.AbstractEventLoop | None, settings: S) -> None:
+    if not isawaitable(result := callback(settings)):
+        return
+    if loop is None or loop.is_closed():
+        asyncio.run(_finish(result))
+    else:
+        asyncio.run_coroutine_threadsafe(_finish(result), loop)
+
+
+async def _finish(call: Awaitable[object]) -> None:
+    try:
+        await call
+    except Exception:  # noqa: BLE001 - nobody waits for the result
+        log.exception("callback %r of live settings failed", call)
+
+
+def _with_hidden_input(error: ValidationError) -> ValidationError:
+    """Return the same faults, with a text that shows no values. For a missing field, it would show all others."""
+    faults = [
+        InitErrorDetails(
+            type=PydanticCustomError(each["type"], each["msg"], each.get("ctx")), loc=each["loc"], input=each["input"]
+        )
+        for each in error.errors()
+    ]
+    return ValidationError.from_exception_data(error.title, faults, hide_input=True)
+
+
+def _in_one_line(error: Exception) -> str:
     if not isinstance(error, ValidationError):
         return str(error)
     return "; ".join(f"{'/'.join(map(str, each['loc']))}: {each['msg']}" for each in error.errors())

@@ -25,18 +25,32 @@ _TEXTS: Final = (str, bytes, SecretStr, SecretBytes, Path, Decimal)
 
 
 class TypedDocument:
-    """JSON texts by their paths, such as `database/port`. Raises SettingsError if one is not JSON."""
+    """JSON texts by their paths, such as `database/port`."""
 
     def __init__(self, prefix: str, texts: Mapping[str, str], config: SettingsConfigDict) -> None:
+        self._prefix = prefix
         self._config = config
         self._fold = str if config.get("case_sensitive") else str.lower
         self._texts: dict[str, str] = {}
         for path, text in sorted(texts.items(), key=lambda item: self._fold(item[0])):
-            try:
-                if json.loads(text) != "" or not config.get("env_ignore_empty"):
-                    self._texts[path] = text
-            except ValueError as error:
-                raise SettingsError(f"{prefix}{path} is not JSON ({error}); text needs quotes") from None
+            if text.strip() != '""' or not config.get("env_ignore_empty"):
+                self._texts[path] = text
+
+    def unused(self, fields: Mapping[str, Any]) -> Iterator[str]:
+        """Yield the keys that no field takes, given the fields' types by their paths. Values need not be JSON."""
+        for key in self._texts:
+            if not any(self._takes(_below(path, key), fields[path]) for path in fields if self._is_in(path, key)):
+                yield key
+
+    def _is_in(self, path: str, key: str) -> bool:
+        return f"{self._fold(key)}/".startswith(f"{path}/")
+
+    def _takes(self, names: list[str], annotation: Any) -> bool:
+        if not names:
+            return True
+        kinds = list(_alternatives(annotation))
+        name, inner = self._find_member(names[0], kinds)
+        return any(_may_have(kind, name) for kind in kinds) and self._takes(names[1:], inner)
 
     def paths(self) -> Iterator[str]:
         """Yield the path of each key and each folder; in lower case, unless the settings are case-sensitive."""
@@ -44,11 +58,19 @@ class TypedDocument:
             yield from accumulate(self._fold(path).split("/"), "{}/{}".format)
 
     def read(self, path: str, annotation: Any) -> Any:
-        """Return the value at one of the `paths`, with the keys below it, for a field of that type."""
-        found = None
+        """Return the value at one of the `paths`, with the keys below it, for a field of that type.
+
+        Raises SettingsError if one that the field takes is not JSON.
+        """
+        found: Any = {}
         for key, text in self._texts.items():
-            if f"{self._fold(key)}/".startswith(f"{path}/"):
-                found = self._insert(found, key.split("/")[path.count("/") + 1 :], text, annotation)
+            if not self._is_in(path, key):
+                continue
+            try:
+                found = self._insert(found, _below(path, key), text, annotation)
+            except json.JSONDecodeError as error:
+                if self._takes(_below(path, key), annotation):
+                    raise SettingsError(f"{self._prefix}{key} is not JSON ({error}); text needs quotes") from None
         return found
 
     def _insert(self, into: Any, names: list[str], text: str, annotation: Any) -> Any:
@@ -78,6 +100,18 @@ class TypedDocument:
             if isinstance(origin := get_origin(kind), type) and issubclass(origin, Mapping) and get_args(kind)[1:]:
                 return name, get_args(kind)[1]
         return name, Any
+
+
+def _below(path: str, key: str) -> list[str]:
+    return key.split("/")[path.count("/") + 1 :]
+
+
+def _may_have(kind: Any, name: str) -> bool:
+    if kind in (*_TEXTS, int, float, bool):
+        return False
+    fields = dict(_fields(kind))
+    is_open = getattr(kind, "model_config", {}).get("extra") == "allow" or [*fields] in ([], ["root"])
+    return is_open or name in fields
 
 
 def _alternatives(annotation: Any) -> Iterator[Any]:

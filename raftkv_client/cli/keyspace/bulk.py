@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sys
@@ -162,7 +163,23 @@ def import_keys(
             _note(note)
         with progress("comparing"):
             plan = syncing.compare(db, rows, prune_prefix=under if prune else None)
+        if contents.format.is_relative and (broken := next(filter(_breaks_json, plan.writes), None)):
+            _note(
+                f"warning: {key_name(broken.difference.key)} is stored as JSON, and its new value is not JSON. If "
+                "programs read this folder as typed settings, import the file again with --typed"
+            )
         _execute(db, plan, dry_run=dry_run, prune=prune, yes=yes, as_json=as_json)
+
+
+def _breaks_json(write: syncing.Write) -> bool:
+    _key, _before, value = write.difference
+    if value is None or write.options.get("content_type") != "application/json":
+        return False
+    try:
+        json.loads(value)
+    except (ValueError, RecursionError):
+        return True
+    return False
 
 
 def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, yes: bool, as_json: bool) -> None:

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import subprocess
+import sys
+import traceback
 from decimal import Decimal
 from http import HTTPStatus
+from pathlib import Path
 from typing import Annotated, Any
 
 import pytest
@@ -13,6 +18,8 @@ from pydantic_settings import BaseSettings, SettingsError
 from raftkv_client import Client
 from raftkv_client.contrib.pydantic_settings import LiveSettings, SettingsSource
 from raftkv_client.transactions import put
+from raftkv_testing.deployment import DEADLINE_S
+from tests.support.commands import run_here
 
 pytestmark = pytest.mark.http
 
@@ -143,3 +150,75 @@ def test_the_first_build_raises(db: Client, prefixes: tuple[str, ...], error: ty
     db.put("bad/pool_size", "0")
     with pytest.raises(error, match=why):
         LiveSettings(settings_of(db, *prefixes))
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_keys_without_a_field_are_named(db: Client, caplog: pytest.LogCaptureFixture, typed: bool) -> None:
+    """They stop no start, even if they are not JSON."""
+    name = f"typed-{typed}"
+    db.put_many({f"{name}/pool-size": "ask us", f"{name}/database/prot": "a b", f"{name}/DATABASE/PORT": "1"})
+    assert settings_of(db, f"{name}/", typed=typed)().database.port == 1
+    assert f"2 of its keys: '{name}/database/prot', '{name}/pool-size'" in caplog.text
+    settings_of(db, name, typed=typed)()
+    assert f"Did you mean the prefix '{name}/'" in caplog.text
+
+
+def test_an_import_that_drops_types_warns(db: Client, served: Any) -> None:
+    """The next start would fail."""
+    db.put("shop/banner", json="old")
+    done = run_here(
+        "import", "--prefix=shop/", f"--url=127.0.0.1:{served.port}", environ={}, stdin=b'{"banner": "a"}'
+    )
+    assert (done.returncode, b"again with --typed" in done.stderr) == (0, True)
+
+
+def test_an_async_callback_runs_on_its_loop(db: Client) -> None:
+    """It can use the program's queues and connections."""
+
+    async def serve() -> None:
+        seen: asyncio.Queue[Any] = asyncio.Queue()
+        with LiveSettings(settings_of(db, "shop/")) as live:
+
+            @live.on_change
+            async def changed(settings: Any) -> None:
+                await seen.put((settings.pool_size, asyncio.get_running_loop()))
+
+            db.put("shop/pool_size", "8")
+            assert await asyncio.wait_for(seen.get(), DEADLINE_S) == (8, asyncio.get_running_loop())
+
+    asyncio.run(serve())
+
+
+def test_a_failed_start_shows_no_values(db: Client) -> None:
+    """Its traceback ends up in logs."""
+    db.put("shop/pool_size", "hunter2")
+    with pytest.raises(ValidationError, match="int_parsing") as raised:
+        LiveSettings(settings_of(db, "shop/"))
+    assert "hunter2" not in "".join(traceback.format_exception(raised.value))
+
+
+PROJECT = """
+from pydantic_settings import BaseSettings
+from raftkv_client import Client
+from raftkv_client.contrib.pydantic_settings import LiveSettings, SettingsSource
+Client().put("shop/size", "1")
+class Settings(BaseSettings):
+    size: int
+    @classmethod
+    def settings_customise_sources(cls, settings_cls, **sources):
+        return (SettingsSource(settings_cls, "shop/"),)
+live = LiveSettings(Settings)
+def test_size(raftkv):
+    assert live.current.size == 1
+    live.view.wait_for(raftkv.client.put("shop/size", "20"))
+    assert live.current.size == 20
+"""
+
+
+@pytest.mark.long
+def test_settings_made_at_import_are_testable(tmp_path: Path) -> None:
+    """With one line of configuration, even if `conftest.py` imports them."""
+    (tmp_path / "pytest.ini").write_text("[pytest]\nraftkv_at_import = true")
+    (tmp_path / "conftest.py").write_text("import test_project")
+    (tmp_path / "test_project.py").write_text(PROJECT)
+    subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, check=True)
