@@ -328,3 +328,62 @@ def test_a_reader_is_offered_no_change(open_tab: Callable[[str], Tab], store: St
     tab.go("locks")
     tab.shows("Your token may not see locks")
     expect(tab.main).not_to_contain_text("Nobody")
+
+
+def test_an_export_of_staging_goes_into_prod(tab: Tab, store: Store) -> None:
+    """The folders are not nested, and settings that are imported later keep their types."""
+    store.put("test-site/db/host", '"a"', **JSON)
+    tab.go("folder?prefix=live-site/&action=import")
+    choose(tab, "test-site (1).ndjson", store.ask("GET", "/v1/export?prefix=test-site/").body.decode())
+    expect(tab.field("Leave this folder out of the file's keys")).to_have_value("test-site/")
+    tab.press("Import 1 key")
+    tab.follow("Open the folder")
+    tab.follow("Import")
+    choose(tab, "app.json", '{"db": {"host": "b"}}')
+    tab.press("Import 1 key")
+    tab.shows("Imported 1 key")
+    assert folder(store, "live-site/") == {"db/host": ('"b"', "application/json")}
+
+
+def test_one_key_is_renamed(tab: Tab, store: Store) -> None:
+    """Keys that begin with its name stay, and none is replaced unasked."""
+    store.put("single/port", "1", **JSON)
+    store.put("single/ports", "2", **JSON)
+    tab.go("key?key=single/port")
+    tab.shows("Content type")
+    tab.inspect("key-actions")
+    tab.follow("Rename")
+    for name, said in (("single/ports", "has another value"), ("single/port2", "Deletes 1 key.")):
+        tab.field("New name").fill(name)
+        tab.press("Preview")
+        tab.shows(said)
+    tab.press("Rename 1 key")
+    tab.shows("Renamed 1 key")
+    assert folder(store, "single/") == {"port2": ("1", "application/json"), "ports": ("2", "application/json")}
+
+
+def test_secrets_are_masked_until_a_click(tab: Tab, store: Store) -> None:
+    """In a folder and in the latest changes."""
+    for name, value in (("DB_PASSWORD", "hunter2"), ("db", '{"apiKey": "hunter2"}'), ("url", "pg://a:hunter2@b")):
+        store.put(f"masked/{name}", value)
+    store.put("masked/compass", "north")
+    for view, said in (("history", "Revision"), ("keys", "••••••")):
+        tab.go(f"{view}?prefix=masked/")
+        tab.shows(said, "north")
+        expect(tab.main).not_to_contain_text("hunter2")
+    tab.press("Show the value")
+    tab.shows("pg://a:hunter2@b")
+
+
+def test_runs_of_jobs_do_not_bury_an_edit(tab: Tab, store: Store) -> None:
+    """A link shows them, and a list shows a job's next run."""
+    edit = store.put("busy/theme", "dark")
+    for count in range(25):
+        store.put("busy/beat", json.dumps({"last_run_at": "2030-01-01", "total_run_count": count}))
+        store.put("busy/job", b"1900000000.%d\n\x80\x05." % count)
+    tab.go("history?prefix=busy/")
+    expect(tab.main.get_by_role("heading", level=2)).to_have_text([f"Revision {edit}"])
+    tab.follow("Show them")
+    expect(tab.main.get_by_role("heading", level=2)).to_have_count(20)
+    tab.go("keys?prefix=busy/")
+    tab.shows("a job, next run", "2030")

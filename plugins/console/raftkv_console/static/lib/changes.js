@@ -5,6 +5,7 @@ import { field } from "./bytes.js";
 import { MISSING, readHistory, versionOf } from "./store.js";
 
 const PAGE_CHANGES = 100;
+const HIDDEN_MAX = 5000;
 
 /** The changes after `from` and up to `to`, oldest first. With too many to keep, it ends at the revision `reached`. */
 async function readStretch(range, from, to, signal) {
@@ -29,12 +30,16 @@ export async function newestRevision(prefix, signal) {
   return (await get("/v1/kv", { prefix, limit: 0 }, signal)).revision;
 }
 
-/** Up to `limit` revisions below `before`, newest first, as `[revision, writes]`; and whether older ones may exist. */
-export async function readLatest(prefix, { before = Number.POSITIVE_INFINITY, limit }, signal) {
+/**
+ * Up to `limit` revisions below `before`, newest first, as `[revision, writes]`; and the `before` of `older` ones, if
+ * such may exist. It counts the revisions as `hidden` whose writes all pass `hides`, and stops early after many.
+ */
+export async function readLatest(prefix, { before = Number.POSITIVE_INFINITY, limit, hides }, signal) {
   let to = Math.min(before - 1, await newestRevision(prefix, signal));
   let oldest = (await readHistory(prefix.replace(/^\.{0,2}$/, "$&/"), { limit: 1 }, signal)).compacted;
   const found = [];
-  for (let length = limit; found.length <= limit && to > oldest; ) {
+  let hidden = 0;
+  for (let length = limit; found.length <= limit && to > oldest && hidden < HIDDEN_MAX; ) {
     const from = Math.max(oldest, to - length);
     try {
       const { changes, reached } = await readStretch({ prefix }, from, to, signal);
@@ -42,14 +47,18 @@ export async function readLatest(prefix, { before = Number.POSITIVE_INFINITY, li
         length = Math.ceil((to - reached) / 2);
         continue;
       }
-      found.push(...[...Map.groupBy(changes.map(writeOf), ({ wanted }) => wanted.revision)].reverse());
-      [to, length] = [from, 2 * length];
+      for (const each of [...Map.groupBy(changes.map(writeOf), ({ wanted }) => wanted.revision)].reverse()) {
+        if (each[1].every(hides)) hidden++;
+        else found.push(each);
+      }
+      [to, length] = [from, changes.length > PAGE_CHANGES / 2 ? length : 2 * length];
     } catch (error) {
       if (error.code !== "compacted") throw error;
       oldest = from + Math.ceil((to - from) / 8); // a busy store drops its oldest revisions all the time
     }
   }
-  return { revisions: found.slice(0, limit), more: found.length > limit };
+  const older = found.length > limit ? found[limit - 1][0] : to > oldest && to + 1;
+  return { revisions: found.slice(0, limit), older, hidden };
 }
 
 /** The writes of one revision in these ranges of keys. */

@@ -56,8 +56,17 @@ function rowOf(line) {
   return [field(line, "key"), versionOf(line)];
 }
 
-/** An export has whole keys. The prefix is put before them, unless all begin with it. */
-function readExport(text, prefix, prunes) {
+/** The folder that an export was made of: the one that names the file, or else one as deep as `prefix`. */
+function guessSource(keys, name, prefix) {
+  const common = keys[0].split("/").slice(0, -1);
+  const path = (names) => names.map((each) => `${each}/`).join("");
+  while (!keys.every((key) => key.startsWith(path(common)))) common.pop();
+  const named = common.indexOf(fromText(name.replace(/( ?\(\d+\))?\.\w+$/, ""))) + 1;
+  return path(common.slice(0, named || prefix.split("/").length - 1));
+}
+
+/** An export has whole keys. Unless all begin with the prefix, it replaces the folder `chooseSource(guess)`. */
+function readExport(text, name, prefix, { prunes, chooseSource }) {
   const rows = [];
   let [last, counted] = [{}, 0];
   for (const [index, line] of text.split("\n").entries()) {
@@ -80,7 +89,11 @@ function readExport(text, prefix, prunes) {
   const inside = rows.filter(([key]) => key.startsWith(prefix)).length;
   if (inside === rows.length) return rows;
   if (inside && prunes) throw new Error(`Only some keys begin with ${shown(prefix)}. Export that folder alone`);
-  return rows.map(([key, version]) => [prefix + key, version]);
+  const keys = rows.map(([key]) => key);
+  const source = chooseSource(last.end ? guessSource(keys, name, prefix) : "");
+  const outside = keys.find((key) => !key.startsWith(source));
+  if (outside) throw new Error(`${shown(outside)} is not in ${shown(source)}. Name the folder that was exported`);
+  return rows.map(([key, version]) => [prefix + key.slice(source.length), version]);
 }
 
 function isExport(text, name) {
@@ -93,14 +106,15 @@ function isExport(text, name) {
 }
 
 /** Returns a map from keys to versions. Throws an Error that names the fault. */
-export function readFile(bytes, name, prefix, { isTyped, prunes }) {
+export function readFile(bytes, name, prefix, options) {
   const text = textOf(bytes)?.trim();
   if (text === undefined) throw new Error(`The file is not UTF-8 text. ${OTHERS}`);
   const isLines = !text || isExport(text, name);
   const fault = !isLines && jsonFault(text);
   if (fault) throw new Error(`The file is not JSON: ${fault}. ${OTHERS}`);
   const rows = new Map();
-  for (const [key, version] of isLines ? readExport(text, prefix, prunes) : readSettings(text, prefix, isTyped)) {
+  const read = isLines ? readExport(text, name, prefix, options) : readSettings(text, prefix, options.isTyped);
+  for (const [key, version] of read) {
     if (!key) throw new Error("A value has an empty name. Give it one");
     if ((rows.get(key) ?? version).value !== version.value)
       throw new Error(`${shown(key)} has two values. Remove one`);

@@ -83,11 +83,19 @@ function planOf(writes, revision) {
   return { steps, revision, unchanged: free.length - steps.length, leased: writes.length - free.length };
 }
 
-export async function planCopy(source, destination, { moves, overwrites }, signal) {
+export async function planCopy(source, destination, options, signal) {
   if (source.startsWith(destination) || destination.startsWith(source)) {
     throw new Error(`${shown(source)} and ${shown(destination)} overlap. Choose a folder outside this one`);
   }
-  const sources = await readFolder(source, signal);
+  return planTransfer(await readFolder(source, signal), source, destination, options, signal);
+}
+
+export async function planRename(key, name, overwrites, signal) {
+  if (key === name) throw new Error("The key has this name already. Choose another");
+  return planTransfer(await readKeys([key], signal), key, name, { moves: true, overwrites }, signal);
+}
+
+async function planTransfer(sources, source, destination, { moves, overwrites }, signal) {
   const pairs = [...sources.keys()].map((from) => [from, destination + from.slice(source.length)]);
   const keys = pairs.map(([, key]) => key);
   refuseLong(keys);
@@ -96,7 +104,7 @@ export async function planCopy(source, destination, { moves, overwrites }, signa
   refuse(leased, "a lease or a time to live. Wait until it ends, or remove it in the key's editor");
   const differing = pairs.filter(([from, key]) => !isSame(stored.of(key), sources.of(from)));
   const taken = differing.map(([, key]) => key).filter((key) => stored.has(key));
-  if (!overwrites) refuse(taken, "another value. Choose another folder, or allow replacing keys");
+  if (!overwrites) refuse(taken, "another value. Choose another name, or allow replacing keys");
   const steps = (moves ? pairs : differing).map(([from, key]) => [
     { key, seen: stored.of(key), wanted: sources.of(from) },
     ...(moves ? [{ key: from, seen: sources.of(from), wanted: MISSING }] : []),

@@ -1,11 +1,11 @@
-// Renames, copies, deletes, imports or exports a folder. Each shows a preview first.
+// Renames, copies, deletes, imports or exports a folder, or renames a key. Each shows a preview first.
 
 import { get, nodeUrl, request } from "../lib/api.js";
 import { field, fromArray, fromText, shellWord, shown, textOf } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
 import { readFile } from "../lib/files.js";
 import { count, size } from "../lib/format.js";
-import { checkAmount, planCopy, planDelete, planImport } from "../lib/plans.js";
+import { checkAmount, planCopy, planDelete, planImport, planRename } from "../lib/plans.js";
 import { go, href, query } from "../lib/routes.js";
 import { mayUsePrefix, mayWrite, rules } from "../lib/session.js";
 import { countKeys, entriesTable, keyRow } from "../parts/folder.js";
@@ -40,12 +40,13 @@ function commandLine(name, options, prefix) {
 /** `changed` are the folders that a revert must bring back, in this order; the last one has the result. */
 function result(title, plan, changed, place, home) {
   const takeBack = () => undo(place, plan.steps.flat(), () => go(href("keys", { prefix: home })));
-  const open = link(href("keys", { prefix: changed.at(-1) }), "Open the folder", "button");
+  const open = link(href("keys", { prefix: changed.at(-1) ?? home }), "Open the folder", "button");
   return notice(
     "ok",
     `${title} ${count(plan.steps.length, "key")}`,
     el("div", { class: "actions" }, open, button("Undo", takeBack)),
-    el("p", { class: "later muted" }, "To undo it later, use History, or bring back the state before it:"),
+    changed.length > 0 &&
+      el("p", { class: "later muted" }, "To undo it later, use History, or bring back the state before it:"),
     changed.map((folder) => commandLine("revert", `--to ${plan.revision}`, folder)),
   );
 }
@@ -123,21 +124,54 @@ function copyPage(root, prefix, signal, moves = false) {
   name.focus();
 }
 
+function renameKeyPage(root, key, signal) {
+  const name = input({ required: true, class: "key", value: textOf(key) });
+  const [replacing, replaces] = checkbox("Replace a key that has this name");
+  const folderOf = (path) => path.slice(0, path.lastIndexOf("/") + 1);
+  root.append(pathHeading(key, { verb: "Rename", below: "The key moves with its value and content type." }));
+  changePage(root, folderOf(key), ["Rename", "Renamed"], [labelled("New name", name), replacing], async () => {
+    const typed = fromText(name.value);
+    const wanted = typed.endsWith("/") ? typed + key.slice(folderOf(key).length) : typed;
+    return { plan: await planRename(key, wanted, replaces.checked, signal), changed: [] };
+  });
+  name.focus();
+}
+
 function deletePage(root, prefix, signal) {
   const prepare = async () => ({ plan: await planDelete(prefix, signal), changed: [prefix] });
   return changePage(root, prefix, ["Delete", "Deleted"], [], prepare);
 }
 
-function importPage(root, prefix, signal) {
+/** Whether a folder's first keys look like those of `raftkv import --typed`. */
+async function isTyped(prefix, signal) {
+  if (!prefix || !mayUsePrefix("read", prefix)) return false;
+  const { rows } = await get("/v1/kv", { prefix, limit: PREVIEW_ROWS }, signal);
+  const json = rows.filter((row) => row.content_type === "application/json");
+  return 2 * json.length > rows.length || json.some((row) => row.value?.startsWith('"'));
+}
+
+async function importPage(root, prefix, signal) {
   const file = el("input", { type: "file", required: true });
   const [typing, typed] = checkbox("Store each setting as JSON, so that text keeps its quotes");
   const [pruning, prunes] = checkbox("Also delete the keys that the file lacks");
+  typed.checked = await isTyped(prefix, signal);
+  const source = input({ class: "key" });
+  const sourcing = labelled("Leave this folder out of the file's keys", source);
+  file.addEventListener("change", () => sourcing.remove());
+  const chooseSource = (guess) => {
+    if (!sourcing.isConnected) {
+      source.value = textOf(guess) ?? "";
+      typing.before(sourcing);
+    }
+    return fromText(source.value.replace(/[^/]$/, "$&/"));
+  };
   const fields = [labelled("An export (NDJSON), or settings as JSON", file), typing, prefix && pruning];
   return changePage(root, prefix, ["Import", "Imported"], fields, async () => {
     const [chosen] = file.files;
     checkAmount(0, chosen.size);
     const bytes = fromArray(new Uint8Array(await chosen.arrayBuffer()));
-    const rows = readFile(bytes, chosen.name, prefix, { isTyped: typed.checked, prunes: prunes.checked });
+    const options = { isTyped: typed.checked, prunes: prunes.checked, chooseSource };
+    const rows = readFile(bytes, chosen.name, prefix, options);
     return { plan: await planImport(rows, prefix, prunes.checked, signal), changed: [prefix] };
   });
 }
@@ -196,7 +230,8 @@ export function folderActions(prefix, hasKeys) {
   return links.length > 0 && el("nav", { class: "card-head tools", "aria-label": "This folder" }, links);
 }
 
-export async function folderPage(root, { prefix = "", action }, signal) {
+export async function folderPage(root, { prefix = "", key, action }, signal) {
+  if (key && action === "rename") return renameKeyPage(root, key, signal);
   const [title, page, about] = ACTIONS.get(action) ?? [];
   if (!page || (!prefix && action !== "import" && action !== "export")) {
     throw new Error("This link names no folder, or nothing to do with it");

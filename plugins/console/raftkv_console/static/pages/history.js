@@ -143,7 +143,7 @@ function keyForm() {
   );
 }
 
-async function folderHistory(root, { prefix = ownFolders()[0] ?? "", time, revision, after, before }, signal) {
+async function folderHistory(root, { prefix = ownFolders()[0] ?? "", time, revision, after, before, jobs }, signal) {
   const date = time === undefined || Number.isNaN(Date.parse(time)) ? undefined : new Date(time);
   if (time === undefined && revision === undefined) {
     const below = prefix
@@ -155,7 +155,7 @@ async function folderHistory(root, { prefix = ownFolders()[0] ?? "", time, revis
       heading("History", { below: [below, ", newest first."] }),
       el("details", { class: "card", open: !mayRead }, summary, folderForm(prefix), keyForm()),
     );
-    if (mayRead || prefix) root.append(...(await latestChanges(prefix, before, signal)));
+    if (mayRead || prefix) root.append(...(await latestChanges(prefix, { before, jobs }, signal)));
     return;
   }
   const actions = link(href("history", { prefix }), "Latest changes", "button");

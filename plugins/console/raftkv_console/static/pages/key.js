@@ -57,6 +57,7 @@ export async function keyPage(root, { key = "" }, signal) {
   const actions = [
     version !== MISSING && link(href("history", { key }), "History", "button"),
     mayWrite(key) && [
+      exists && link(href("folder", { key, action: "rename" }), "Rename", "button"),
       exists && button("Delete", remove, "danger"),
       link(href("edit", { key }), exists ? "Edit" : "Create", "button primary"),
     ],

@@ -3,6 +3,7 @@
 import { readLatest, readRevision, readVersion } from "../lib/changes.js";
 import { el, fill } from "../lib/dom.js";
 import { count } from "../lib/format.js";
+import { isRoutine } from "../lib/jobs.js";
 import { lazily } from "../lib/lazy.js";
 import { go, href } from "../lib/routes.js";
 import { mayWrite, rules } from "../lib/session.js";
@@ -57,17 +58,21 @@ function revisionCard([revision, writes], prefix, whenSeen, signal) {
   return el("li", { class: tone }, card(null, null, head, outcome, writeRows(writes, SHOWN_KEYS_MAX)));
 }
 
-export async function latestChanges(prefix, before, signal) {
-  const { revisions, more } = await readLatest(
+export async function latestChanges(prefix, { before, jobs }, signal) {
+  const { revisions, older, hidden } = await readLatest(
     prefix,
-    { before: Number(before) || undefined, limit: PAGE_REVISIONS },
+    { before: Number(before) || undefined, limit: PAGE_REVISIONS, hides: (write) => !jobs && isRoutine(write) },
     signal,
   );
-  if (!revisions.length) {
+  if (!revisions.length && !hidden) {
     return [card(null, null, empty("history", "No changes", "The kept history has no change of these keys."))];
   }
   const whenSeen = lazily(signal);
   const cards = revisions.map((each) => revisionCard(each, prefix, whenSeen, signal));
-  const older = more && link(href("history", { prefix, before: revisions.at(-1)[0] }), "Older changes", "button");
-  return [el("ol", { class: "timeline" }, cards), el("p", {}, older)];
+  const withJobs = link(href("history", { prefix, before, jobs: true }), "Show them");
+  return [
+    el("div", {}, hidden > 0 && el("p", {}, muted("The records of scheduled jobs are left out. "), withJobs)),
+    el("ol", { class: "timeline" }, cards),
+    el("p", {}, older && link(href("history", { prefix, before: older, jobs }), "Older changes", "button")),
+  ];
 }

@@ -4,6 +4,7 @@ import { shown } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
 import { count, number } from "../lib/format.js";
 import { fitsOneTransaction, planUndo, Writer } from "../lib/plans.js";
+import { looksSecret } from "../lib/secrets.js";
 import { difference } from "./difference.js";
 import { badge, button, confirm, failure, muted, toast } from "./widgets.js";
 
@@ -30,7 +31,8 @@ export function writeRow(write, ...more) {
 export function writeRows(writes, limit = SHOWN_MAX) {
   const hidden = writes.length - limit;
   const rows = writes.slice(0, limit).map((write) => writeRow(write));
-  if (writes.length === 1) rows[0].open = true;
+  const isSecret = ({ key, seen, wanted }) => looksSecret(key, seen.value) || looksSecret(key, wanted.value);
+  if (writes.length === 1) rows[0].open = !isSecret(writes[0]);
   return [rows, hidden > 0 && el("div", { class: "card-foot" }, muted(`And ${count(hidden, "more key")}.`))];
 }
 

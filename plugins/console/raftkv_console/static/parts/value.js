@@ -3,6 +3,8 @@
 import { field, visible } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
 import { size } from "../lib/format.js";
+import { describeJob } from "../lib/jobs.js";
+import { looksSecret } from "../lib/secrets.js";
 import { hexLines, isDocument, jsonTokens, printable, readable } from "../lib/text.js";
 import { button, marked, muted } from "./widgets.js";
 
@@ -75,13 +77,19 @@ export function valueView(bytes) {
 
 /** One line of a row's value: its beginning, or the place that has the text `wanted`. */
 export function excerpt(row, wanted = "") {
-  if (row.value === undefined) return muted(`${size(field(row, "value").length)}, not text`);
+  if (row.value === undefined) {
+    const value = field(row, "value");
+    return muted(describeJob(value) ?? `${size(value.length)}, not text`);
+  }
   if (!row.value) return muted("empty");
   const at = wanted ? row.value.toLowerCase().indexOf(wanted.toLowerCase()) : 0;
   const start = at > 2 * EXCERPT_LEAD ? at - EXCERPT_LEAD : 0;
   const part = visible(row.value.slice(start, start + EXCERPT_CHARACTERS).replace(/\s+/g, " "));
   const isCut = row.value.length > start + EXCERPT_CHARACTERS;
-  return el("span", { class: "key preview" }, start > 0 && "…", marked(part, wanted), isCut && "…");
+  const line = el("span", { class: "key preview" }, start > 0 && "…", marked(part, wanted), isCut && "…");
+  if (!looksSecret(field(row, "key"), row.value) && !looksSecret("", part)) return line;
+  const mask = button("••••••", () => mask.replaceWith(line), "quiet", "Show the value");
+  return mask;
 }
 
 /** Saves an array of bytes or a Blob as a file. It has no type, so the browser never opens it as a page of this origin. */

@@ -1,0 +1,18 @@
+// Recognises the records of the Python client's schedulers, as its `contrib/job_records.py` does.
+
+import { moment } from "./format.js";
+
+const PICKLED_JOB = /^(inf|\d{1,12}\.\d+)\n\x80/;
+
+/** A line about APScheduler's record; null for any other value. */
+export function describeJob(value) {
+  const [, next] = value.match(PICKLED_JOB) ?? [];
+  if (next === undefined) return null;
+  return next === "inf" ? "a job, paused" : `a job, next run ${moment(new Date(1000 * next))}`;
+}
+
+/** Whether a write is a scheduler's routine. A job that runs once is deleted by its run. */
+export function isRoutine({ seen, wanted }) {
+  if (wanted.value === null) return PICKLED_JOB.test(seen.value) && seen.value.includes("DateTrigger");
+  return PICKLED_JOB.test(wanted.value) || /^\{"last_run_at": ?"[^"]*", ?"total_run_count"/.test(wanted.value);
+}
