@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
-from typing import Generic, TypeVar
+from typing import Generic, TypeVar, cast
 
 __all__ = ["Draft", "Snapshot"]
 
@@ -43,11 +43,12 @@ class Snapshot(Mapping[str, V]):
 class Draft(Generic[V]):
     """A copy of a snapshot that takes changes. Readers see none of them before `finish`."""
 
-    def __init__(self, base: Snapshot[V], decode: Callable[[bytes], V]) -> None:
+    def __init__(self, base: Snapshot[V], decode: Callable[[bytes], V], *, in_place: bool = False) -> None:
+        """`in_place` changes the values of `base` instead of copying them."""
         self._decode = decode
-        self._values = dict(base._values)
+        self._values = cast("dict[str, V]", base._values) if in_place else dict(base._values)
         self._errors = dict(base.errors)
-        self.stored = dict(base._stored)
+        self.stored = cast("dict[str, bytes]", base._stored) if in_place else dict(base._stored)
         self.changed: set[str] = set()
         """The names that got another value, or lost theirs."""
 

@@ -5,44 +5,46 @@
 APScheduler starts a job first and records that afterwards, so a takeover in between would repeat it. This store
 records each run just before the scheduler gets it, behind the leader's fencing token, and ignores the scheduler's own
 record.
-A key's value is the time of the job's next run, a newline, and the pickled job.
 """
 
 from __future__ import annotations
 
-import math
 import pickle
+import re
 import threading
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from copy import copy
 from datetime import datetime, timezone
+from functools import partial
+from inspect import ismethod
 from time import monotonic, time
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from weakref import WeakSet
 
 from apscheduler.events import EVENT_SCHEDULER_PAUSED
 from apscheduler.job import Job
 from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
-from apscheduler.schedulers.base import STATE_RUNNING
+from apscheduler.schedulers.base import STATE_RUNNING, STATE_STOPPED
 from apscheduler.triggers.calendarinterval import CalendarIntervalTrigger
+from apscheduler.triggers.date import DateTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
 from raftkv_client.client import Client
-from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
-from raftkv_client.errors import ClientError, InvalidRequest, PreconditionFailed
+from raftkv_client.contrib.job_records import read_summary
+from raftkv_client.contrib.job_runs import DueJob, Runs, encode, next_run_s
+from raftkv_client.contrib.leadership import POLL_INTERVAL_S, log
+from raftkv_client.errors import PreconditionFailed
 from raftkv_client.forks import call_after_fork
-from raftkv_client.transactions import compare, delete, put
 from raftkv_client.values import Entry, Seconds
-from raftkv_client.view import View
 
 __all__ = ["JobStore"]
 
-_SKIP_S: Final = 10.0
-"""How long the leader leaves a value alone that it has replaced, or cannot load."""
+_RANDOM_ID: Final = re.compile("[0-9a-f]{12}4[0-9a-f]{19}")
+"""What APScheduler gives a job without an id."""
 _TURN_S: Final = 0.2
-"""How long the leader starts jobs before others get the scheduler's lock, or its event loop."""
+"""How long the leader starts jobs before others get the scheduler's lock."""
 _STARTED: Final[WeakSet[JobStore]] = WeakSet()
 
 
@@ -50,24 +52,11 @@ def _after_fork() -> None:
     """Leave the jobs to the parent. Its scheduler's thread, which the child lacks, may have held the lock."""
     for store in list(_STARTED):
         store._scheduler._jobstores_lock = store._scheduler._create_lock()
-        store._step_down()
+        store._runs.step_down()
+        store._ready.clear()
 
 
 call_after_fork(_after_fork)
-
-
-class _Stored(NamedTuple):
-    next_run_s: float
-    value: bytes
-
-
-class _DueJob(Job):  # type: ignore[misc]  # APScheduler has no types
-    """A job whose due runs are recorded. With jitter, its trigger would give other times when asked again."""
-
-    run_times: list[datetime]
-
-    def _get_run_times(self, _now: datetime) -> list[datetime]:
-        return self.run_times
 
 
 class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
@@ -80,14 +69,17 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
     def __init__(self, prefix: str, client: Client | None = None, *, ttl: Seconds = 10.0) -> None:
         self._prefix = prefix
         self._client = client or Client()
-        self._leadership = Leadership(self._client, prefix, ttl)
-        self._view: View[_Stored] | None = None
-        """The leader's copy of the jobs, whose changes wake the scheduler."""
-        self._skipped: dict[str, tuple[_Stored, float]] = {}
+        self._runs = Runs(self._client, prefix, ttl, self._load_due, self._wake)
         self._recorded: Job | None = None
         """The job that the scheduler is starting."""
-        self._scout: threading.Thread | None = None
-        self._is_vacant = False
+        self._thread: threading.Thread | None = None
+        """Uses `_runs` for a scheduler on an event loop."""
+        self._woken = threading.Event()
+        self._ready: deque[DueJob] = deque()
+        """The run that the thread has recorded. Whoever pops it must start it or give it back."""
+        self._declared: Counter[str] = Counter()
+        self._warned: set[str] = set()
+        self._is_next_run_given = False
         self._looked_up: tuple[Job, datetime | None] | None = None
         self._conflicting: Job | None = None
 
@@ -95,6 +87,9 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         return f"JobStore({self._prefix!r}, {self._client!r})"
 
     def start(self, scheduler: Any, alias: str) -> None:
+        if scheduler is not self._scheduler:
+            scheduler._real_add_job = partial(self._on_add, scheduler._real_add_job)
+        self._declared.clear()
         super().start(scheduler, alias)
         scheduler.add_listener(self._step_down, EVENT_SCHEDULER_PAUSED)
         _STARTED.add(self)
@@ -105,103 +100,122 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         self._step_down()
 
     def _step_down(self, _event: object = None) -> None:
+        if self._thread is not None:
+            self._woken.set()
+            return
         with self._scheduler._jobstores_lock:  # a pause comes from any thread
-            self._leadership.resign()
-            view, self._view = self._view, None
-        if view is not None:
-            view.close()
+            self._runs.step_down()
 
     # ---------------------------------------------------------------- what the scheduler's loop calls
 
     def get_due_jobs(self, now: datetime) -> Iterator[Job]:
-        """Yield the jobs that are due; none unless this process leads. A run is recorded only when the scheduler has
-        started the one before, so whatever ends the turn loses one at most."""
+        """Yield the due jobs that this process is to start."""
+        if not self._is_running():
+            self._step_down()
+            return
+        until = monotonic() + _TURN_S
+        is_on_loop = isinstance(self._scheduler, AsyncIOScheduler)
         try:
-            if not (self._is_running() and self._may_lead() and self._leadership.poll()):
-                self._step_down()
-            elif self._view is None:
-                self._view = self._client.view(self._prefix, decode=_decode)
-                self._view.on_change(lambda _names: self._scheduler.wakeup())
-            due = [item for item in self._waiting().items() if item[1].next_run_s <= now.timestamp()]
-            until = monotonic() + _TURN_S
-            for name, stored in sorted(due, key=lambda item: item[1].next_run_s):
-                self._recorded = self._record_run(name, stored, now)
-                if self._recorded is not None:
-                    yield self._recorded
+            for job in self._take_from_thread() if is_on_loop else self._runs.take_due(now):
+                self._recorded = job
+                yield job
                 if monotonic() > until or not self._is_running():
                     break
-        except ClientError as error:
-            log.warning("no jobs of %r start for now: %s", self._prefix, error)
-            self._step_down()
         finally:
             self._recorded = None
 
+    def get_next_run_time(self) -> datetime:
+        """Return when the scheduler must ask again."""
+        time_s = time() + POLL_INTERVAL_S if self._thread else self._runs.next_turn_s()
+        return datetime.fromtimestamp(time_s, timezone.utc)
+
     def _is_running(self) -> bool:
         """Whether a job can start. At exit, Python waits for running jobs, but executors take no new ones."""
-        return self._scheduler.state == STATE_RUNNING and not getattr(threading, "_SHUTTING_DOWN", False)
+        loop = getattr(self._scheduler, "_eventloop", None)
+        has_ended = getattr(threading, "_SHUTTING_DOWN", False) or (loop and loop.is_closed())
+        return self in _STARTED and self._scheduler.state == STATE_RUNNING and not has_ended
 
-    def _may_lead(self) -> bool:
-        """Whether to try now. An event loop must not wait for a store that is down, so there a thread asks first."""
-        term = self._leadership.term
-        if not isinstance(self._scheduler, AsyncIOScheduler) or (term is not None and not term.lost):
-            return True
-        is_vacant, self._is_vacant = self._is_vacant, False
-        if not (is_vacant or (self._scout and self._scout.is_alive())):
-            self._scout = threading.Thread(target=self._look_for_vacancy, daemon=True)
-            self._scout.start()
-        return is_vacant
+    def _wake(self) -> None:
+        if self._thread is None:
+            self._scheduler.wakeup()
+        else:
+            self._woken.set()
 
-    def _look_for_vacancy(self) -> None:
+    def _load_due(self, entry: Entry) -> Job | None:
+        job = self._load(entry.key, entry.value, DueJob)
+        if job is not None and job.executor not in self._scheduler._executors:
+            log.error("this process lacks the executor %r, and leaves the job %r to others", job.executor, entry.key)
+            return None
+        return job
+
+    # ---------------------------------------------------------------- beside an event loop, which must not wait
+
+    def _take_from_thread(self) -> list[DueJob]:
+        if self._thread is None or not self._thread.is_alive():
+            self._thread = threading.Thread(target=self._work, name=f"jobs of {self._prefix!r}", daemon=False)
+            self._thread.start()
+        return self._pop_ready()
+
+    def _pop_ready(self) -> list[DueJob]:
         try:
-            if self._leadership.is_vacant():
-                self._is_vacant = True
-                with suppress(AttributeError, RuntimeError):  # the scheduler or its loop has ended
-                    self._scheduler.wakeup()
-        except ClientError as error:
-            log.warning("no jobs of %r start for now: %s", self._prefix, error)
+            job = self._ready.pop()
+        except IndexError:
+            return []
+        self._woken.set()
+        return [job]
 
-    def get_next_run_time(self) -> datetime:
-        """Return when the scheduler must ask again: at the next run, and often enough to take over."""
-        times = (stored.next_run_s for stored in self._waiting().values())
-        return datetime.fromtimestamp(min([time() + POLL_INTERVAL_S, *times]), timezone.utc)
-
-    def _waiting(self) -> dict[str, _Stored]:
-        view, now_s = self._view, time()
-        jobs = {} if view is None else dict(view.snapshot())
-        self._skipped = {
-            name: (stored, until_s)
-            for name, (stored, until_s) in self._skipped.items()
-            if jobs.get(name) is stored and now_s < until_s
-        }
-        return {name: stored for name, stored in jobs.items() if name not in self._skipped}
-
-    def _record_run(self, name: str, stored: _Stored, now: datetime) -> Job | None:
-        """Return the job if its due runs are recorded. Raises RequestError if the store takes no record now."""
-        key = self._prefix + name
-        self._skipped[name] = stored, time() + _SKIP_S
-        job = self._load(key, stored.value, _DueJob)
-        if job is None:
-            return None
+    def _work(self) -> None:
         try:
-            following, job.run_times = copy(job), []
-            while _next_run_s(following) <= now.timestamp():
-                job.run_times.append(following.next_run_time)
-                following.next_run_time = job.trigger.get_next_fire_time(following.next_run_time, now)
-            change = put(key, _encode(following)) if following.next_run_time else delete(key)
-        except Exception:  # noqa: BLE001 - a trigger may raise anything, and the other jobs must start
-            log.exception("the next run of the job %r is unknown, so it does not start", key)
-            return None
-        entry = self._client.get(key)  # for its revision: a large value does not fit into a transaction twice
-        if entry is None or entry.value != stored.value:
-            return None
-        try:
-            is_recorded = self._leadership.write([change], [compare(key, "mod_revision", "=", entry.revision)])
-        except InvalidRequest as error:
-            log.error("the store refuses the record of the job %r, so it does not start: %s", key, error)
-            return None
-        return job if is_recorded else None
+            while self._is_running():
+                for job in self._runs.take_due(datetime.now(self._scheduler.timezone)):
+                    self._hand_over(job)
+                    if not self._is_running():
+                        return
+                self._wait(self._runs.next_turn_s() - time())
+        finally:
+            self._runs.step_down()
+
+    def _hand_over(self, job: DueJob) -> None:
+        self._ready.append(job)
+        with suppress(AttributeError, RuntimeError):  # the scheduler or its loop has ended
+            self._scheduler.wakeup()
+        while self._ready and self._is_running():
+            self._wait(POLL_INTERVAL_S)
+        if self._pop_ready():
+            self._runs.give_back(job)
+
+    def _wait(self, seconds: float) -> None:
+        self._woken.wait(seconds)
+        self._woken.clear()
 
     # ---------------------------------------------------------------- what any process calls
+
+    def _on_add(self, add: Callable[[Job, str, bool], None], job: Job, alias: str, replaces: bool) -> None:
+        """See a new job before the scheduler fills in its defaults."""
+        if self._scheduler._jobstores.get(alias) is self:
+            self._is_next_run_given = hasattr(job, "next_run_time")
+            if job.func_ref and _RANDOM_ID.fullmatch(job.id):
+                self._identify(job, replaces=replaces)
+        add(job, alias, replaces)
+
+    def _identify(self, job: Job, *, replaces: bool) -> None:
+        """Name a job of `@scheduled_job` after its function. Others may be meant to be many, so only warn."""
+        function, is_at_start = job.func_ref, self._scheduler.state == STATE_STOPPED
+        if is_at_start and replaces and not (job.args or job.kwargs or ismethod(job.func)):
+            self._declared[function] += 1
+            job.id = f"{function}#{self._declared[function]}".removesuffix("#1")
+            if self._client.get(self._prefix + job.id) is None:
+                ids = [each.id for each in self.get_all_jobs() if each.func_ref == function]
+                if copies := [self._prefix + each for each in ids if _RANDOM_ID.fullmatch(each)]:
+                    log.warning("%s also runs as %s; delete those keys if earlier starts left them", function, copies)
+        elif (is_at_start or not isinstance(job.trigger, DateTrigger)) and function not in self._warned:
+            self._warned.add(function)
+            log.warning(
+                "a job of %s has a random id, so each worker and each start that adds it stores one more copy. To "
+                "run it once, give it a fixed `id` and `replace_existing=True`; `raftkv jobs %s` lists the copies",
+                function,
+                self._prefix,
+            )
 
     def lookup_job(self, job_id: str) -> Job | None:
         entry = self._client.get(self._prefix + job_id)
@@ -210,12 +224,12 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         return job
 
     def get_all_jobs(self) -> list[Job]:
-        jobs = filter(None, (self._load(entry.key, entry.value) for entry in self._client.range(self._prefix)))
-        return sorted(jobs, key=_next_run_s)
+        entries = (each for each in self._client.range(self._prefix) if each.key != self._prefix)
+        return sorted(filter(None, (self._load(each.key, each.value) for each in entries)), key=next_run_s)
 
     def add_job(self, job: Job) -> None:
         try:
-            self._client.put(self._prefix + job.id, _encode(job), if_revision=0)
+            self._client.put(self._prefix + job.id, encode(job), if_revision=0)
         except PreconditionFailed:
             self._conflicting = job
             raise ConflictingIdError(job.id) from None
@@ -229,8 +243,10 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
                 raise JobLookupError(job.id)
             if entry is not None:
                 self._keep_next_run(job, entry)
+            summary = read_summary(entry.value) if entry else None
+            value = encode(job, summary.last_run if summary else None)
             try:
-                self._client.put(self._prefix + job.id, _encode(job), if_revision=entry.revision if entry else 0)
+                self._client.put(self._prefix + job.id, value, if_revision=entry.revision if entry else 0)
             except PreconditionFailed:
                 continue
             self._conflicting = self._looked_up = None
@@ -244,7 +260,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
             return
         is_replacing = job is self._conflicting
         if is_replacing:
-            if _rule(job.trigger) == _rule(stored.trigger):
+            if not self._is_next_run_given and _rule(job.trigger) == _rule(stored.trigger):
                 job.next_run_time = stored.next_run_time
         elif self._looked_up and self._looked_up[0] is job and self._looked_up[1] == job.next_run_time:
             job.next_run_time = stored.next_run_time
@@ -269,18 +285,6 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
             return None
         job._scheduler, job._jobstore_alias = self._scheduler, self._alias
         return job
-
-
-def _next_run_s(job: Job) -> float:
-    return float(job.next_run_time.timestamp()) if job.next_run_time else math.inf
-
-
-def _encode(job: Job) -> bytes:
-    return f"{_next_run_s(job)}\n".encode() + pickle.dumps(job.__getstate__(), 5)
-
-
-def _decode(value: bytes) -> _Stored:
-    return _Stored(float(value.partition(b"\n")[0]), value)
 
 
 def _rule(trigger: Any) -> object:

@@ -6,21 +6,27 @@ continues from the recorded times, and a former leader can send nothing that its
 
 from __future__ import annotations
 
-from datetime import datetime
-from typing import Any
+from datetime import datetime, timezone
+from time import monotonic
+from typing import Any, Final
 
 from celery import beat
 
 from raftkv_client.client import Client, Lock
+from raftkv_client.contrib.job_records import read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
 from raftkv_client.errors import ClientError
-from raftkv_client.transactions import put
+from raftkv_client.transactions import Operation, delete, put
+from raftkv_client.values import Entry
 
 __all__ = ["Scheduler"]
 
+_BROKER_TRUSTED_S: Final = 0.5
+"""Tasks that are due together share one check of the broker."""
 
-class _NotLeading(ClientError):
-    """The store refused a record, because another process may lead by now."""
+
+class _CannotLead(ClientError):
+    """The broker is out of reach, or the store refused a record because another process may lead by now."""
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
@@ -38,6 +44,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._loaded_in: Lock | None = None
         """The term in which the entries got their last runs from the store."""
         self._is_ticking = False
+        self._broker_trusted_until = 0.0
+        if app.main in (None, "", "__main__") and not (app.conf.get("raftkv_prefix") or options.get("lazy")):
+            log.warning(
+                "this Celery app has no name, so it shares %r with every other such app, and only one of them sends "
+                "tasks. Name it, as in Celery('shop'), or set `raftkv_prefix`; stop all its beats for that deploy",
+                self._prefix,
+            )
         super().__init__(app, *arguments, **options)
 
     @property
@@ -48,7 +61,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         """Send one task that is due, if this process leads. Returns the seconds until the next call."""
         self._is_ticking = True
         try:
-            term = self._leadership.poll()
+            term = self._leadership.poll(self._check_broker)
             if term is None:
                 return POLL_INTERVAL_S
             if term is not self._loaded_in:
@@ -58,7 +71,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         except ClientError as error:
             log.warning("beat sends nothing for now: %s", error)
             self._loaded_in = None
-            if isinstance(error, _NotLeading):
+            if isinstance(error, _CannotLead):
                 self._leadership.resign()
             return POLL_INTERVAL_S
         finally:
@@ -66,11 +79,20 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
     def reserve(self, entry: Any) -> Any:
         """Record a run. Celery sends the task only if this returns."""
+        self._check_broker()
         _ = self.producer  # connects to the broker first, so that no run is recorded while it was never reached
         following = next(entry)
         self._record(following)
         self.schedule[entry.name] = following
         return following
+
+    def apply_async(self, entry: Any, *arguments: Any, **options: Any) -> Any:
+        try:
+            return super().apply_async(entry, *arguments, **options)
+        except beat.SchedulingError:
+            log.error("the run of %r may or may not have been sent, and is not repeated", entry.name)
+            self._broker_trusted_until = 0.0
+            raise
 
     def close(self) -> None:
         """Let another host take over."""
@@ -78,25 +100,81 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             self._leadership.resign()
         super().close()
 
+    def _check_broker(self) -> None:
+        """Raise _CannotLead unless the broker, or one of its alternatives, takes a new connection."""
+        if monotonic() < self._broker_trusted_until:
+            return
+        with self.app.connection_for_write() as connection:
+            if connection.transport.driver_type == "redis":  # it would wait for ever by default
+                limits = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), connection.connect_timeout)
+                connection.transport_options = {**limits, **connection.transport_options}
+            try:
+                connection.ensure_connection(max_retries=2 * len(connection.alt), interval_start=0, interval_step=0)
+            except Exception as error:  # each transport has errors of its own
+                raise _CannotLead(f"its broker is out of reach, so another host may lead: {error}") from error
+        self._broker_trusted_until = monotonic() + _BROKER_TRUSTED_S
+
     def _load(self) -> None:
         """Read the last runs. A new entry gets a record at once, or each takeover would begin its interval anew."""
         stored = {each.key.removeprefix(self._prefix): each for each in self._client.range(self._prefix)}
         for name, entry in self.schedule.items():
-            if name in stored:
-                try:
-                    record = stored[name].json()
-                    last, count = datetime.fromisoformat(record["last_run_at"]), int(record["total_run_count"])
-                except (KeyError, TypeError, ValueError) as error:
-                    log.error("%s%s is no record of a run (%r); it begins anew", self._prefix, name, error)
-                    entry.last_run_at = entry.default_now()
-                else:
-                    zone = entry.default_now().tzinfo  # a crontab reads the hour in it; `nowfun` may choose another
-                    entry.last_run_at, entry.total_run_count = last.astimezone(zone) if zone else last, count
-                    continue
-            self._record(entry)
+            if name not in stored or not self._restore(entry, stored[name]):
+                self._record(entry)
+        for name, each in stored.items():
+            if name not in self.schedule and _is_record_of(name, each):
+                self._write(delete(each.key))
         self._heap = None  # Celery sorts the entries again
 
+    def _restore(self, entry: Any, stored: Entry) -> bool:
+        """Give an entry its last run. Returns whether the record is up to date."""
+        now = entry.default_now()  # a crontab reads the hour in its zone; `nowfun` may choose another than the app's
+        entry.last_run_at, entry.total_run_count = now, 0
+        try:
+            record = stored.json()
+            last, count = datetime.fromisoformat(record["last_run_at"]), int(record["total_run_count"])
+        except (KeyError, TypeError, ValueError) as error:
+            log.error("%s is no record of a run (%r); it begins anew", stored.key, error)
+            return False
+        local = last.astimezone(now.tzinfo) if now.tzinfo else last
+        # A record of 0.1.4 shows its zone only by the offset.
+        is_same_zone = record["zone"] == self._zone() if "zone" in record else local.utcoffset() == last.utcoffset()
+        if not is_same_zone:
+            log.warning("the time zone has changed, so %s begins anew", stored.key)
+            return False
+        entry.last_run_at, entry.total_run_count = local, count
+        return bool(record.get("schedule") == repr(entry.schedule))
+
+    def _zone(self) -> list[object]:
+        return [str(self.app.conf.timezone or "UTC"), bool(self.app.conf.enable_utc)]
+
     def _record(self, entry: Any) -> None:
-        record = {"last_run_at": entry.last_run_at.isoformat(), "total_run_count": entry.total_run_count}
-        if not self._leadership.write([put(self._prefix + entry.name, json=record)]):
-            raise _NotLeading("another host may lead by now")
+        record = {
+            "last_run_at": entry.last_run_at.isoformat(),
+            "total_run_count": entry.total_run_count,
+            "next_run_at": _next_run(entry),
+            "name": entry.name,
+            "schedule": repr(entry.schedule),
+            "zone": self._zone(),
+        }
+        self._write(put(self._prefix + entry.name, json=record))
+
+    def _write(self, change: Operation) -> None:
+        if not self._leadership.write([change]):
+            raise _CannotLead("another host may lead by now")
+
+
+def _is_record_of(name: str, stored: Entry) -> bool:
+    """The prefix may also have other keys, and the folder of another app."""
+    summary = read_summary(stored.value)
+    if summary is None or summary.scheduler != "celery":
+        return False
+    return "/" not in name or stored.json().get("name") == name
+
+
+def _next_run(entry: Any) -> str | None:
+    try:
+        remaining = entry.schedule.remaining_estimate(entry.last_run_at)
+        return str((entry.default_now().astimezone(timezone.utc) + remaining).isoformat())
+    except Exception as error:  # noqa: BLE001 - a project's own schedule need not know, and this is only shown
+        log.debug("the next run of %r is unknown: %r", entry.name, error)
+        return None

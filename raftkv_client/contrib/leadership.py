@@ -8,13 +8,13 @@ from __future__ import annotations
 import atexit
 import logging
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from socket import gethostname
 from typing import Final
 
 from raftkv_client.client import Client, Lock
 from raftkv_client.errors import ClientError
-from raftkv_client.transactions import Compare, Operation
+from raftkv_client.transactions import Operation
 from raftkv_client.values import Seconds
 
 __all__ = ["POLL_INTERVAL_S", "Leadership", "log"]
@@ -34,15 +34,20 @@ class Leadership:
         self._client = client
         self._name = prefix.removesuffix("/")
         self._ttl = ttl
+        self._leader: str | None = None
         self.term: Lock | None = None
         """The leadership that `poll` last found. Each term is a new object."""
 
-    def poll(self) -> Lock | None:
-        """Return the leadership if this process has it or wins it now. Raises RequestError."""
+    def poll(self, check: Callable[[], None] = lambda: None) -> Lock | None:
+        """Return the leadership if this process has it or wins it now. Raises RequestError.
+
+        check: raises if this process is not fit to lead; called before each try to win.
+        """
         if self.term is not None and self.term.lost:
             log.warning("lost the election %r", self._name)
             self.resign()
-        if self.term is None and self.is_vacant():
+        if self.term is None and self._is_vacant():
+            check()
             term = self._client.elect(self._name, f"{gethostname()}:{os.getpid()}", ttl=self._ttl)
             if term.acquire(blocking=False):
                 self.term = term
@@ -50,14 +55,16 @@ class Leadership:
                 log.info("won the election %r", self._name)
         return self.term
 
-    def is_vacant(self) -> bool:
-        """Ask the store whether nobody leads. Raises RequestError."""
-        return self._client.leader(self._name) is None
+    def _is_vacant(self) -> bool:
+        known, self._leader = self._leader, self._client.leader(self._name)
+        if self._leader not in (None, known):
+            log.info("standing by: %r leads the election %r", self._leader, self._name)
+        return self._leader is None
 
-    def write(self, changes: Iterable[Operation], when: Iterable[Compare] = ()) -> bool:
-        """Apply the changes if this process still leads and the conditions hold. Returns whether it did."""
+    def write(self, changes: Iterable[Operation]) -> bool:
+        """Apply the changes if this process still leads. Returns whether it did."""
         term = self.term
-        return term is not None and not term.lost and self._client.txn([term.fence, *when], changes).succeeded
+        return term is not None and not term.lost and self._client.txn([term.fence], changes).succeeded
 
     def resign(self) -> None:
         """Let another candidate take over at once. If the store is out of reach, that takes the time to live."""

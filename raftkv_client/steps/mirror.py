@@ -76,6 +76,8 @@ class Follower(Generic[V]):
         self.state = State(Snapshot(0, {}, {}, {}), "", -math.inf, frozenset())
         self.error: RequestError | None = None
         """Why the store was lost; None again once the copy has caught up."""
+        self.changes_in_place = False
+        """Saves a copy of all keys at each change, but alters earlier snapshots. For a reader of single keys."""
         self._must_list = False
         self._check_at = 0.0
         self._checks: deque[tuple[int, float]] = deque(maxlen=100)
@@ -160,7 +162,7 @@ class Follower(Generic[V]):
         if not page.changes:
             self.state = State(snapshot._at(page.revision), epoch or page.epoch, fresh_at, frozenset())
             return
-        draft = Draft(snapshot, self._decode)
+        draft = Draft(snapshot, self._decode, in_place=self.changes_in_place)
         for change in page.changes:  # a page ends with a whole revision
             if change.type == "put":
                 draft.put(self._name(change.key), change.value)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import pickle
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -21,6 +23,7 @@ from apscheduler.triggers.cron import CronTrigger
 from raftkv_client import Client
 from raftkv_client.contrib.apscheduler import JobStore
 from raftkv_testing.deployment import DEADLINE_S, wait_for
+from tests.support.commands import said_here
 
 pytestmark = pytest.mark.http
 
@@ -39,8 +42,8 @@ class ByHand(BaseScheduler):
         super().shutdown(wait)
 
     def turn(self) -> None:
-        if (view := self._lookup_jobstore("default")._view) is not None:
-            view.wait_for(max([0, *(each.revision for each in self.db.range("jobs/"))]))
+        if (timetable := self._lookup_jobstore("default")._runs._timetable) is not None:
+            timetable.view.wait_for(max([0, *(each.revision for each in self.db.range("jobs/"))]))
         self._process_jobs()
 
 
@@ -98,7 +101,7 @@ def test_a_job_of_another_process_wakes_the_leader(
     start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would otherwise sleep for an hour here."""
-    monkeypatch.setattr("raftkv_client.contrib.apscheduler.POLL_INTERVAL_S", 3_600)
+    monkeypatch.setattr("raftkv_client.contrib.job_runs.POLL_INTERVAL_S", 3_600)
     leader = start(BackgroundScheduler)
     leader.add_job(JOB, id="first")
     assert runs.get(timeout=DEADLINE_S) == (leader, "first")
@@ -164,7 +167,7 @@ def test_a_job_that_cannot_be_loaded_stays(
     wait_for(lambda: scheduler._process_jobs() > 0, "a pause")
     assert ([*runs.queue], [each.key for each in db.range("jobs/")]) == (
         [(scheduler, "job")],
-        ["jobs/broken", "jobs/foreign"],
+        ["jobs/", "jobs/broken", "jobs/foreign"],
     )
     assert "cannot load the job 'jobs/broken'" in caplog.text
 
@@ -253,3 +256,73 @@ def test_an_event_loop_does_not_wait_for_the_election(
 
     monkeypatch.setattr(db, "leader", ask)
     asyncio.run(serve())
+
+
+def test_an_event_loop_does_not_wait_for_a_record(
+    start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If its scheduler stops meanwhile, the run is left to the next leader."""
+    is_asked, is_back, txn = threading.Event(), threading.Event(), db.txn
+
+    def slow(*arguments: Any) -> Any:
+        is_asked.set()
+        assert is_back.wait(DEADLINE_S)
+        return txn(*arguments)
+
+    async def serve() -> None:
+        scheduler = start(AsyncIOScheduler)
+        scheduler.add_job(JOB, id="job")
+        assert await asyncio.to_thread(is_asked.wait, DEADLINE_S)
+        scheduler.shutdown()
+        await asyncio.sleep(0)
+        is_back.set()
+
+    monkeypatch.setattr(db, "txn", slow)
+    asyncio.run(serve())
+    wait_for(lambda: db.leader("jobs") is None, "the resignation")
+    (successor := start()).turn()
+    assert [*runs.queue] == [(successor, "job")]
+
+
+def test_a_job_runs_where_it_can(start: Start, db: Client, runs: Queue[Any]) -> None:
+    """The leader has older code, without the job's executor. Its successor removes the offer."""
+    old, other, new, newer = start(), start(), start(), start()
+    for scheduler in (new, newer):
+        scheduler.add_executor("debug", "mail")
+    new.add_job(JOB, id="job", executor="mail")
+    for scheduler in (old, other, new, newer):
+        scheduler.turn()
+    assert [*runs.queue] == [(new, "job")]
+    old.shutdown()
+    new.turn()
+    assert [*db.range("jobs/")] == []
+
+
+def test_jobs_without_an_id_do_not_multiply_silently(db: Client, caplog: pytest.LogCaptureFixture) -> None:
+    """Those of the decorator are stored once. Others get a warning, unless they run once."""
+    for _worker in range(2):
+        scheduler = ByHand(jobstores={"default": JobStore("jobs/", db)})
+        for hour in (1, 2):
+            scheduler.scheduled_job("cron", hour=hour)(JOB)
+        scheduler.start()
+    assert sorted(job.id for job in scheduler.get_jobs()) == [JOB, f"{JOB}#2"]
+    scheduler.add_job(JOB)
+    assert "random id" not in caplog.text
+    scheduler.add_job(JOB, "interval", hours=1)
+    assert "time:time has a random id" in caplog.text
+
+
+def test_the_command_lists_jobs(start: Start, db: Client, served: Any) -> None:
+    """Also those of 0.1.4, which in turn can read today's."""
+    scheduler, due = start(), now()
+    scheduler.add_job(JOB, "interval", hours=1, id="a/b", next_run_time=due)
+    scheduler.turn()
+    scheduler.modify_job("a/b", name="new")
+    state = pickle.loads(db.get("jobs/a/b").value.partition(b"\n")[2])
+    db.put_many({"old/job": b"inf\n" + pickle.dumps(state, 5), "other": "1.0\ntext"})
+    url = f"--url=127.0.0.1:{served.port}"
+    new, old = json.loads(said_here("jobs", "--json", url).stdout)
+    assert (new["next_run"], new["leader"]) == ((due + HOUR).isoformat(), db.leader("jobs"))
+    assert due <= datetime.fromisoformat(new["last_run"]) <= now()
+    assert (old["paused"], old["leader"]) == (True, None)
+    assert "interval[1:00:00]" in said_here("jobs", "jobs/", url).stdout

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, timezone
 from typing import Any
+from unittest.mock import ANY, MagicMock
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -13,6 +14,7 @@ from celery.schedules import crontab
 
 from raftkv_client import Client, Unavailable
 from raftkv_client.contrib.celery import Scheduler
+from raftkv_client.contrib.job_records import read_summary
 
 pytestmark = pytest.mark.http
 
@@ -65,7 +67,14 @@ def test_a_takeover_neither_postpones_nor_repeats_a_run(hosts: Hosts, schedule: 
     second.close()
     hosts.tick(62, third)
     assert hosts.sent == [second]
-    assert hosts.db.get(RECORD).json() == {"last_run_at": "2030-01-01T22:01:00+09:00", "total_run_count": 1}
+    assert hosts.db.get(RECORD).json() == {
+        "last_run_at": "2030-01-01T22:01:00+09:00",
+        "total_run_count": 1,
+        "next_run_at": ANY,
+        "name": "report",
+        "schedule": ANY,
+        "zone": ["Asia/Tokyo", True],
+    }
 
 
 def test_a_takeover_keeps_the_zone_of_an_entry(hosts: Hosts) -> None:
@@ -117,3 +126,53 @@ def test_a_damaged_record_begins_anew(hosts: Hosts, caplog: pytest.LogCaptureFix
     assert (hosts.sent, RECORD in caplog.text) == ([], True)
     hosts.tick(91, beat)
     assert hosts.sent == [beat]
+
+
+def test_a_leader_without_its_broker_hands_over(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The due run is not lost, and the standby has said whom it waited for."""
+
+    def unreachable() -> Any:
+        connection = MagicMock()
+        connection.__enter__.return_value.ensure_connection.side_effect = ConnectionRefusedError
+        return connection
+
+    caplog.set_level("INFO")
+    monkeypatch.setattr("raftkv_client.contrib.celery._BROKER_TRUSTED_S", 0)
+    first, second = hosts.start(), hosts.start()
+    hosts.tick(0, first, second)
+    assert caplog.text.count("standing by") == 1
+    first.app.connection_for_write = unreachable
+    hosts.tick(61, first, first, second)
+    assert hosts.sent == [second]
+
+
+def test_a_failed_send_is_not_repeated(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+    """It may have arrived, as the log says."""
+    beat = hosts.start()
+    beat.send_task = MagicMock(side_effect=ConnectionResetError)
+    for minutes in (0, 61, 62):
+        hosts.tick(minutes, beat)
+    assert (beat.send_task.call_count, "'report' may or may not" in caplog.text) == (1, True)
+
+
+def test_a_nameless_app_is_warned(db: Client, caplog: pytest.LogCaptureFixture) -> None:
+    """It would share its election with other projects."""
+    app = Celery(broker="memory://", set_as_current=False)
+    app.conf.raftkv_client = db
+    Scheduler(app).close()
+    assert "set `raftkv_prefix`" in caplog.text
+
+
+def test_records_of_the_last_release_are_continued(hosts: Hosts) -> None:
+    """That of a removed task goes, while other keys and another app's folder stay."""
+    for name in ("report", "removed", "eu/report"):
+        hosts.db.put(
+            f"celery-beat/shop/{name}", json={"last_run_at": "2030-01-01T20:30:00+09:00", "total_run_count": 4}
+        )
+    hosts.db.put("celery-beat/shop/note", "text")
+    hosts.tick(0, hosts.start())
+    assert [each.key.split("/", 2)[2] for each in hosts.db.range("celery-beat/")] == ["eu/report", "note", "report"]
+    job, half = read_summary(hosts.db.get(RECORD).value), timedelta(minutes=30)
+    assert (job.last_run, job.next_run) == (NOON - half, NOON + half)

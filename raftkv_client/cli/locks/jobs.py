@@ -1,0 +1,62 @@
+"""`raftkv jobs`: the jobs of Celery beat and APScheduler, from the plain parts of their records."""
+
+from __future__ import annotations
+
+import json
+import os
+from datetime import datetime
+from functools import cache
+from typing import Annotated
+
+import typer
+
+from raftkv_client.cli.asking import Connect, Json, client_command
+from raftkv_client.cli.printing import print_table, progress
+from raftkv_client.contrib.job_records import read_summary
+from raftkv_client.errors import Forbidden, InvalidRequest
+
+__all__ = ["jobs"]
+
+
+@client_command
+def jobs(
+    connect: Connect,
+    prefix: Annotated[str, typer.Argument(help="Only keys that begin with this.")] = "",
+    *,
+    as_json: Json = False,
+) -> None:
+    """List scheduled jobs, with their last and next run and their leader.
+
+    These are the jobs of Celery beat and APScheduler. It reads every value of
+    the prefix, so give one in a large store. Nothing is unpickled.
+    """
+
+    @cache
+    def leader_of(folder: str) -> str | None:
+        """An id may have slashes, so the election is that of the nearest folder which has one."""
+        if not folder:
+            return None
+        try:
+            leader = db.leader(folder)
+        except (Forbidden, InvalidRequest):  # no election that the caller may see
+            leader = None
+        return leader or leader_of(folder.rpartition("/")[0])
+
+    with connect() as db, progress("reading", is_shown=not as_json):
+        summaries = ((each.key, read_summary(each.value)) for each in db.range(os.fsencode(prefix)))
+        found = [(key, job, leader_of(key.rpartition("/")[0])) for key, job in summaries if job]
+    if as_json:
+        rows = [{"key": key, **job._asdict(), "leader": leader} for key, job, leader in found]
+        typer.echo(json.dumps(rows, indent=2, default=datetime.isoformat))
+    elif found:
+        cells = []
+        for key, job, leader in found:
+            due = "paused" if job.paused else _shown(job.next_run)
+            cells.append((key, _shown(job.last_run), due, leader or "-", str(job.schedule or "-")))
+        print_table(cells, ("job", "last run (UTC)", "next run (UTC)", "leader", "schedule"))
+    else:
+        typer.echo("no jobs of Celery beat or APScheduler")
+
+
+def _shown(time: datetime | None) -> str:
+    return f"{time:%Y-%m-%d %H:%M:%S}" if time else "-"

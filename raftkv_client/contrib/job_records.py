@@ -1,0 +1,53 @@
+"""Reads the plain parts of the schedulers' records, without their libraries and without unpickling.
+
+Celery beat's record is JSON. APScheduler's has three parts, with newlines between them: the time of the next run, the
+pickled job, and a summary in JSON. Release 0.1.4 writes no summary, and ignores it as pickle does all after its end.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from datetime import datetime, timezone
+from typing import Final, NamedTuple
+
+__all__ = ["Summary", "read_next_run_s", "read_summary"]
+
+_PICKLED_JOB: Final = re.compile(rb"(inf|-?\d+\.\d+)\n\x80\x05")
+
+
+class Summary(NamedTuple):
+    """What people see of a job. None stands for never, or not recorded."""
+
+    scheduler: str
+    schedule: str | None
+    last_run: datetime | None
+    next_run: datetime | None
+    paused: bool = False
+
+
+def read_next_run_s(value: bytes) -> float:
+    """Return the next run of APScheduler's record; infinity if it is paused. Raises ValueError."""
+    return float(value.partition(b"\n")[0])
+
+
+def read_summary(value: bytes) -> Summary | None:
+    """Return None if the value is no scheduler's record."""
+    try:
+        if _PICKLED_JOB.match(value):
+            record = json.loads(value.rpartition(b"\n")[2]) if value.endswith(b"}") else {}
+            next_s = read_next_run_s(value)
+            due = None if next_s == math.inf else datetime.fromtimestamp(next_s, timezone.utc)
+            return Summary("apscheduler", record.get("schedule"), _time(record.get("last_run_at")), due, not due)
+        if value.startswith(b'{"last_run_at"'):
+            record = json.loads(value)
+            last = _time(record["last_run_at"]) if record["total_run_count"] else None
+            return Summary("celery", record.get("schedule"), last, _time(record.get("next_run_at")))
+    except (KeyError, TypeError, ValueError, OverflowError, OSError):
+        return None
+    return None
+
+
+def _time(text: str | None) -> datetime | None:
+    return None if text is None else datetime.fromisoformat(text).astimezone(timezone.utc)

@@ -1,0 +1,179 @@
+"""Finds APScheduler's due jobs, and records each run before it starts. DESIGN.md has the reasons."""
+
+from __future__ import annotations
+
+import json
+import math
+import pickle
+from collections.abc import Callable, Iterator
+from copy import copy
+from datetime import datetime
+from time import time
+from typing import Any, Final
+
+from apscheduler.job import Job
+
+from raftkv_client.client import Client
+from raftkv_client.contrib.job_records import read_next_run_s
+from raftkv_client.contrib.job_timetable import Timetable
+from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
+from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown
+from raftkv_client.transactions import compare, delete, put
+from raftkv_client.values import Entry, Seconds
+
+__all__ = ["DueJob", "Runs", "encode", "next_run_s"]
+
+_SKIP_S: Final = 10.0
+"""How long a process leaves a job alone that it cannot run."""
+_OFFERS_MAX: Final = 1_000
+_NEVER: Final = b"inf\n"
+"""Begins the list of offers, so that a leader of any release takes it for a paused job."""
+
+
+class DueJob(Job):  # type: ignore[misc]  # APScheduler has no types
+    """A job whose due runs are recorded. With jitter, its trigger would give other times when asked again."""
+
+    run_times: list[datetime]
+    replaced: Entry
+    revision: int
+    """Of the record; 0 if that removed the key."""
+
+    def _get_run_times(self, _now: datetime) -> list[datetime]:
+        return self.run_times
+
+
+class Runs:
+    """One process's share of the runs. The leader takes all that it can run, and offers the rest to the others.
+
+    For one thread at a time. `load` returns None for a job that this process cannot run.
+    """
+
+    def __init__(
+        self, client: Client, prefix: str, ttl: Seconds, load: Callable[[Entry], Any], wake: Callable[[], None]
+    ) -> None:
+        self._client, self._prefix, self._load, self._wake = client, prefix, load, wake
+        self._leadership = Leadership(client, prefix, ttl)
+        self._timetable: Timetable | None = None
+        self._unfit: dict[str, float] = {}
+        """The due jobs that this process cannot run, each with the time of the next try."""
+        self._offered: list[str] | None = None
+        """None if the list in the store is a former leader's."""
+        self._has_more = False
+
+    def take_due(self, now: datetime) -> Iterator[DueJob]:
+        """Yield due jobs. Each is recorded only when it is asked for, so whatever ends the turn loses one at most."""
+        self._has_more = True
+        try:
+            last = self._leadership.term
+            if self._leadership.poll() is not last:
+                self._forget()
+            yield from self._lead(now) if self._leadership.term else self._take_offers(now)
+        except ClientError as error:
+            log.warning("no jobs of %r start for now: %s", self._prefix, error)
+            self.step_down()
+        self._has_more = False
+
+    def next_turn_s(self) -> float:
+        """Return when to ask again: at the next run, and often enough to take over."""
+        if self._has_more:
+            return time()
+        return min(time() + POLL_INTERVAL_S, self._timetable.first()[0] if self._timetable else math.inf)
+
+    def give_back(self, job: DueJob) -> None:
+        """Undo the record of a run that has not started, unless the job was changed since."""
+        try:
+            self._client.put(job.replaced.key, job.replaced.value, if_revision=job.revision)
+        except ClientError as error:
+            log.error("a run of the job %r may be lost, as its scheduler stopped: %s", job.replaced.key, error)
+
+    def step_down(self) -> None:
+        self._leadership.resign()
+        self._forget()
+        self._has_more = False
+
+    def _forget(self) -> None:
+        timetable, self._timetable, self._unfit = self._timetable, None, {}
+        if timetable is not None:
+            timetable.view.close()
+
+    def _lead(self, now: datetime) -> Iterator[DueJob]:
+        if self._timetable is None:
+            self._timetable = Timetable(self._client.view(self._prefix, decode=read_next_run_s), self._wake)
+            self._offered = None if "" in self._timetable.view else []
+        timetable, now_s = self._timetable, now.timestamp()
+        self._offer(timetable, now_s)  # here too, as a busy leader may never finish a turn
+        while (first := timetable.first())[0] <= now_s:
+            name = first[1]
+            job = self._record(name, now)
+            timetable.move(name, self._unfit.get(name, now_s + POLL_INTERVAL_S))
+            if job is not None:
+                yield job
+        self._offer(timetable, now_s)
+
+    def _offer(self, timetable: Timetable, now_s: float) -> None:
+        """List the jobs that are left to others, in the key that is the prefix itself. No job has an empty id."""
+        due = {name: at for name in self._unfit if (at := timetable.view.get(name, math.inf)) <= now_s}
+        self._unfit = {name: self._unfit[name] for name in due}
+        names = sorted(due, key=lambda name: (due[name], name))[-_OFFERS_MAX:]
+        if names != self._offered:
+            listing = put(self._prefix, _NEVER + json.dumps(names).encode())
+            try:
+                self._leadership.write([listing if names else delete(self._prefix)])
+                self._offered = names
+            except ClientError as error:
+                log.error("jobs of %r cannot be offered to other processes: %s", self._prefix, error)
+
+    def _take_offers(self, now: datetime) -> Iterator[DueJob]:
+        listing = self._client.get(self._prefix)
+        try:
+            names = [*map(str, json.loads(listing.value.removeprefix(_NEVER)))] if listing else []
+        except (TypeError, ValueError):
+            raise ClientError(f"the key {self._prefix!r} is no list of jobs; delete it") from None
+        self._unfit = {name: until_s for name, until_s in self._unfit.items() if now.timestamp() < until_s}
+        for name in names:
+            if name not in self._unfit and (job := self._record(name, now)):
+                yield job
+
+    def _record(self, name: str, now: datetime) -> DueJob | None:
+        """Return the job if its due runs are recorded. Raises RequestError if the store takes no record now."""
+        key = self._prefix + name
+        self._unfit.pop(name, None)
+        if (entry := self._client.get(key)) is None:
+            return None
+        try:
+            if job := self._load(entry):
+                return self._advance(job, entry, now)
+        except InvalidRequest as error:
+            log.error("the store refuses the record of the job %r, so it does not start: %s", key, error)
+        except OutcomeUnknown:
+            log.error("a run of the job %r may be recorded; if so, it is lost", key)
+            raise
+        except ClientError:
+            raise
+        except Exception:  # noqa: BLE001 - a trigger may raise anything, and the other jobs must start
+            log.exception("the next run of the job %r is unknown, so it does not start", key)
+        self._unfit[name] = now.timestamp() + _SKIP_S
+        return None
+
+    def _advance(self, job: DueJob, entry: Entry, now: datetime) -> DueJob | None:
+        following, job.run_times = copy(job), []
+        while next_run_s(following) <= now.timestamp():
+            job.run_times.append(following.next_run_time)
+            following.next_run_time = job.trigger.get_next_fire_time(following.next_run_time, now)
+        if not job.run_times:
+            return None
+        change = put(entry.key, encode(following, now)) if following.next_run_time else delete(entry.key)
+        fences = [term.fence] if (term := self._leadership.term) else []
+        done = self._client.txn([*fences, compare(entry.key, "mod_revision", "=", entry.revision)], [change])
+        job.replaced, job.revision = entry, done.revision if following.next_run_time else 0
+        return job if done.succeeded else None
+
+
+def next_run_s(job: Job) -> float:
+    return float(job.next_run_time.timestamp()) if job.next_run_time else math.inf
+
+
+def encode(job: Job, last_run: datetime | None = None) -> bytes:
+    """Return the record that job_records.py describes. The summary leaves out arguments, which may be secrets."""
+    summary = json.dumps({"schedule": str(job.trigger), "last_run_at": last_run and last_run.isoformat()})
+    return b"\n".join([str(next_run_s(job)).encode(), pickle.dumps(job.__getstate__(), 5), summary.encode()])

@@ -1,0 +1,46 @@
+"""The leader's jobs in the order of their next runs, so that a run does not look at the jobs that wait."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable
+from heapq import heappop, heappush
+
+from raftkv_client.view import View
+
+__all__ = ["Timetable"]
+
+
+class Timetable:
+    """Follows a view of the next runs, and calls `wake` when that changes. For one thread at a time."""
+
+    def __init__(self, view: View[float], wake: Callable[[], None]) -> None:
+        self.view = view
+        self._times: dict[str, float] = {}
+        self._heap: list[tuple[float, str]] = []
+        """Also has outdated times, which are dropped when they come first or become too many."""
+        self._changed: deque[Iterable[str]] = deque()
+        view.on_change(self._changed.append)
+        view.on_change(lambda _names: wake())
+        self._changed.append(list(view))
+        view._follower.changes_in_place = True
+
+    def first(self) -> tuple[float, str]:
+        """Return the earliest time and its job's name. The time is infinite if no job waits."""
+        while self._changed:
+            for name in self._changed.popleft():
+                self.move(name, self.view.get(name, math.inf))
+        while self._heap and self._times.get(self._heap[0][1]) != self._heap[0][0]:
+            heappop(self._heap)
+        return self._heap[0] if self._heap else (math.inf, "")
+
+    def move(self, name: str, time_s: float) -> None:
+        """Give a job another time, until its key changes."""
+        if math.isfinite(time_s):
+            self._times[name] = time_s
+            heappush(self._heap, (time_s, name))
+        else:
+            self._times.pop(name, None)
+        if len(self._heap) > 2 * len(self._times):
+            self._heap = sorted((at, each) for each, at in self._times.items())
