@@ -377,13 +377,13 @@ def test_secrets_are_masked_until_a_click(tab: Tab, store: Store) -> None:
 
 def test_runs_of_jobs_do_not_bury_an_edit(tab: Tab, store: Store) -> None:
     """A link shows them, and a list shows a job's next run."""
-    edit = store.put("busy/theme", "dark")
+    edit = store.put("timed/theme", "dark")
     for count in range(25):
-        store.put("busy/beat", json.dumps({"last_run_at": "2030-01-01", "total_run_count": count}))
-        store.put("busy/job", b"1900000000.%d\n\x80\x05." % count)
-    tab.go("history?prefix=busy/")
+        store.put("timed/beat", json.dumps({"last_run_at": "2030-01-01", "total_run_count": count}))
+        store.put("timed/job", b"1900000000.%d\n\x80\x05." % count)
+    tab.go("history?prefix=timed/")
     expect(tab.main.get_by_role("heading", level=2)).to_have_text([f"Revision {edit}"])
     tab.follow("Show them")
     expect(tab.main.get_by_role("heading", level=2)).to_have_count(20)
-    tab.go("keys?prefix=busy/")
+    tab.go("keys?prefix=timed/")
     tab.shows("a job, next run", "2030")
