@@ -52,7 +52,8 @@ def _files(data: bytes) -> dict[str, bytes]:
         frame = _repair(frame, 8, zlib.crc32(frame[HEADER_BYTES : HEADER_BYTES + payload_bytes], seed))
         frame = _repair(frame, 4, zlib.crc32(frame[8:HEADER_BYTES], seed))
         files[segment_name(number)] = files.get(segment_name(number), b"") + frame
-    return files
+    # A segment has room after its frames, or it would count as cut short.
+    return {name: content + bytes(FRAME_ALIGN) * (name != POINTER_NAME) for name, content in files.items()}
 
 
 def _repair(data: bytes, at: int, checksum: int) -> bytes:
