@@ -57,7 +57,7 @@ class Runs:
         self._unfit: dict[str, float] = {}
         """The due jobs that this process cannot run, each with the time of the next try."""
         self._offered: list[str] | None = None
-        """None if the list in the store is a former leader's."""
+        """None if the list in the store must be read again."""
         self._has_more = False
 
     def take_due(self, now: datetime) -> Iterator[DueJob]:
@@ -99,11 +99,13 @@ class Runs:
     def _lead(self, now: datetime) -> Iterator[DueJob]:
         if self._timetable is None:
             self._timetable = Timetable(self._client.view(self._prefix, decode=read_next_run_s), self._wake)
-            self._offered = None if "" in self._timetable.view else []
+            self._offered = None
         timetable, now_s = self._timetable, now.timestamp()
         self._offer(timetable, now_s)  # here too, as a busy leader may never finish a turn
         while (first := timetable.first())[0] <= now_s:
             name = first[1]
+            if name in self._unfit:  # nobody took the job; a revert or a delete may have removed the offer
+                self._offered = None
             job = self._record(name, now)
             timetable.move(name, self._unfit.get(name, now_s + POLL_INTERVAL_S))
             if job is not None:
@@ -116,9 +118,11 @@ class Runs:
         self._unfit = {name: self._unfit[name] for name in due}
         names = sorted(due, key=lambda name: (due[name], name))[-_OFFERS_MAX:]
         if names != self._offered:
-            listing = put(self._prefix, _NEVER + json.dumps(names).encode())
+            listing = _NEVER + json.dumps(names).encode() if names else None
             try:
-                self._leadership.write([listing if names else delete(self._prefix)])
+                stored = self._client.get(self._prefix)
+                if listing != (stored.value if stored else None):
+                    self._leadership.write([put(self._prefix, listing) if listing else delete(self._prefix)])
                 self._offered = names
             except ClientError as error:
                 log.error("jobs of %r cannot be offered to other processes: %s", self._prefix, error)

@@ -326,3 +326,18 @@ def test_the_command_lists_jobs(start: Start, db: Client, served: Any) -> None:
     assert due <= datetime.fromisoformat(new["last_run"]) <= now()
     assert (old["paused"], old["leader"]) == (True, None)
     assert "interval[1:00:00]" in said_here("jobs", "jobs/", url).stdout
+
+
+def test_a_lost_offer_is_made_again(
+    start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A revert of the folder removes it, for example."""
+    monkeypatch.setattr("raftkv_client.contrib.job_runs._SKIP_S", 0.01)
+    old, new = start(), start()
+    new.add_executor("debug", "mail")
+    new.add_job(JOB, id="job", executor="mail")
+    old.turn()
+    assert db.delete("jobs/")
+    wait_for(lambda: old.turn() or db.get("jobs/"), "the second offer")
+    new.turn()
+    assert [*runs.queue] == [(new, "job")]
