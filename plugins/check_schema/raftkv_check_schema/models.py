@@ -89,17 +89,33 @@ def _in_any_case(name: str) -> str:
     return f"^{''.join(letters)}$"
 
 
+def _needs_python(node: dict[str, Any]) -> bool:
+    """Whether pydantic checks more of this value than its JSON Schema says."""
+    kind = str(node.get("type"))
+    if kind in ("date", "time", "datetime", "timedelta"):
+        return bool(node.keys() & {"gt", "ge", "lt", "le", "now_op", "tz_constraint"})
+    if kind == "dict":
+        return node.get("keys_schema", {}).get("type", "any") not in ("any", "str")
+    if kind == "str":
+        return bool(node.get("strip_whitespace") or _NOT_LINEAR.search(str(node.get("pattern"))))
+    if kind in ("int", "uuid"):  # to a schema, 5.0 is an integer
+        return bool(node.get("strict") or node.get("version"))
+    return kind.startswith("function-") or kind in ("decimal", "json")
+
+
 def _gaps(node: Any, path: str) -> Iterator[str]:
     """Walk the schema that pydantic validates with."""
     if isinstance(node, list | tuple):
         for each in node:
             yield from _gaps(each, path)
     elif isinstance(node, dict):
-        kind, alias, where = str(node.get("type")), node.get("validation_alias", ""), path or "the model"
-        if kind.startswith("function-") or kind == "decimal" or _NOT_LINEAR.search(str(node.get("pattern"))):
+        alias, where = node.get("validation_alias", ""), path or "the model"
+        if _needs_python(node):
             yield f"what Python code checks in {where}"
         if not isinstance(alias, str) or "/" in alias:
             yield f"the further aliases and paths of {where}"
+        if node.get("validate_by_name") or node.get("populate_by_name"):
+            yield f"keys that use a field's name instead of its alias in {where}"
         for word, inner in node.items():
             if word == "fields" and isinstance(inner, dict):
                 for name, field in inner.items():

@@ -6,7 +6,19 @@ import asyncio
 import json
 from decimal import Decimal
 
-from pydantic import BaseModel, Field, PositiveInt, SecretStr, field_validator
+import pytest
+from pydantic import (
+    UUID4,
+    BaseModel,
+    Field,
+    FutureDate,
+    Json,
+    PositiveInt,
+    SecretStr,
+    StrictInt,
+    create_model,
+    field_validator,
+)
 from pydantic_settings import BaseSettings
 from raftkv_check_schema.models import schema_of, unchecked
 from raftkv_check_schema.validator import Validator
@@ -65,3 +77,12 @@ def test_validators_are_named_as_unchecked() -> None:
     """Plain fields are not."""
     assert "what Python code checks in pool_name" in unchecked(Settings)
     assert "what Python code checks in pool" not in unchecked(Settings)
+
+
+@pytest.mark.parametrize("kind", [dict[int, int], FutureDate, UUID4, Json[int], StrictInt])
+def test_types_that_a_schema_checks_in_part_are_named(kind: object) -> None:
+    """The store takes values for them that would stop the next start."""
+    assert unchecked(create_model("Model", x=(kind, ...), __config__={"populate_by_name": True}))[1:] == [
+        "keys that use a field's name instead of its alias in the model",
+        "what Python code checks in x",
+    ]
