@@ -23,13 +23,12 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from pydantic import AliasPath, ValidationError
 from pydantic.fields import FieldInfo
-from pydantic_core import InitErrorDetails, PydanticCustomError
 from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
 from pydantic_settings.sources.types import EnvNoneType
 from pydantic_settings.sources.utils import parse_env_vars
 
 from raftkv_client.client import Client
-from raftkv_client.contrib.typed_document import TypedDocument
+from raftkv_client.contrib.typed_document import TypedDocument, input_type
 from raftkv_client.snapshots import Snapshot
 from raftkv_client.steps.mirror import log
 from raftkv_client.view import View
@@ -40,6 +39,7 @@ S = TypeVar("S", bound=BaseSettings)
 F = TypeVar("F", bound=Callable[[Any], object])
 
 _NAMED_KEYS_MAX: Final = 20
+_REBUILDING: Final = threading.RLock()
 _NULL: Final = "\0null"
 """Stands for JSON's null, because None tells the library that a field has no value."""
 _READER: Final[ContextVar[Callable[[Client | None, str], Mapping[str, bytes]] | None]] = ContextVar(
@@ -63,6 +63,7 @@ class SettingsSource(EnvSettingsSource):
         self._prefix = prefix
         self._client = client
         self._is_typed = typed
+        _hide_values_in_errors(settings_cls)
         none = _NULL if typed else None
         super().__init__(
             settings_cls, env_prefix="", env_nested_delimiter="/", env_nested_max_split=0, env_parse_none_str=none
@@ -98,12 +99,24 @@ class SettingsSource(EnvSettingsSource):
 
     def prepare_field_value(self, field_name: str, field: FieldInfo, value: Any, value_is_complex: bool) -> Any:
         if self._is_typed and value is not None:
-            value = self._document.read(value, field.annotation)
+            value = self._document.read(value, input_type(field))
             if value is None:
                 return EnvNoneType(_NULL)
             if not isinstance(value, str) or value_is_complex or self._field_is_complex(field)[0]:
                 return value
         return super().prepare_field_value(field_name, field, value, value_is_complex)
+
+
+def _hide_values_in_errors(model: type[BaseSettings]) -> None:
+    """Change pydantic's default for this model. For a missing field, its error would show all other values."""
+    with _REBUILDING:  # meanwhile the model has no validator
+        if "hide_input_in_errors" not in model.model_config:
+            model.model_config["hide_input_in_errors"] = True
+            built = {name: part for name, part in vars(model).items() if name.startswith("__pydantic_")}
+            if not model.model_rebuild(force=True, raise_errors=False):  # it names types that only its author sees
+                for name, part in built.items():
+                    setattr(model, name, part)
+                log.warning("errors of %s may show values; set its `hide_input_in_errors=True`", model.__name__)
 
 
 @lru_cache(maxsize=64)
@@ -195,8 +208,6 @@ class LiveSettings(Generic[S]):
         reset = _READER.set(self._read)
         try:
             settings = self._build()
-        except ValidationError as error:
-            raise _with_hidden_input(error) from None
         finally:
             _READER.reset(reset)
         if self._view is None:
@@ -246,17 +257,6 @@ async def _finish(call: Awaitable[object]) -> None:
         await call
     except Exception:  # noqa: BLE001 - nobody waits for the result
         log.exception("callback %r of live settings failed", call)
-
-
-def _with_hidden_input(error: ValidationError) -> ValidationError:
-    """Return the same faults, with a text that shows no values. For a missing field, it would show all others."""
-    faults = [
-        InitErrorDetails(
-            type=PydanticCustomError(each["type"], each["msg"], each.get("ctx")), loc=each["loc"], input=each["input"]
-        )
-        for each in error.errors()
-    ]
-    return ValidationError.from_exception_data(error.title, faults, hide_input=True)
 
 
 def _in_one_line(error: Exception) -> str:

@@ -7,20 +7,24 @@ case. Here values keep their types, and only the names of fields match in any ca
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import is_dataclass
 from decimal import Decimal
 from enum import EnumMeta
 from itertools import accumulate
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
-from pydantic import AliasChoices, AliasPath, SecretBytes, SecretStr
-from pydantic_settings import SettingsConfigDict, SettingsError
+from pydantic import AliasChoices, AliasPath, BaseModel, Json, SecretBytes, SecretStr
+from pydantic.fields import FieldInfo
+from pydantic_settings import NoDecode, SettingsConfigDict, SettingsError
 
-__all__ = ["TypedDocument"]
+__all__ = ["TypedDocument", "input_type"]
 
-_TEXTS: Final = (str, bytes, SecretStr, SecretBytes, Path, Decimal)
+_TEXTS: Final = (str, bytes, SecretStr, SecretBytes, Path, Decimal, re.Pattern)
 """Types that would refuse a number, or round it. They get it as it is written."""
 
 
@@ -85,9 +89,13 @@ class TypedDocument:
     def _parse(self, text: str, kinds: list[Any]) -> Any:
         value = json.loads(text)
         if isinstance(value, str):
+            if all(map(_is_container, kinds)) and self._config.get("enable_decoding", True):
+                with suppress(ValueError):  # JSON inside text, as a `.env` file has it
+                    if isinstance(inner := json.loads(value), list | dict):
+                        return inner
             enums = [kind for kind in kinds if isinstance(kind, EnumMeta) and value in kind.__members__]
             return enums[0][value] if enums and self._config.get("env_parse_enums") else value
-        takes_only_text = all(kind in _TEXTS for kind in kinds)
+        takes_only_text = all(map(_is_text, kinds))
         return text if takes_only_text and value is not None else value
 
     def _find_member(self, name: str, kinds: list[Any]) -> tuple[str, Any]:
@@ -100,6 +108,27 @@ class TypedDocument:
             if isinstance(origin := get_origin(kind), type) and issubclass(origin, Mapping) and get_args(kind)[1:]:
                 return name, get_args(kind)[1]
         return name, Any
+
+
+def input_type(field: FieldInfo) -> Any:
+    """Return the field's type, or `str` if the field parses its text itself."""
+    parses = any(marker in (each, type(each)) for each in field.metadata for marker in (Json, NoDecode))
+    return str if parses or field.annotation is Json else field.annotation
+
+
+def _is_text(kind: Any) -> bool:
+    if isinstance(kind, EnumMeta):
+        return all(isinstance(value, str) for value in kind._value2member_map_)
+    if get_origin(kind) is Literal:
+        return all(isinstance(value, str) for value in get_args(kind))
+    return (get_origin(kind) or kind) in _TEXTS
+
+
+def _is_container(kind: Any) -> bool:
+    kind = get_origin(kind) or kind
+    if not isinstance(kind, type) or issubclass(kind, str | bytes):
+        return False
+    return issubclass(kind, Collection | BaseModel) or is_dataclass(kind)
 
 
 def _below(path: str, key: str) -> list[str]:
@@ -131,7 +160,7 @@ def _fields(kind: Any) -> Iterator[tuple[str, Any]]:
     for name, field in fields.items():
         alias = field.validation_alias or name
         for choice in (*(alias.choices if isinstance(alias, AliasChoices) else [alias]), name):
-            yield (str(choice.path[0]), Any) if isinstance(choice, AliasPath) else (choice, field.annotation)
+            yield (str(choice.path[0]), Any) if isinstance(choice, AliasPath) else (choice, input_type(field))
     if not fields:
         for base in reversed(getattr(kind, "__mro__", ())):
             yield from getattr(base, "__annotations__", {}).items()

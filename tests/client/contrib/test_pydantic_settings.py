@@ -6,13 +6,14 @@ import asyncio
 import subprocess
 import sys
 import traceback
+from dataclasses import dataclass
 from decimal import Decimal
 from http import HTTPStatus
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import pytest
-from pydantic import BaseModel, Field, PositiveInt, StrictInt, ValidationError, create_model
+from pydantic import BaseModel, Field, Json, PositiveInt, StrictInt, ValidationError, create_model
 from pydantic_settings import BaseSettings, SettingsError
 
 from raftkv_client import Client
@@ -91,6 +92,11 @@ class Pool(BaseModel):
         (Annotated[StrictInt, Field(validation_alias="db/port")], {"db/port": "4"}, 4),
         (str | None, {"x": "1.10"}, "1.10"),
         (Decimal, {"x": "1.10"}, Decimal("1.10")),
+        (list[int], {"x": '"[1]"'}, [1]),
+        (dict[str, Database | None], {"x/a": '"{}"'}, {"a": Database()}),
+        (Json[list[int]], {"x": "[1]"}, [1]),
+        (Json[list[int]], {"x": '"[1]"'}, [1]),
+        (Literal["5"], {"x": "5"}, "5"),
         (dict[str, HTTPStatus], {"x/a": '"OK"', "x/b": '""'}, {"a": HTTPStatus.OK}),
     ],
 )
@@ -189,12 +195,31 @@ def test_an_async_callback_runs_on_its_loop(db: Client) -> None:
     asyncio.run(serve())
 
 
-def test_a_failed_start_shows_no_values(db: Client) -> None:
+@pytest.mark.parametrize("build", [LiveSettings, lambda model: model()], ids=["live", "plain"])
+def test_a_failed_start_shows_no_values(db: Client, build: Any) -> None:
     """Its traceback ends up in logs."""
     db.put("shop/pool_size", "hunter2")
     with pytest.raises(ValidationError, match="int_parsing") as raised:
-        LiveSettings(settings_of(db, "shop/"))
+        build(settings_of(db, "shop/"))
     assert "hunter2" not in "".join(traceback.format_exception(raised.value))
+
+
+def test_a_model_that_only_its_author_can_rebuild_still_starts(db: Client) -> None:
+    """Hiding its values needs a rebuild, which cannot see the local types."""
+
+    class Settings(settings_of(db, "shop/")):
+        outer: Outer
+
+    class Inner(BaseModel):
+        size: int
+
+    @dataclass
+    class Outer:
+        inner: Inner
+
+    Settings.model_rebuild()
+    db.put("shop/outer", '{"inner": {"size": 1}}')
+    assert Settings().outer == Outer(Inner(size=1))
 
 
 PROJECT = """
