@@ -16,7 +16,7 @@ from raftkv_client.client import Client, Lock
 from raftkv_client.contrib.job_records import read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
 from raftkv_client.errors import ClientError
-from raftkv_client.transactions import Operation, delete, put
+from raftkv_client.transactions import Operation, put
 from raftkv_client.values import Entry
 
 __all__ = ["Scheduler"]
@@ -45,7 +45,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         """The term in which the entries got their last runs from the store."""
         self._is_ticking = False
         self._broker_trusted_until = 0.0
-        if app.main in (None, "", "__main__") and not (app.conf.get("raftkv_prefix") or options.get("lazy")):
+        self._started_s: float = app.now().timestamp()
+        self._shares_prefix = app.main in (None, "", "__main__") and not app.conf.get("raftkv_prefix")
+        if self._shares_prefix and not options.get("lazy"):
             log.warning(
                 "this Celery app has no name, so it shares %r with every other such app, and only one of them sends "
                 "tasks. Name it, as in Celery('shop'), or set `raftkv_prefix`; stop all its beats for that deploy",
@@ -121,8 +123,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             if name not in stored or not self._restore(entry, stored[name]):
                 self._record(entry)
         for name, each in stored.items():
-            if name not in self.schedule and _is_record_of(name, each):
-                self._write(delete(each.key))
+            if name not in self.schedule and not self._shares_prefix and _is_record_of(name, each):
+                self._write(put(each.key, json={**each.json(), "removed_s": self.app.now().timestamp()}))
         self._heap = None  # Celery sorts the entries again
 
     def _restore(self, entry: Any, stored: Entry) -> bool:
@@ -132,6 +134,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         try:
             record = stored.json()
             last, count = datetime.fromisoformat(record["last_run_at"]), int(record["total_run_count"])
+            is_restored = "removed_s" in record and record["removed_s"] < self._started_s
         except (KeyError, TypeError, ValueError) as error:
             log.error("%s is no record of a run (%r); it begins anew", stored.key, error)
             return False
@@ -141,8 +144,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         if not is_same_zone:
             log.warning("the time zone has changed, so %s begins anew", stored.key)
             return False
+        if is_restored:  # the runs before this process started are not made up for
+            local, count = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo), 0
         entry.last_run_at, entry.total_run_count = local, count
-        return bool(record.get("schedule") == repr(entry.schedule))
+        return "removed_s" not in record and record.get("schedule") == repr(entry.schedule)
 
     def _zone(self) -> list[object]:
         return [str(self.app.conf.timezone or "UTC"), bool(self.app.conf.enable_utc)]

@@ -33,15 +33,14 @@ def read_next_run_s(value: bytes) -> float:
 
 
 def read_summary(value: bytes) -> Summary | None:
-    """Return None if the value is no scheduler's record."""
+    """Return None if the value is no scheduler's record, or that of a removed task."""
     try:
         if _PICKLED_JOB.match(value):
             record = json.loads(value.rpartition(b"\n")[2]) if value.endswith(b"}") else {}
             next_s = read_next_run_s(value)
             due = None if next_s == math.inf else datetime.fromtimestamp(next_s, timezone.utc)
             return Summary("apscheduler", record.get("schedule"), _time(record.get("last_run_at")), due, not due)
-        if value.startswith(b'{"last_run_at"'):
-            record = json.loads(value)
+        if value.startswith(b'{"last_run_at"') and "removed_s" not in (record := json.loads(value)):
             last = _time(record["last_run_at"]) if record["total_run_count"] else None
             return Summary("celery", record.get("schedule"), last, _time(record.get("next_run_at")))
     except (KeyError, TypeError, ValueError, OverflowError, OSError):

@@ -31,10 +31,10 @@ class Hosts:
         self.sent: list[Scheduler] = []
         self.all: list[Scheduler] = []
 
-    def start(self, schedule: Any = 3_600) -> Scheduler:
-        app = Celery("shop", broker="memory://", set_as_current=False)
+    def start(self, schedule: Any = 3_600, name: str | None = "shop", task: str = "report") -> Scheduler:
+        app = Celery(name, broker="memory://", set_as_current=False)
         app.conf.update(raftkv_client=self.db, raftkv_ttl=600, timezone="Asia/Tokyo", result_expires=None)
-        app.conf.beat_schedule = {"report": {"task": "report", "schedule": schedule}}
+        app.conf.beat_schedule = {task: {"task": task, "schedule": schedule}}
         app.now = lambda: self.now.astimezone(app.timezone)
         beat = Scheduler(app)
         beat.send_task = lambda *_arguments, **_options: self.sent.append(beat)
@@ -166,13 +166,37 @@ def test_a_nameless_app_is_warned(db: Client, caplog: pytest.LogCaptureFixture) 
 
 
 def test_records_of_the_last_release_are_continued(hosts: Hosts) -> None:
-    """That of a removed task goes, while other keys and another app's folder stay."""
+    """A removed task is no longer listed, while other keys and another app's folder stay."""
     for name in ("report", "removed", "eu/report"):
         hosts.db.put(
             f"celery-beat/shop/{name}", json={"last_run_at": "2030-01-01T20:30:00+09:00", "total_run_count": 4}
         )
     hosts.db.put("celery-beat/shop/note", "text")
     hosts.tick(0, hosts.start())
-    assert [each.key.split("/", 2)[2] for each in hosts.db.range("celery-beat/")] == ["eu/report", "note", "report"]
+    listed = [each.key.split("/", 2)[2] for each in hosts.db.range("celery-beat/") if read_summary(each.value)]
+    assert (listed, hosts.db.get("celery-beat/shop/note").value) == (["eu/report", "report"], b"text")
     job, half = read_summary(hosts.db.get(RECORD).value), timedelta(minutes=30)
     assert (job.last_run, job.next_run) == (NOON - half, NOON + half)
+
+
+@pytest.mark.parametrize("handover", [40, 61], ids=["before the run", "after the run"])
+def test_old_code_that_leads_in_between_neither_loses_nor_repeats_a_run(hosts: Hosts, handover: int) -> None:
+    """It lacks the task."""
+    first, old = hosts.start(), hosts.start(86_400, task="other")
+    hosts.tick(0, first)
+    hosts.tick(30 if handover < 60 else 0)
+    standby = hosts.start()
+    for minutes, beat in ((handover, first), (handover, old), (62, standby)):
+        hosts.tick(minutes, beat)
+        beat.close()
+    assert len(hosts.sent) == 1
+    assert read_summary(hosts.db.get(RECORD).value)
+
+
+def test_nameless_projects_keep_each_others_records(hosts: Hosts) -> None:
+    """A run that came due while the other project led is late, but not lost."""
+    for minutes, task in ((0, "report"), (30, "other"), (61, "report")):
+        hosts.tick(minutes)
+        hosts.tick(minutes, beat := hosts.start(name=None, task=task))
+        beat.close()
+    assert hosts.sent == [beat]
