@@ -381,6 +381,8 @@ def test_runs_of_jobs_do_not_bury_an_edit(tab: Tab, store: Store) -> None:
     for count in range(25):
         store.put("timed/beat", json.dumps({"last_run_at": "2030-01-01", "total_run_count": count}))
         store.put("timed/job", b"1900000000.%d\n\x80\x05." % count)
+    store.put("timed/", 'inf\n["job"]')
+    store.ask("DELETE", "/v1/kv/timed/")
     tab.go("history?prefix=timed/")
     expect(tab.main.get_by_role("heading", level=2)).to_have_text([f"Revision {edit}"])
     tab.follow("Show them")

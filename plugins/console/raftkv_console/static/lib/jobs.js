@@ -3,6 +3,7 @@
 import { moment } from "./format.js";
 
 const PICKLED_JOB = /^(inf|\d{1,12}\.\d+)\n\x80/;
+const OFFERED_JOBS = /^inf\n\["/;
 
 /** A line about APScheduler's record; null for any other value. */
 export function describeJob(value) {
@@ -13,6 +14,7 @@ export function describeJob(value) {
 
 /** Whether a write is a scheduler's routine. A job that runs once is deleted by its run. */
 export function isRoutine({ seen, wanted }) {
+  if (OFFERED_JOBS.test(wanted.value ?? seen.value)) return true;
   if (wanted.value === null) return PICKLED_JOB.test(seen.value) && seen.value.includes("DateTrigger");
   return PICKLED_JOB.test(wanted.value) || /^\{"last_run_at": ?"[^"]*", ?"total_run_count"/.test(wanted.value);
 }
