@@ -202,8 +202,10 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         """Name a job of `@scheduled_job` after its function. Others may be meant to be many, so only warn."""
         function, is_at_start = job.func_ref, self._scheduler.state == STATE_STOPPED
         if is_at_start and replaces and not (job.args or job.kwargs or ismethod(job.func)):
-            self._declared[function] += 1
-            job.id = f"{function}#{self._declared[function]}".removesuffix("#1")
+            is_dated = isinstance(job.trigger, DateTrigger)  # another date is another run, not a new schedule
+            name = f"{function}@{job.trigger.run_date.timestamp()}" if is_dated else function
+            self._declared[name] += 1
+            job.id = f"{name}#{self._declared[name]}".removesuffix("#1")
             if self._client.get(self._prefix + job.id) is None:
                 ids = [each.id for each in self.get_all_jobs() if each.func_ref == function]
                 if copies := [self._prefix + each for each in ids if _RANDOM_ID.fullmatch(each)]:

@@ -341,3 +341,12 @@ def test_a_lost_offer_is_made_again(
     wait_for(lambda: old.turn() or db.get("jobs/"), "the second offer")
     new.turn()
     assert [*runs.queue] == [(new, "job")]
+
+
+def test_nameless_jobs_for_different_dates_all_stay(db: Client) -> None:
+    """Each start adds one, which must not replace that of the last start unless the date is the same."""
+    for day in (1, 2, 2):
+        scheduler = ByHand(jobstores={"default": JobStore("jobs/", db)})
+        scheduler.add_job(JOB, "date", run_date=date(2100, 1, day), replace_existing=True)
+        scheduler.start()
+    assert [job.next_run_time.day for job in scheduler.get_jobs()] == [1, 2]
