@@ -207,6 +207,19 @@ async def test_a_clone_is_refused_and_reported_while_it_runs(leader: Host, membe
 
 
 @on_three
+async def test_an_old_clone_points_to_the_member(leader: Host, member: Host, other: Host) -> None:
+    """While the member restarts, its clone looks rolled back. The member needs no replacement."""
+    clone = clone_of(member, advertises_itself=True)
+    await write(member)
+    member.kill()
+    await start(clone)
+    assert "newer data directory elsewhere" in failure(clone)
+    await start(member)
+    await write(member)
+    assert not findings(leader, member, other)
+
+
+@on_three
 async def test_a_clone_that_starts_first_does_not_take_over(leader: Host, member: Host, other: Host) -> None:
     """The member at the address serves, although the cluster went on before its start."""
     member.kill()

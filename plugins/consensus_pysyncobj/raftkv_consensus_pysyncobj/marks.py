@@ -154,7 +154,8 @@ class Marks:
             return ""
         if mark.is_synced and self._context.syncs:
             return (
-                f"{_describe_loss(self._me, mark)}. If the other members have a leader, start a node with a new id "
+                f"{_describe_loss(self._me, mark)}. If the member has a newer data directory elsewhere, run only "
+                "that one. Otherwise, if the other members have a leader, start a node with a new id "
                 f"and an empty data directory, then `raftkv members replace {self._me} NEW_ID ADDRESS`. If no "
                 f"majority is left, {_RECOVER} on the newest"
             )

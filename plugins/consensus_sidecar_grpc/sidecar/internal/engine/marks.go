@@ -192,7 +192,8 @@ func (m *marks) ownLoss(mark *peerpb.Mark) string {
 		mark.GetIndex() < e.remembered.Get().Base.Index || e.ctx.Err() != nil { // a closed log shows no entries
 		return ""
 	}
-	return fmt.Sprintf("%s. If the other members have a leader, start a node with a new id and an empty data directory, "+
+	return fmt.Sprintf("%s. If the member has a newer data directory elsewhere, run only that one. "+
+		"Otherwise, if the other members have a leader, start a node with a new id and an empty data directory, "+
 		"then `raftkv members replace %s NEW_ID ADDRESS`. If no majority is left, %s on the newest",
 		describeLoss(e.config.NodeID, mark), e.config.NodeID, recoverAdvice)
 }

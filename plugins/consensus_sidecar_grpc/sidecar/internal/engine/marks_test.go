@@ -64,6 +64,7 @@ func TestAMemberThatWentBackIsRefused(t *testing.T) {
 	member.stop()
 	old.again()
 	old.endsForGood(loss)
+	old.refusesToStart("newer data directory elsewhere")
 	waitFor(t, "the finding", func() bool { return leader.finds("rolled_back") })
 	member.again()
 	member.mustSubmit("the right disk is back")

@@ -226,7 +226,8 @@ func (g *Greeter) Receive(connection net.Conn, deadline time.Time) (*peerpb.Gree
 			welcome.Refused = err.Error()
 		}
 	}
-	if err := cmp.Or(proved, g).send(connection, "welcome", welcome, challenge, greeting.GetNonce()); err != nil {
+	err = cmp.Or(proved, g).send(connection, "welcome", welcome, challenge, greeting.GetNonce())
+	if err != nil && welcome.GetRefused() == "" { // a refusal says more: calling back may have used up the time
 		return nil, err
 	}
 	if welcome.GetIntroduction() != nil && g.checks(greeting.GetKind(), greeting.GetIntroduction()) {

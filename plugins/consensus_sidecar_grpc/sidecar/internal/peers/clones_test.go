@@ -1,0 +1,60 @@
+package peers_test
+
+import (
+	"log/slog"
+	"net"
+	"strings"
+	"testing"
+	"time"
+
+	"raftkv/sidecar/internal/peerpb"
+	"raftkv/sidecar/internal/peers"
+)
+
+// membersAt is a witness without marks, whose members are all at one address.
+type membersAt string
+
+func (membersAt) Marks() map[string]*peerpb.Mark                       { return nil }
+func (membersAt) LastIndex() (uint64, error)                           { return 0, nil }
+func (membersAt) CheckPeer(string, string, uint64, *peerpb.Mark) error { return nil }
+func (membersAt) CheckOwn(*peerpb.Mark) error                          { return nil }
+
+func (at membersAt) AddressOf(nodeID string) (peers.Address, bool) {
+	return peers.Address{HostPort: string(at), NodeID: nodeID}, true
+}
+
+// Behind a firewall that drops packets, calling back takes all of the handshake's time. The reason is still reported.
+func TestACallerWhoseAddressIsSilent(t *testing.T) {
+	t.Parallel()
+	silent, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+	defer silent.Close()
+	caller, called := ends()
+	caller.config.Advertise, called.config.PeerTimeoutMS = silent.Addr().String(), 100
+	greeterOf := func(one *end) *peers.Greeter {
+		greeter, err := peers.NewGreeter(&one.config, one.known)
+		must(t, err)
+		greeter.Consult(membersAt(caller.config.Advertise))
+		return greeter
+	}
+	calling, receiving := greeterOf(&caller), greeterOf(&called)
+	port, err := peers.Listen(&called.config, receiving, slog.New(slog.NewTextHandler(&logged{}, nil)))
+	must(t, err)
+	defer port.Close()
+
+	here, there := net.Pipe()
+	defer there.Close()
+	deadline := time.Now().Add(time.Minute)
+	go func() { _, _ = calling.Greet(leavesAfterGreeting{here}, "n2", peerpb.Kind_KIND_RAFT, deadline) }()
+	if _, err := receiving.Receive(there, deadline); err == nil || !strings.Contains(err.Error(), "cannot be called back") {
+		t.Fatal(err)
+	}
+}
+
+// leavesAfterGreeting is the connection of a caller whose time ends before the welcome.
+type leavesAfterGreeting struct{ net.Conn }
+
+func (c leavesAfterGreeting) Write(data []byte) (int, error) {
+	defer c.Close()
+	return c.Conn.Write(data)
+}
