@@ -26,14 +26,18 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
     voters, away = survey.voters, survey.away
     up, needed = len(voters) - len(away), len(voters) // 2 + 1
     if voters and up < needed:
+        told = (each for status in survey.answers.values() for each in status["findings"])
+        if any((each["check"], each["severity"]) == ("rolled_back", "critical") for each in told):
+            remedy = "Start the members that are not refused. A refused member has lost acknowledged writes"
+        else:
+            remedy = f"Start {listed(away)}, or repair the network. Nothing acknowledged is lost"
         yield Finding(
             "quorum",
             "critical",
             None,
             f"{survey.asked} reaches {up} of {len(voters)} members, and a majority is {needed}: writes and default "
             "reads fail",
-            f"Start {listed(away)}, or repair the network. Nothing acknowledged is lost. Only if a majority never "
-            "returns, stop a surviving node and run `raftkv recover` there",
+            f"{remedy}. Only if a majority never returns, stop a surviving node and run `raftkv recover` there",
         )
     elif not survey.leader:
         yield Finding(

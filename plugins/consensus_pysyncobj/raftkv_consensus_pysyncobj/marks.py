@@ -201,6 +201,6 @@ def _refusal_finding(node_id: str, mark: Mark) -> Finding:
         "rolled_back",
         "critical",
         f"refuses a member: {_describe_loss(node_id, mark)}",
-        f"Replace {node_id} with a new node. If no majority is left, {_RECOVER} on the newest",
+        f"If no majority is left, {_RECOVER} on the newest. Otherwise replace {node_id} with a new node",
         f"raftkv members replace {node_id} NEW_ID ADDRESS",
     )

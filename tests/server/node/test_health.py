@@ -277,3 +277,22 @@ def test_members_that_check_differently(checks: dict[str, str], summary: str | N
     """Each member checks only the puts of its own clients."""
     statuses = {"node1": {"write_checks": {"schema": "a"}}, "node2": {"version": "0.1.4", "write_checks": checks}}
     assert judged(statuses).get(("write_checks", "warning")) == summary
+
+
+def test_a_lost_majority_promises_nothing_after_a_rollback(examine: Examine) -> None:
+    """Starting a refused member does not help, and it has lost writes."""
+
+    async def stage(parts: Any) -> None:
+        status = (await parts.store.statuses())["node1"]
+        [me] = msgspec.to_builtins(list(await parts.store.members()))
+        members = [me, {**me, "node_id": "node2", "reachable": False}]
+
+        def remedy(*findings: Finding) -> str:
+            statuses = {"node1": {**status, "findings": [each._asdict() for each in findings]}}
+            found = report(Survey("node1", statuses, members))["findings"]
+            return next(str(each["remedy"]) for each in found if each["check"] == "quorum")
+
+        assert "Nothing acknowledged is lost" in remedy()
+        assert "has lost acknowledged writes" in remedy(Finding("rolled_back", "critical", "refuses", "Replace it"))
+
+    examine("", stage)

@@ -245,8 +245,8 @@ func (m *marks) findings() (found []*pb.Finding) {
 		if mark := m.refused[string(server.ID)]; mark != nil {
 			found = append(found, &pb.Finding{
 				Check: "rolled_back", Critical: true, Summary: "refuses a member: " + describeLoss(string(server.ID), mark),
-				Remedy: fmt.Sprintf("Replace %s with a new node. If no majority is left, %s on the newest",
-					server.ID, recoverAdvice),
+				Remedy: fmt.Sprintf("If no majority is left, %s on the newest. Otherwise replace %s with a new node",
+					recoverAdvice, server.ID),
 				Command: fmt.Sprintf("raftkv members replace %s NEW_ID ADDRESS", server.ID),
 			})
 		}
