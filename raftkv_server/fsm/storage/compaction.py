@@ -118,14 +118,17 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
     """Remove changes below `compacted` and turn its own into stubs. Remove the rows that belong to both. Returns
     whether more may be left.
 
-    If an older release removed the first change of `compacted`, the others are of no use and are removed too."""
-    has_first = txn.get("changes", change_key(compacted, 0)) is not None
-    kept = change_key(compacted if has_first else compacted + 1, 0)
-    # `scan_heads` verifies no checksums: a bad row that is dropped anyway must not stop the commit.
-    rows = _heads(islice(txn.scan_heads("changes", b"", kept, _HEAD_BYTES), rows_max))
-    if has_first and len(rows) < rows_max:
-        first = change_key(compacted, _count_stubs(txn, compacted))
-        rows += _heads(txn.scan("changes", first, change_key(compacted + 1, 0), limit=rows_max - len(rows)))
+    If an older release removed the first change of `compacted`, the others are of no use and are removed too. So are
+    all of them if one is damaged."""
+    kept = change_key(compacted, 0)
+    rows = _heads_below(txn, kept, rows_max)
+    if len(rows) < rows_max:
+        own = _heads_for_stubs(txn, compacted, rows_max - len(rows))
+        if own is None:
+            kept = change_key(compacted + 1, 0)
+            rows = _heads_below(txn, kept, rows_max)
+        else:
+            rows += own
     stubs: list[tuple[bytes, bytes]] = []
     tombstones: list[bytes] = []
     for key, row in rows:
@@ -144,6 +147,22 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
     txn.delete_many("next", changes)
     txn.delete_many("tombstones", tombstones)
     return len(rows) == rows_max
+
+
+def _heads_below(txn: WriteTransaction, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+    """Verifies no checksums: a bad row that is dropped anyway must not stop the commit."""
+    return _heads(islice(txn.scan_heads("changes", b"", end, _HEAD_BYTES), limit))
+
+
+def _heads_for_stubs(txn: WriteTransaction, revision: int, limit: int) -> list[tuple[bytes, bytes]] | None:
+    """Return the changes of `revision` that are not stubs yet; None if its first is missing, or one is damaged."""
+    try:
+        if txn.get("changes", change_key(revision, 0)) is None:
+            return None
+        first = change_key(revision, _count_stubs(txn, revision))
+        return _heads(txn.scan("changes", first, change_key(revision + 1, 0), limit=limit))
+    except StorageDamaged:  # storage has reported it to the scrub
+        return None
 
 
 def _heads(rows: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:

@@ -124,3 +124,19 @@ def test_writes_between_the_steps_of_a_scrub_are_no_damage(storages, monkeypatch
                 with node.storage.read() as txn:
                     running.step(txn)
             assert running.damage == ""
+
+
+@pytest.mark.parametrize("sub", range(3))
+def test_a_bad_old_value_of_the_compacted_revision_does_not_stop_the_commit(storages, sub):
+    """Dropping it makes the store whole."""
+    with filled(storages, c.format_7) as node:
+        keys = [b"x", b"y", b"z"]
+        node.do(*[c.txn([], c.op_puts(keys, keys))] * 2)
+        node.commit()
+        table, key, row = stored_rows(node, ["changes"])[sub - 3]
+        with replaced(node, table, key, key, flipped(row, len(row) - 1)) as txn:
+            txn.commit()
+        node.do(c.compact(node.machine.revision))
+        node.commit()
+        with node.storage.read() as txn:
+            assert find_damage(txn) == ""
