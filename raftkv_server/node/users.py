@@ -87,7 +87,7 @@ class UserPublisher:
 
     def _trusted_until(self) -> float:
         if not self._cut_off_s:
-            return inf
+            return inf if self._machine.history_id else -inf  # an empty store would call every token unknown
         confirmed_at = self._confirmed_at()
         return -inf if confirmed_at is None else confirmed_at + self._cut_off_s
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from contextlib import closing
 from math import inf
 from types import SimpleNamespace
 
@@ -14,6 +15,7 @@ from raftkv_core.errors import ConfigError, InvalidRequest, Refused
 from raftkv_core.registry import Registry
 from raftkv_server.auth import Access, Administration, Forbidden, Unauthorized
 from raftkv_server.frontend import worker
+from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node import users as names_module
 from raftkv_server.node.storage.backup import backup, restore
 from raftkv_server.node.users import FORGET_S, RECONNECT_S, UserPublisher
@@ -86,6 +88,17 @@ def test_trust_counts_from_the_last_contact_with_a_leader(virtual, machine, tape
     async def work():
         watch, _apply = watch_of(machine, tape, confirmed_at=lambda: confirmed_at, cut_off_s=cut_off_s)
         assert (await watch.names()).trusted_until == until
+
+    virtual(work())
+
+
+def test_a_node_without_data_confirms_no_names(virtual, storage, tape):
+    """Even without a cut-off. During a repair, callers then get 503 and ask another node; 401 would stop them."""
+
+    async def work():
+        with closing(StateMachine(storage)) as empty:
+            watch, _apply = watch_of(empty, tape, cut_off_s=0)
+            assert (await watch.names()).trusted_until == -inf
 
     virtual(work())
 
