@@ -172,11 +172,8 @@ class Assembly:
         """A reader process ended, and may have left stale readers in storage."""
         self.storage: Storage
         config, registry, logger = env.config, env.registry, env.logger
-        if triage is None and env.data.damaged.exists():
-            raise DataDirectoryError(
-                f"the store in {env.data.path} is damaged and waits for its repair; start the node, use another "
-                "member, or export what is readable with `raftkv salvage`"
-            )
+        if triage is None:
+            env.data.require_store()
         self.triage = triage or Triage(config, registry, env.data, logger)
         self.storage_blame = Blame.of(registry.storage(config.storage.name), registry, logger)
         self.consensus_blame = Blame.of(registry.consensus(config.consensus.name), registry, logger)

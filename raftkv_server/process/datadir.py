@@ -112,6 +112,14 @@ class Layout:
                 f"no node runs on {self.path}; unless it is starting, run: raftkv serve CONFIG", code="node_away"
             ) from None
 
+    def require_store(self) -> None:
+        """Raise DataDirectoryError if the store is set aside for a repair."""
+        if self.damaged.exists():
+            raise DataDirectoryError(
+                f"the store in {self.path} is damaged and waits for its repair; start the node, use another "
+                "member, or export what is readable with `raftkv salvage`"
+            )
+
     def write_running(self, path: Path, data: bytes) -> None:
         """Write a small file. If the disk is full, release the log's reserve first. Raises DirectoryFull."""
         self.with_room(path, lambda: write_file(path, data))

@@ -186,6 +186,7 @@ def test_a_member_without_a_store_votes_and_serves_nothing(nodes):
         assert sick.request("GET", path).status == 503, path
     sick.stop()
     assert "waits for its repair" in said_here("recover", "--force-new-cluster", "--yes", "-c", sick.config).stderr
+    assert "waits for its repair" in said_here("shrink", "-c", sick.config).stderr
     (sick.data / "repaired").unlink()
     sick.start(wait=False)
     wait_repaired(sick, b"newer")

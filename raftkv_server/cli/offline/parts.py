@@ -48,6 +48,7 @@ def rewrite_store(
     crash or an error there is the old store or the new one.
 
     Raises StorageError, or DataDirectoryError if the disk has no room for the copy or the store is damaged."""
+    data.require_store()
     storage, snapshot_file = make_storage(config, registry, data)
     try:
         if snapshot_file is not None:
@@ -77,7 +78,10 @@ def _copy(
     except StorageFull as error:
         raise DataDirectoryError(f"{data.storage} has no room for a copy of the store; {remedy}") from error
     except (StorageDamaged, StreamInvalid) as error:
-        raise DataDirectoryError(f"the store in {data.storage} is damaged ({error}); replace this node") from error
+        raise DataDirectoryError(
+            f"the store in {data.storage} is damaged ({error}); nothing was changed. Start the node: it repairs "
+            "itself if another member is whole, and `raftkv doctor` says what to do otherwise"
+        ) from error
 
 
 async def begin_engine(env: NodeEnvironment, members: Sequence[Member], *, begins_log: bool = False) -> None:

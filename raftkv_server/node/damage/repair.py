@@ -31,7 +31,6 @@ PATIENCE_S: Final = 10.0
 HAND_OVER_S: Final = 2.0
 
 _CHECK_DISK: Final = "Check its disk with `dmesg` and `smartctl`"
-_NO_SOURCE: Final = f"no other member is known to be whole. Start those that are down. If none is whole, {RESTORE}"
 
 
 @dataclass
@@ -123,14 +122,13 @@ class Repair:
             )
             self._announce("blocked", plan, is_faulty=False)
             return False
-        sources, older = _sources(others), [name for name, each in others.items() if each and "scrub" not in each]
-        if not sources:
-            plan = f"older releases send no copy: upgrade {older[0]}, or {REPLACE}" if older else _NO_SOURCE
+        if not (sources := _sources(others)):
+            plan = _why_no_source(others)
         elif (lacking := self.lacking_bytes()) > 0:
             plan = f"it repairs itself once its disk has {lacking:,} more bytes for a copy"
         elif not (plan := self._why_not_again()):
             return True
-        serving = [name for name in (*sources, *older) if others[name]["ready"]]
+        serving = [name for name in (*sources, *_older(others)) if others[name]["ready"]]
         self._announce("blocked", plan, is_faulty=bool(serving))
         if serving and self.engine.status().role == "leader":
             with suppress(RequestError):  # the next round tries again
@@ -155,7 +153,7 @@ class Repair:
             if why := self._why_not_again():
                 self._announce("blocked", why, is_faulty=True)
             elif not (sources := _sources(others := await self._survey())):
-                self._announce("waiting", _NO_SOURCE, is_faulty=True)
+                self._announce("waiting", _why_no_source(others), is_faulty=True)
             else:
                 if await self._take_turn(others):
                     if await self._copy_from(self.random.choice(sources)):
@@ -236,6 +234,20 @@ def _sources(others: Mapping[str, Status]) -> list[str]:
         and status["history_id"]
         and not (status["scrub"]["damage"] or status["figures"]["digests"]["faulty"])
     ]
+
+
+def _older(others: Mapping[str, Status]) -> list[str]:
+    return [name for name, status in others.items() if status and "scrub" not in status]
+
+
+def _why_no_source(others: Mapping[str, Status]) -> str:
+    """A restore loses writes, so advise it only if no member that answers may be whole."""
+    for name, status in others.items():
+        if (scrub := status.get("scrub")) and status["history_id"] and not (scrub["passes"] or scrub["damage"]):
+            return f"it repairs itself once {name} has passed its scrub"
+    if older := _older(others):
+        return f"older releases send no copy: upgrade {older[0]}, or {REPLACE}"
+    return f"no other member is known to be whole. Start those that are down. If none is whole, {RESTORE}"
 
 
 def _is_any_copying(others: Mapping[str, Status]) -> bool:

@@ -128,3 +128,20 @@ def test_a_copy_must_lie_within_the_log():
     assert [label for label in labels if machine.continues(label)] == [(10, 1), (30, 3)]
     machine.advance(20, 2)
     assert machine.continues(Position(20, 2))
+
+
+@pytest.mark.parametrize("is_repairing", [False, True])
+@pytest.mark.parametrize(
+    ("other", "advice"),
+    [({"ready": True}, "upgrade 0"), (peer(passes=0), "0 has passed its scrub"), (peer(damage="too"), "restore")],
+)
+def test_a_restore_is_advised_only_if_no_member_may_be_whole(virtual, tmp_path, is_repairing, other, advice):
+    """A member of an older release may be, and so may one whose first scrub still runs."""
+
+    async def work():
+        async with running(tmp_path, ["bad", "bad"], [other], is_repairing=is_repairing) as (repair, _restart):
+            return next(repair.findings()).remedy
+
+    remedy = virtual(work())
+    assert advice in remedy
+    assert ("restore" in remedy) == (advice == "restore")
