@@ -12,6 +12,7 @@ from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
+from raftkv_server.fsm.storage.checksums import CheckedRead
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.integration.killing import killed_at
 from tests.support.commands import said_here
@@ -32,7 +33,7 @@ def bloat(node: Deployment) -> None:
 
 def contents(node: Deployment) -> bytes:
     with closing(LmdbStorage(node.data / "storage", LmdbSettings())) as storage, storage.read() as txn:
-        return b"".join(SnapshotSource(txn).chunks())
+        return b"".join(SnapshotSource(CheckedRead(txn)).chunks())
 
 
 @pytest.mark.long
