@@ -27,6 +27,7 @@ from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
 from raftkv_core.commands.operations import Op, format_of
 from raftkv_core.commands.principal import user_of
 from raftkv_core.commands.records import RECORD_HEAD, check_head, table_key
+from raftkv_core.errors import StorageDamaged
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
 from raftkv_core.values import Status
 from raftkv_server.fsm.keys.wide import holds
@@ -261,6 +262,16 @@ class Leases:
             if len(page) < _PAGE_KEYS:
                 return
             start = page[-1] + b"\0"
+
+    def is_readable(self, lease: int, *, with_keys: bool = True) -> bool:
+        """Return whether apply would meet no bad row in the lease. Apply itself must not depend on this."""
+        try:
+            self._row(lease)
+            for key in self.keys(lease) if with_keys else ():
+                self._buffer.get("kv", table_key(key))
+        except StorageDamaged:
+            return False
+        return True
 
     def weight(self, lease: int) -> int:
         """Return the weight of a command that ends the lease, like `entries.command_weight`: one for each key, up to

@@ -658,8 +658,11 @@ class Assembly:
 
     def _on_damage_state(self, why_faulty: str) -> None:
         self.digest_check.set_damaged(why_faulty)
-        check_rows = partial(refuse_bad_rows, self.storage, may_scan=not self.triage.scans_crash)
-        self.admission.check_rows = check_rows if self.scrubber.damage else None
+        self.expirer.is_store_damaged = bool(self.scrubber.damage)
+        self.admission.check_rows = self._check_rows if self.scrubber.damage else None
+
+    def _check_rows(self, command: Sequence[Any]) -> None:
+        refuse_bad_rows(self.storage, self.machine.leases, command, may_scan=not self.triage.scans_crash)
 
     def _users_confirmed_at(self) -> float | None:
         """A node that has not applied its own log, or whose data is faulty, cannot vouch for its users."""

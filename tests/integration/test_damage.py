@@ -299,3 +299,35 @@ def test_a_lone_node_names_the_remedy_and_its_keys_can_be_salvaged(nodes, tmp_pa
     assert node.ended() == 3
     assert "raftkv restore" in node.output()
     assert not (node.data / "damaged").exists()
+
+
+@pytest.mark.long
+@on_both_engines
+def test_the_scrub_notices_a_hidden_row(nodes):
+    """A flipped bit in a key makes it seem missing until then."""
+    sick = start(nodes)[2]
+    wait_for(lambda: scrub_of(sick)["passes"], "the first scrub")
+    with store_file(sick).open("r+b") as file:
+        for found in re.finditer(b"klimit", file.read()):
+            os.pwrite(file.fileno(), b"m", found.start() + 1)
+    assert sick.request("GET", "/v1/kv/limit").status == 404
+    assert sick.request("POST", "/v1/scrub").status == 204
+    wait_repaired(sick)
+
+
+@pytest.mark.long
+def test_a_lone_node_outlives_the_lease_of_a_bad_key(tmp_path):
+    """That lease neither expires nor can be revoked, while others end as usual."""
+    with Deployment(tmp_path, storage="lmdb").started() as node, Client(url(node)) as db:
+        wait_for(lambda: node.status()["format"] == 7, "format 7")
+        lease = node.request("POST", "/v1/leases?ttl_s=10").json()["lease"]
+        assert node.request("PUT", f"/v1/kv/limit?lease={lease}", GOOD).status == 204
+        assert db.get("limit").value == GOOD
+        flip(node)
+        assert node.request("POST", "/v1/scrub").status == 204
+        renewal = "POST", f"/v1/leases/{lease}"
+        wait_for(lambda: node.request(*renewal).status < 300 and scrub_of(node)["repair"], "the scrub's verdict")
+        assert node.request("DELETE", f"/v1/leases/{lease}").json()["code"] == "faulty"
+        db.put("later", b"", ttl=12)
+        wait_for(lambda: db.get("later") is None, "the end of a later lease")
+        assert node.request("GET", "/v1/kv/limit").status == 503

@@ -6,10 +6,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from raftkv_core.commands.operations import Op
 from raftkv_core.commands.records import KEYS_END, table_key
 from raftkv_core.errors import StorageError, damaged_store
 from raftkv_core.interfaces.storage import Storage
 from raftkv_server.auth.required_rights import ranges_of
+from raftkv_server.fsm.leases import Leases
 
 __all__ = ["refuse_bad_rows"]
 
@@ -18,9 +20,13 @@ ROW_COST_BYTES: Final = 2 << 10
 """The event loop reads the rows, so a command with more is refused unread."""
 
 
-def refuse_bad_rows(storage: Storage, command: Sequence[Any], *, may_scan: bool) -> None:
-    """Raise Unavailable unless all keys that a decoded command names can be read. Without `may_scan`, that
-    includes each command with a range."""
+def refuse_bad_rows(storage: Storage, leases: Leases, command: Sequence[Any], *, may_scan: bool) -> None:
+    """Raise Unavailable unless all keys and leases that a decoded command names can be read. Without `may_scan`,
+    that includes each command with a range."""
+    op = command[0]
+    named = command[2] if op == Op.LEASE_KEEPALIVE else command[2:] if op == Op.LEASE_REVOKE else ()
+    if not all(leases.is_readable(lease, with_keys=op == Op.LEASE_REVOKE) for lease in named):
+        raise damaged_store()
     left_bytes = READ_BYTES_MAX
     try:
         with storage.read() as txn:

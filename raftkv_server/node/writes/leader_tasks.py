@@ -213,6 +213,8 @@ class LeaseExpirer:
         self._in_flight: set[int] = set()
         self._large: set[int] = set()
         """Those of them that may have many keys."""
+        self.is_store_damaged = False
+        """While it is set, a lease with a bad row stays: its end would stop this node."""
 
     def on_leadership(self, leads: bool) -> None:
         self._leads = leads
@@ -229,6 +231,8 @@ class LeaseExpirer:
             self._due.extend(due for due in found if due[0] not in in_flight)
         while self._due and len(in_flight) < EXPIRIES_MAX and len(self._large) < LARGE_MAX:
             lease, expiry_ms = self._due.popleft()
+            if self.is_store_damaged and not machine.leases.is_readable(lease):
+                continue
             in_flight.add(lease)
             weight = machine.leases.weight(lease)
             if weight >= COMMAND_WEIGHT_MAX:
