@@ -18,8 +18,11 @@ from typing import ClassVar
 
 import pytest
 
+from raftkv_core.commands.records import row_hash
 from raftkv_core.registry import Registry
 from raftkv_server.cli.errors import ExitCode
+from raftkv_server.fsm.storage.checksums import CheckedStorage
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, STATE_KEY, read_state
 from raftkv_testing.deployment import wait_for
 from tests.support.nodes import Node, Nodes, raftkv
 
@@ -314,10 +317,10 @@ class Operations:
         assert set(four.members()) == {gone.node_id, "node4"}
 
     @pytest.mark.timeout(600)
-    def test_a_node_whose_data_was_damaged_is_found(self, nodes: Nodes) -> None:
-        """A row changes on one node's disk and the key is overwritten, so the node's digest differs. The next
-        comparison names that node. It then serves nothing that may be wrong, never leads and says why, also after a
-        restart.
+    def test_a_node_whose_data_differs_is_found(self, nodes: Nodes) -> None:
+        """One node has another row, and a digest that fits it, so its scrub passes and nothing is overwritten. The
+        next comparison names that node. It then serves nothing that may be wrong, never leads and says why, also
+        after a restart.
         """
         made = nodes.make("node1", "node2", "node3")
         for node in made:
@@ -332,7 +335,6 @@ class Operations:
         change_row(bad.data / "storage", b"victim")
         bad.start()
         bad.wait_ready()
-        sound.put("victim", b"written again")
 
         found = threading.Event()
         with ThreadPoolExecutor(4 * len(made)) as pool:
@@ -400,14 +402,16 @@ def write_until(over: threading.Event, node: Node) -> None:
 
 
 def change_row(folder: Path, key: bytes) -> None:
-    """Damage a row in storage only, as a bad disk might."""
+    """Change a row together with its checksum and the digest, as a bug in apply might."""
     registry = Registry.discover()
     plugin = registry.storage("lmdb")
-    storage = registry.load(plugin)(folder, registry.settings(plugin, {}))
+    storage = CheckedStorage(registry.load(plugin)(folder, registry.settings(plugin, {})))
     with storage.write() as txn:
-        row = bytearray(txn.get("kv", b"k" + key))
-        row[-1] ^= 1
-        txn.put("kv", b"k" + key, bytes(row))
+        old, state = txn.get("kv", b"k" + key), read_state(txn)
+        new = old[:-1] + bytes((old[-1] ^ 1,))
+        state.kv_digest = (state.kv_digest - row_hash(key, old) + row_hash(key, new)) & DIGEST_MASK
+        txn.put("meta", STATE_KEY, state.encode())
+        txn.put("kv", b"k" + key, new)
         txn.commit()
     storage.sync()
     storage.close()

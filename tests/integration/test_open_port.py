@@ -26,4 +26,4 @@ def test_it_starts_and_warns_everywhere(tmp_path: Path) -> None:
         assert f"[warning] {warning}" in node.output()
         assert node.status()["warnings"] == [warning]
         shown = said_here("status", "--url", f"http://127.0.0.1:{node.port}").stdout
-        assert f"WARNING {warning}" in " ".join(shown.split())
+        assert f"WARNING node1: {warning}" in " ".join(shown.split())

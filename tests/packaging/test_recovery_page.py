@@ -118,7 +118,7 @@ def test_each_recipe_works(tmp_path: Path, engine: str) -> None:
             refusal = site.run(f"! raftkv init mycluster --restore {site.target} --hosts {hosts} </dev/null")
             assert ("--epoch" in refusal, epoch[:8] in refusal) == (True, True)
             follow("Everything lost", ("--hosts new1", f"--epoch {epoch} --hosts new1"))  # in place of a terminal
-        assert not recipes
+        assert [*recipes] == ["A machine put back to a snapshot", "A cloned machine"]  # they link to the recipes
         assert site.run("raftkv get app/last --token-file red.token --ca-file red.pem").strip() == "word"
         assert site.wait_saved() != epoch
         assert not any(b"AGE-SECRET" in path.read_bytes() for path in site.home.glob("mycluster/node*/*.*"))

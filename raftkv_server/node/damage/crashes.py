@@ -21,15 +21,17 @@ _FILE: Final = re.compile(r'^  File "(.*)"', re.MULTILINE)
 
 @contextmanager
 def recording_crashes(path: Path) -> Iterator[None]:
-    """Append this process's traceback to the file, if it dies of a signal such as SIGBUS. A clean stop removes
+    """Append this process's traceback to the file, if it dies of a signal such as SIGBUS. Any other end removes
     the file."""
     with suppress(OSError):  # a full disk must not keep the node from starting
         if path.exists() and time.time() - path.stat().st_mtime > WINDOW_S:
             path.unlink()
         faulthandler.enable(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), all_threads=False)
-    yield
-    with suppress(OSError):
-        path.unlink()
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            path.unlink()
 
 
 def read_crashes(path: Path, package: str) -> list[set[str]]:
