@@ -6,6 +6,7 @@ import os
 import select
 import socket
 import time
+import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -69,10 +70,9 @@ class BlockingConnection:
         """Whether nothing was sent yet. With TLS, data from the handshake may then still be unread."""
         self.arrived = select.poll()  # select() fails for file descriptors from 1,024
         self.arrived.register(sock, select.POLLIN)
-
-    def __del__(self) -> None:
-        """Close without a shutdown, which would break the connection for a parent process that still uses it."""
-        self.sock.close()
+        # No shutdown, which would break the connection for a parent process that still uses it. And no `__del__`: in
+        # a cycle of references, the socket's own would run first, and warn.
+        weakref.finalize(self, sock.close).atexit = False
 
     def limit(self, timeout: float) -> None:
         """Set the timeout for sending and receiving."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import math
 import os
 import pickle
@@ -11,6 +12,8 @@ import subprocess
 import sys
 import threading
 import time
+import warnings
+import weakref
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, cast
@@ -342,3 +345,16 @@ def test_what_is_no_text_is_told(db: Client) -> None:
             ask()
     with pytest.raises(TypeError, match="integer"):
         db.add("a", "1")  # type: ignore[arg-type]
+
+
+def test_a_forgotten_client_closes_its_connections_without_a_warning(served: Any) -> None:
+    """Also as part of a cycle of references, whose objects Python finalizes in any order."""
+    cycle: list[Any] = [Client(f"http://127.0.0.1:{served.port}", timeout=DEADLINE_S)]
+    cycle.append(cycle)
+    cycle[0].get("a")
+    (sock,) = (weakref.ref(each.sock) for idle in cycle[0]._pool._idle.values() for each in idle)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        del cycle
+        gc.collect()
+    assert (sock(), [str(each.message) for each in caught]) == (None, [])
