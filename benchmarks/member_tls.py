@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.peers import answer, need, raftkv, wrk
-from raftkv_server.cli.init.certificates import Authority, new_key
+from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_server.process.python_build import this_python
 
 

@@ -32,7 +32,7 @@ _BY_PACKAGE = {
     ("raftkv_core.claims", "raftkv_server.locks"): "claims layout waiting",
     ("raftkv_core.cli", "raftkv_server.cli"): """
         __main__ _confirming=terminal backup config errors lazy migrate plugins recover root seal serve version""",
-    ("raftkv_core.cli", "raftkv_server.cli.up"): """
+    ("raftkv_core.cli", "raftkv_ops.up"): """
         _up_figures=metrics _up_layout=layout _up_member=member _up_ports=ports _up_status=status _up_view=view
         up=command""",
     ("raftkv_core.config", "raftkv_server.cli"): "text=config_text",
@@ -90,6 +90,11 @@ _BY_PACKAGE = {
         transport_connections=connections transport_failures=failures transport_host=host transport_kit=kit
         transport_life=lifecycle transport_limits=limits transport_node=node transport_requests=requests
         transport_sockets=sockets transport_watches=watches""",
+    ("raftkv_server.cli", "raftkv_ops"): "backup_source init up",
+    ("raftkv_server.cli.init", "raftkv_ops.init"): """
+        backups begin certificates changes cluster command hosts kubernetes machines restore signing steps
+        templates""",
+    ("raftkv_server.cli.up", "raftkv_ops.up"): "command layout member metrics ports status view",
     ("raftkv_storage_lmdb", "raftkv_storage_lmdb"): "engine=lmdb_storage store=database",
     ("raftkv_transport_etcd.calls", "raftkv_transport_etcd.calls"): "coding=routes documents=json_mapping",
     ("raftkv_transport_etcd.services", "raftkv_server.frontend"): "paging",

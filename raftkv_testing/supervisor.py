@@ -22,8 +22,8 @@ from typing import Any, Final
 
 from raftkv_core.errors import RaftkvError
 from raftkv_core.registry import Registry
-from raftkv_server.cli.up.layout import ClusterOptions, lay_out
-from raftkv_server.cli.up.member import LocalMember
+from raftkv_ops.up.layout import ClusterOptions, lay_out
+from raftkv_ops.up.member import LocalMember
 from raftkv_server.process import socketdir
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.signals import Signals

@@ -5,7 +5,7 @@ supervisor fast. Read it in this order:
 
     root, lazy, plugin             find a command without importing the others
     errors, terminal               exit codes; confirmation and progress
-    serve, up/                     run one node, or a cluster on this machine
+    serve                          run one node
     config, plugins, version       write and inspect a configuration and an installation
     backup, seal                   backup and restore; the first step of a migration
     recover, migrate, shrink       change the data directory of a stopped node, with offline/

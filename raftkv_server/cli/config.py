@@ -16,9 +16,8 @@ from raftkv_core.config import load_config
 from raftkv_core.config.cluster_secret import make_secret
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_server.cli.config_text import as_tables, fresh_cluster_id, render, show
+from raftkv_server.cli.config_text import SECRET_FILE, as_tables, consensus_engines, fresh_cluster_id, render, show
 from raftkv_server.cli.lazy import installed_plugins, names_of
-from raftkv_server.cli.up.layout import SECRET_FILE, consensus_engines
 from raftkv_server.process.preflight import check_start
 from raftkv_server.tls.monitor import TlsMonitor
 

@@ -22,10 +22,29 @@ from raftkv_core.config import EXTENSION_KINDS, PLUGIN_SECTIONS, SECTIONS, Confi
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 
-__all__ = ["as_tables", "default_of", "fresh_cluster_id", "render", "show", "toml_value"]
+__all__ = [
+    "SECRET_FILE",
+    "as_tables",
+    "consensus_engines",
+    "default_of",
+    "fresh_cluster_id",
+    "render",
+    "show",
+    "toml_value",
+]
 
 _WIDTH = 100
 _ORDER = ("cluster", "node", *PLUGIN_SECTIONS, "log", "limits", "security", "logging", "plugins")
+SECRET_FILE = "cluster.secret"  # noqa: S105 - the name of its file
+
+
+def consensus_engines(registry: Registry) -> list[str]:
+    """Return the installed engines that replicate with their default settings."""
+    return [
+        row.name
+        for row in registry.rows
+        if row.kind == "consensus" and row.status == "ok" and "replicated" in row.capabilities
+    ]
 
 
 def fresh_cluster_id() -> str:

@@ -10,8 +10,6 @@ __all__ = ["COMMANDS"]
 
 _BY_GROUP: Final = {
     "Nodes": (
-        ("up", "up.command:app", "Run a cluster on this machine, to try things out."),
-        ("init", "init.command:init", "Write the files of a secure cluster, for its hosts."),
         ("serve", "serve:app", "Run one node from its configuration file."),
         ("config", "config:app", "Write, check and show configuration files."),
         ("plugins", "plugins:plugins", "List the installed plugins and their errors."),

@@ -14,8 +14,9 @@ import pytest
 
 from raftkv_core.config.cluster_secret import make_secret
 from raftkv_core.registry import Registry
+from raftkv_ops import plugin as ops
+from raftkv_ops.init.cluster import template
 from raftkv_server.cli.errors import ExitCode
-from raftkv_server.cli.init.cluster import template
 from raftkv_server.cli.plugin import COMMANDS
 from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
 from raftkv_testing.ports import free_ports
@@ -30,7 +31,7 @@ RULES = (ROOT / "config/prometheus-rules.yml").read_text("utf-8")
 BOARD = json.loads((ROOT / "config/grafana-board.json").read_text("utf-8"))
 SOURCES = "".join(
     path.read_text("utf-8")
-    for folder in ("raftkv_core", "raftkv_server", "plugins")
+    for folder in ("raftkv_core", "raftkv_ops", "raftkv_server", "plugins")
     for path in sorted([*(ROOT / folder).rglob("*.py"), *(ROOT / folder).rglob("*.go")])
     if "tests" not in path.parts and not path.name.endswith("_test.go")
 )
@@ -178,7 +179,7 @@ def test_every_exit_code_is_there() -> None:
 
 def test_every_command_of_the_core_is_there() -> None:
     """The overview says what each is for."""
-    for command in COMMANDS:
+    for command in (*COMMANDS, *ops.COMMANDS):
         assert re.search(rf"^\| .+ \| .*`raftkv {command.name}(?: \w+)?`", COMMAND_LINE, re.MULTILINE), command.name
 
 

@@ -295,7 +295,7 @@ def test_certificates_from_init_that_end_soon(tmp_path: Path, engine: str, monke
     """After the renewal, the same processes show the new ones, to clients and to each other."""
     folder, hosts, port = tmp_path / "trial", [f"127.0.0.{number}" for number in (2, 3, 4)], free_http_port(1)
     with monkeypatch.context() as patched:
-        patched.setattr("raftkv_server.cli.init.certificates.NODE_LIFETIME", timedelta(days=3))
+        patched.setattr("raftkv_ops.init.certificates.NODE_LIFETIME", timedelta(days=3))
         said_here("init", folder, "--hosts", ",".join(hosts), "--consensus", engine, "--http-port", str(port))
     admin = dict(re.findall(r"export (\w+)=(.*)", (folder / "admin.env").read_text()))
 

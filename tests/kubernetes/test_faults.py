@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from raftkv_server.cli.init.certificates import Authority, new_key
+from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
 from raftkv_testing.ports import free_ports
 from tests.etcd.servers import Node, leader_of

@@ -127,6 +127,7 @@ def test_the_context_holds_the_packages_and_nothing_else() -> None:
         "pyproject.toml",
         "raftkv_client",
         "raftkv_core",
+        "raftkv_ops",
         "raftkv_server",
         "raftkv_testing",
         "setup.py",

@@ -96,7 +96,7 @@ def test_requirements_install_everything() -> None:
     assert (ROOT / "requirements.txt").read_text().splitlines() == ["-e ."]
 
 
-@pytest.mark.parametrize("installer", ["Dockerfile", "raftkv_server/cli/init/templates/install.sh"])
+@pytest.mark.parametrize("installer", ["Dockerfile", "raftkv_ops/init/templates/install.sh"])
 def test_deployments_have_the_libraries_of_every_plugin(installer: str) -> None:
     """Selecting a shipped plugin then needs no further installation."""
     [extras] = re.findall(r"[.}]\[([a-z,]+)\]", (ROOT / installer).read_text())

@@ -37,7 +37,7 @@ def make_clone(folder: Path) -> None:
     programs()
     for name in ("Makefile", "pyproject.toml", "requirements.txt", "setup.py", "MANIFEST.in", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, folder)
-    for name in ("raftkv_client", "raftkv_core", "raftkv_server", "raftkv_testing", "plugins", "tools"):
+    for name in ("raftkv_client", "raftkv_core", "raftkv_ops", "raftkv_server", "raftkv_testing", "plugins", "tools"):
         shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("*.egg-info", "tests"))
     (folder / ".venv").mkdir()
     for name in ("pyvenv.cfg", "lib"):

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 
-from raftkv_server.cli.init.certificates import Authority, new_key
+from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 from raftkv_testing.ports import free_ports
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_core import __version__, errors
+from raftkv_ops import plugin as ops
 from raftkv_server.cli import main
 from raftkv_server.cli.errors import ExitCode, exit_code_of
 from raftkv_server.cli.plugin import COMMANDS
@@ -158,7 +159,7 @@ def test_help_lists_every_command_without_importing_it(outside: Outside) -> None
     """Help lists the commands of the core and the plugins, including one that cannot be imported."""
     result = outside.run("--help")
     assert result.returncode == 0
-    for plugin in COMMANDS:
+    for plugin in (*COMMANDS, *ops.COMMANDS):
         assert re.search(rf"\b{plugin.name}\b .*{re.escape(plugin.help[:20])}", result.stdout)
     assert "Commands of raftkv-outside" in result.stdout
     assert "Greet somebody." in result.stdout

@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from raftkv_server.cli.up.status import StatusProbe
+from raftkv_ops.up.status import StatusProbe
 from raftkv_server.process.datadir import Layout
 from tests.support.commands import said_here
 
@@ -208,7 +208,7 @@ def test_what_lies_in_the_current_folder_is_no_module(
 def test_reading_the_configuration_imports_little() -> None:
     """A wrong configuration is refused before any plugin library, event loop or other slow module is imported."""
     code = (
-        "import sys, os; import raftkv_server.cli.serve, raftkv_server.cli.up\n"
+        "import sys, os; import raftkv_server.cli.serve, raftkv_ops.up\n"
         "from raftkv_core.registry import Registry; from raftkv_core.config import load_config\n"
         "load_config(None, environ={}, options={}, registry=Registry.discover())\n"
         "print(*{'asyncio', 'uvloop', 'structlog', 'rich', 'lmdb', 'falcon', 'gunicorn'} & set(sys.modules))"

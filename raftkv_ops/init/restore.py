@@ -14,7 +14,7 @@ from typing import Final
 from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_core._util.files import saving
 from raftkv_core.config import load_config
-from raftkv_server.cli.backup_source import BackupSource
+from raftkv_ops.backup_source import BackupSource
 from raftkv_server.cli.lazy import installed_plugins
 from raftkv_server.fsm.snapshots.snapshot import read_rows
 from raftkv_server.node.storage.backup import check_backup, read_backup, read_members, restore, snapshot_in

@@ -24,8 +24,8 @@ import psutil
 import pytest
 
 from raftkv_core.registry import Registry
-from raftkv_server.cli.up.layout import ClusterOptions, lay_out
-from raftkv_server.cli.up.member import ANSWER_S, LocalMember
+from raftkv_ops.up.layout import ClusterOptions, lay_out
+from raftkv_ops.up.member import ANSWER_S, LocalMember
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_http_port
 from raftkv_testing.registry import registry_of

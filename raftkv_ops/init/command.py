@@ -10,16 +10,16 @@ from typing import Annotated, Final
 import typer
 
 from raftkv_core.errors import ConfigError
+from raftkv_ops.backup_source import At, CredentialsFile, Epoch, KeyFile
+from raftkv_ops.init.begin import BackupOptions, begin_cluster, new_cluster, reopen_cluster
+from raftkv_ops.init.changes import add_node, remove_host, renew_certificates, set_backups
+from raftkv_ops.init.cluster import CHOICES, Choices, Cluster, Ports
+from raftkv_ops.init.hosts import parse_hosts
+from raftkv_ops.init.kubernetes import WORKLOAD, check_names, check_workload, pod_names
+from raftkv_ops.up.layout import HTTP_PORT
 from raftkv_server.cli.backup import MinRevision, ShortRevisions
-from raftkv_server.cli.backup_source import At, CredentialsFile, Epoch, KeyFile
 from raftkv_server.cli.config_text import fresh_cluster_id
-from raftkv_server.cli.init.begin import BackupOptions, begin_cluster, new_cluster, reopen_cluster
-from raftkv_server.cli.init.changes import add_node, remove_host, renew_certificates, set_backups
-from raftkv_server.cli.init.cluster import CHOICES, Choices, Cluster, Ports
-from raftkv_server.cli.init.hosts import parse_hosts
-from raftkv_server.cli.init.kubernetes import WORKLOAD, check_names, check_workload, pod_names
 from raftkv_server.cli.lazy import names_of
-from raftkv_server.cli.up.layout import HTTP_PORT
 
 __all__ = ["init"]
 

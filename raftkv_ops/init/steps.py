@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import typer
 
-from raftkv_server.cli.init.certificates import Authority
-from raftkv_server.cli.init.cluster import Cluster
-from raftkv_server.cli.init.kubernetes import Kubernetes
-from raftkv_server.cli.init.machines import Machines
+from raftkv_ops.init.certificates import Authority
+from raftkv_ops.init.cluster import Cluster
+from raftkv_ops.init.kubernetes import Kubernetes
+from raftkv_ops.init.machines import Machines
 
 __all__ = ["become_admin", "print_steps", "target_of", "validity", "warn"]
 

@@ -30,16 +30,14 @@ from raftkv_core.config.cluster_secret import fresh_secret
 from raftkv_core.config.sources import SHORT_VARIABLES, File, variable
 from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry
-from raftkv_server.cli.config_text import fresh_cluster_id, render
+from raftkv_server.cli.config_text import SECRET_FILE, consensus_engines, fresh_cluster_id, render
 from raftkv_server.process.datadir import DirectoryLock, Layout
 
 __all__ = [
     "HTTP_PORT",
-    "SECRET_FILE",
     "ClusterOptions",
     "Node",
     "check_conflict",
-    "consensus_engines",
     "lay_out",
     "wipe",
 ]
@@ -55,7 +53,6 @@ _ETCD: Final = "transport.etcd.bind"
 _LOG: Final = "node.log"
 _SEGMENT: Final = "16MiB"
 """The smallest allowed size: all nodes preallocate two segments each at start, on one disk."""
-SECRET_FILE: Final = "cluster.secret"  # noqa: S105 - the name of its file
 _OURS: Final = frozenset({_CONFIG, _DATA, SECRET_FILE, _LOG, f"{_LOG}.1"})
 _TITLE: Final = """\
 raftkv: {node}, {of} on this machine, written by `raftkv up`.
@@ -103,15 +100,6 @@ class Node:
     @property
     def log_file(self) -> Path:
         return self.directory / _LOG
-
-
-def consensus_engines(registry: Registry) -> list[str]:
-    """Return the installed engines that replicate with their default settings."""
-    return [
-        row.name
-        for row in registry.rows
-        if row.kind == "consensus" and row.status == "ok" and "replicated" in row.capabilities
-    ]
 
 
 def lay_out(root: Path, wanted: ClusterOptions, registry: Registry, environ: Mapping[str, str]) -> list[Node]:

@@ -18,11 +18,11 @@ from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError, DataDirectoryError, DirectoryLocked, PluginError
 from raftkv_core.hookspecs import ConsensusPlugin, Listener, TransportPlugin
 from raftkv_core.registry import Registry
-from raftkv_server.cli.up import command as up_module
-from raftkv_server.cli.up import ports
-from raftkv_server.cli.up.layout import ClusterOptions, Node, lay_out, wipe
-from raftkv_server.cli.up.member import LocalMember
-from raftkv_server.cli.up.view import Row
+from raftkv_ops.up import command as up_module
+from raftkv_ops.up import ports
+from raftkv_ops.up.layout import ClusterOptions, Node, lay_out, wipe
+from raftkv_ops.up.member import LocalMember
+from raftkv_ops.up.view import Row
 from raftkv_server.process.addresses import Bound, bound
 from raftkv_server.process.datadir import DirectoryLock, Layout
 from raftkv_server.process.python_build import PythonBuild

@@ -8,11 +8,11 @@ from pathlib import Path
 import typer
 
 from raftkv_core.errors import ConfigError
-from raftkv_server.cli.init.backups import check_key, credential_steps, key_advice, set_target
-from raftkv_server.cli.init.cluster import CHOICES, ROOT, Cluster
-from raftkv_server.cli.init.hosts import parse_host
-from raftkv_server.cli.init.signing import check_authority, load_authority, trusted_authority, trusted_roots
-from raftkv_server.cli.init.steps import become_admin, print_steps, target_of, validity
+from raftkv_ops.init.backups import check_key, credential_steps, key_advice, set_target
+from raftkv_ops.init.cluster import CHOICES, ROOT, Cluster
+from raftkv_ops.init.hosts import parse_host
+from raftkv_ops.init.signing import check_authority, load_authority, trusted_authority, trusted_roots
+from raftkv_ops.init.steps import become_admin, print_steps, target_of, validity
 
 __all__ = ["add_node", "remove_host", "renew_certificates", "set_backups"]
 

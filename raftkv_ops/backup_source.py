@@ -1,16 +1,11 @@
-"""The backup that `--restore` names for `raftkv init` and `raftkv up`: a file, or the address of a target.
-
-Only the plugin `backup` knows addresses and keys. The server imports no plugin, so its functions are loaded by name.
-"""
+"""The backup that `--restore` names for `init` and `up`: a file, or the address of a target."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from importlib import import_module
 from pathlib import Path
-from typing import Annotated, Any, Final, Protocol, cast
+from typing import Annotated, Final
 
 import typer
 
@@ -25,7 +20,6 @@ __all__ = [
     "CredentialsFile",
     "Epoch",
     "KeyFile",
-    "backup_plugin",
 ]
 
 SERVICE: Final = "backup"
@@ -44,36 +38,6 @@ Epoch = Annotated[
 ]
 KeyFile = Annotated[Path | None, typer.Option(help="The private key of the backups at ADDRESS.")]
 CredentialsFile = Annotated[Path | None, typer.Option(help="File with lines NAME=VALUE that give access to ADDRESS.")]
-
-
-class BackupPlugin(Protocol):
-    """What these commands use of `raftkv_backup.api`."""
-
-    def make_key(self) -> tuple[str, str]: ...
-
-    def public_key(self, key_file: Path) -> str: ...
-
-    def check_address(self, address: str) -> str: ...
-
-    def credentials_template(self, address: str) -> str: ...
-
-    def ask_epoch(self, epochs: Sequence[Any]) -> Any: ...
-
-    def fetch(
-        self,
-        address: str,
-        file: Path,
-        *,
-        key_file: Path,
-        credentials_file: Path | None,
-        at: str | None,
-        epoch: str | None,
-        choose: Callable[[Sequence[Any]], Any],
-    ) -> object: ...
-
-
-def backup_plugin() -> BackupPlugin:
-    return cast(BackupPlugin, import_module("raftkv_backup.api"))
 
 
 @dataclass(frozen=True)
@@ -96,7 +60,9 @@ class BackupSource:
             if Path(text).is_file() and (at, epoch) != (None, None):
                 raise ConfigError(f"--at and --epoch go with an address; the file {text!r} holds a single moment")
             return cls(Path(text))
-        address = backup_plugin().check_address(text)
+        from raftkv_backup import api  # noqa: PLC0415 - it would slow down every `raftkv up`
+
+        address = api.check_address(text)
         if (key_file := key_file or _path_in(KEY_VARIABLE)) is None:
             raise ConfigError(
                 f"the backups at {address} are encrypted; pass --key-file with their key, which `raftkv init "
@@ -110,16 +76,18 @@ class BackupSource:
             if not self.file.is_file():  # no ConfigError: a missing file has exit status 1 in all commands
                 raise RaftkvError(f"{self.file} is neither a backup file, nor a folder or address of backups")
             return self.file
+        from raftkv_backup import api  # noqa: PLC0415
+
         assert self.key_file is not None
-        plugin, file = backup_plugin(), folder / "fetched.backup"
-        fetched = plugin.fetch(
+        file = folder / "fetched.backup"
+        fetched = api.fetch(
             self.address,
             file,
             key_file=self.key_file,
             credentials_file=self.credentials_file,
             at=self.at,
             epoch=self.epoch,
-            choose=plugin.ask_epoch,
+            choose=api.ask_epoch,
         )
         typer.echo(f"Fetched {fetched}")
         return file

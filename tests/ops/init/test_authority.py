@@ -11,8 +11,8 @@ from cryptography import x509
 from cryptography.x509.verification import PolicyBuilder, Store
 
 from raftkv_core.errors import ConfigError
-from raftkv_server.cli.init import certificates
-from raftkv_server.cli.init.certificates import Authority
+from raftkv_ops.init import certificates
+from raftkv_ops.init.certificates import Authority
 from tests.support.commands import said_here
 
 pytestmark = [pytest.mark.http, pytest.mark.sidecar]

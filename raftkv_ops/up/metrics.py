@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from raftkv_server.cli.up.view import Row
+from raftkv_ops.up.view import Row
 
 __all__ = ["POLL_INTERVAL_S", "Samples", "compare", "next_round"]
 

@@ -17,10 +17,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftkv_core.errors import ConfigError
-from raftkv_server.cli.init.certificates import Authority, new_key
-from raftkv_server.cli.init.cluster import CHAIN, CREDENTIALS, KEY, ROOT, Cluster, Files, template
-from raftkv_server.cli.init.hosts import ANY_ADDRESS, address, check_together, ip_of, is_loopback, parse_host
-from raftkv_server.cli.init.restore import BACKUP, Restore
+from raftkv_ops.init.certificates import Authority, new_key
+from raftkv_ops.init.cluster import CHAIN, CREDENTIALS, KEY, ROOT, Cluster, Files, template
+from raftkv_ops.init.hosts import ANY_ADDRESS, address, check_together, ip_of, is_loopback, parse_host
+from raftkv_ops.init.restore import BACKUP, Restore
 from raftkv_server.process.datadir import Layout
 
 __all__ = ["Machines"]

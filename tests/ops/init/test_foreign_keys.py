@@ -8,7 +8,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed448
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from raftkv_server.cli.init.certificates import Authority
+from raftkv_ops.init.certificates import Authority
 from tests.support.commands import said_here
 
 pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.pysyncobj, pytest.mark.lmdb]

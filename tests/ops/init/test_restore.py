@@ -12,8 +12,8 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_testing.ports import free_http_port
-from tests.server.cli.init.test_init import configuration, contents
-from tests.server.cli.init.test_kubernetes import objects
+from tests.ops.init.test_init import configuration, contents
+from tests.ops.init.test_kubernetes import objects
 from tests.server.fsm.harness import Node, Storages
 from tests.support.commands import run_here, said_here
 from tools.docs.check import ROOT

@@ -22,10 +22,10 @@ from typing import Any, Final
 import yaml
 
 from raftkv_core.errors import ConfigError
-from raftkv_server.cli.init.certificates import Authority, new_key
-from raftkv_server.cli.init.cluster import CHAIN, KEY, ROOT, Choices, Cluster, Files, template
-from raftkv_server.cli.init.hosts import ANY_ADDRESS, address
-from raftkv_server.cli.init.restore import BACKUP, Restore
+from raftkv_ops.init.certificates import Authority, new_key
+from raftkv_ops.init.cluster import CHAIN, KEY, ROOT, Choices, Cluster, Files, template
+from raftkv_ops.init.hosts import ANY_ADDRESS, address
+from raftkv_ops.init.restore import BACKUP, Restore
 
 __all__ = ["WORKLOAD", "Kubernetes", "check_names", "check_workload", "pod_names"]
 

@@ -13,17 +13,17 @@ import msgspec
 import typer
 
 from raftkv_core.errors import ConfigError
+from raftkv_ops.backup_source import BackupSource
+from raftkv_ops.init.backups import check_key, credential_steps, key_advice, set_target
+from raftkv_ops.init.certificates import Authority, new_key
+from raftkv_ops.init.cluster import BACKUP_KEY, CREDENTIALS, ROOT_KEY, Choices, Cluster, Files
+from raftkv_ops.init.machines import Machines
+from raftkv_ops.init.restore import BACKUP, Restore
+from raftkv_ops.init.signing import check_authority, load_authority, trusted_authority
+from raftkv_ops.init.steps import become_admin, print_steps, target_of, validity, warn
 from raftkv_server.cli.backup import fewer_members
-from raftkv_server.cli.backup_source import BackupSource
-from raftkv_server.cli.init.backups import check_key, credential_steps, key_advice, set_target
-from raftkv_server.cli.init.certificates import Authority, new_key
-from raftkv_server.cli.init.cluster import BACKUP_KEY, CREDENTIALS, ROOT_KEY, Choices, Cluster, Files
-from raftkv_server.cli.init.machines import Machines
-from raftkv_server.cli.init.restore import BACKUP, Restore
-from raftkv_server.cli.init.signing import check_authority, load_authority, trusted_authority
-from raftkv_server.cli.init.steps import become_admin, print_steps, target_of, validity, warn
+from raftkv_server.cli.config_text import consensus_engines
 from raftkv_server.cli.lazy import installed_plugins
-from raftkv_server.cli.up.layout import consensus_engines
 from raftkv_server.process.signals import exiting_on_sigterm
 
 __all__ = ["BackupOptions", "begin_cluster", "new_cluster", "reopen_cluster"]

@@ -6,10 +6,10 @@ import shlex
 from pathlib import Path
 
 import msgspec
+from raftkv_backup import api
 
 from raftkv_core.errors import ConfigError
-from raftkv_server.cli.backup_source import backup_plugin
-from raftkv_server.cli.init.cluster import BACKUP_KEY, CREDENTIALS, Cluster, Files
+from raftkv_ops.init.cluster import BACKUP_KEY, CREDENTIALS, Cluster, Files
 
 __all__ = ["check_key", "credential_steps", "key_advice", "set_target"]
 
@@ -18,21 +18,21 @@ def set_target(cluster: Cluster, address: str, key_file: Path | None, credential
     """Let the cluster back up to `address`, and return the files to write for that.
 
     A cluster keeps its key. Its first is the one in its folder, else that in `key_file`, else a new one."""
-    plugin, own_key = backup_plugin(), cluster.folder / BACKUP_KEY
-    address, recipient, written = plugin.check_address(address), cluster.choices.backup_recipient, {}
+    own_key = cluster.folder / BACKUP_KEY
+    address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, {}
     if not recipient and own_key.exists():
-        recipient = plugin.public_key(own_key)
+        recipient = api.public_key(own_key)
     elif not recipient and key_file:
-        recipient, written[BACKUP_KEY] = plugin.public_key(key_file), key_file.read_bytes()
+        recipient, written[BACKUP_KEY] = api.public_key(key_file), key_file.read_bytes()
     elif not recipient:
-        private_key, recipient = plugin.make_key()
+        private_key, recipient = api.make_key()
         written[BACKUP_KEY] = private_key.encode()
     cluster.choices = msgspec.structs.replace(cluster.choices, backup=address, backup_recipient=recipient)
     cluster.shared.pop(CREDENTIALS, None)
     if not cluster.choices.backup_folder:
         source = credentials_file or cluster.folder / CREDENTIALS
         is_new = not (credentials_file or source.exists())
-        content = plugin.credentials_template(address).encode() if is_new else source.read_bytes()
+        content = api.credentials_template(address).encode() if is_new else source.read_bytes()
         if b"AGE-SECRET-KEY" in content:
             raise ConfigError(f"{source} holds a private key, which must go to no host; that belongs to --key-file")
         written[CREDENTIALS] = cluster.shared[CREDENTIALS] = content
@@ -40,7 +40,7 @@ def set_target(cluster: Cluster, address: str, key_file: Path | None, credential
 
 
 def check_key(cluster: Cluster, key_file: Path | None) -> None:
-    if key_file and backup_plugin().public_key(key_file) != cluster.choices.backup_recipient:
+    if key_file and api.public_key(key_file) != cluster.choices.backup_recipient:
         raise ConfigError(f"{cluster.folder} has another key for its backups than {key_file}; leave out --key-file")
 
 

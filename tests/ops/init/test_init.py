@@ -13,7 +13,7 @@ import pytest
 from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_server.cli.init.hosts import parse_hosts
+from raftkv_ops.init.hosts import parse_hosts
 from tests.support.commands import said_here
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.sidecar, pytest.mark.lmdb]

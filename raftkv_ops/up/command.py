@@ -22,11 +22,9 @@ from raftkv_core import __version__
 from raftkv_core.config.checks import check_machine
 from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry
-from raftkv_server.cli.backup_source import At, BackupSource, CredentialsFile, Epoch, KeyFile
-from raftkv_server.cli.errors import report
-from raftkv_server.cli.lazy import installed_plugins, names_of
-from raftkv_server.cli.up import ports
-from raftkv_server.cli.up.layout import (
+from raftkv_ops.backup_source import At, BackupSource, CredentialsFile, Epoch, KeyFile
+from raftkv_ops.up import ports
+from raftkv_ops.up.layout import (
     HTTP_PORT,
     ClusterOptions,
     Node,
@@ -35,9 +33,11 @@ from raftkv_server.cli.up.layout import (
     lay_out,
     wipe,
 )
-from raftkv_server.cli.up.member import LocalMember
-from raftkv_server.cli.up.metrics import compare
-from raftkv_server.cli.up.view import Plain, Row, Table, open_view
+from raftkv_ops.up.member import LocalMember
+from raftkv_ops.up.metrics import compare
+from raftkv_ops.up.view import Plain, Row, Table, open_view
+from raftkv_server.cli.errors import report
+from raftkv_server.cli.lazy import installed_plugins, names_of
 from raftkv_server.process.datadir import DirectoryLock, Layout
 from raftkv_server.process.forks import holds_more, preload
 from raftkv_server.process.nonblocking_stderr import make_nonblocking

@@ -27,12 +27,12 @@ from raftkv_core._util.files import write_file
 from raftkv_core.config.cluster_secret import fresh_secret
 from raftkv_core.config.sources import File
 from raftkv_core.errors import ConfigError
+from raftkv_ops.backup_source import CREDENTIALS_VARIABLE, KEY_VARIABLE, SERVICE
+from raftkv_ops.init.certificates import new_key
+from raftkv_ops.init.hosts import address
+from raftkv_ops.up.layout import HTTP_PORT
 from raftkv_server.auth.tokens import make_token
-from raftkv_server.cli.backup_source import CREDENTIALS_VARIABLE, KEY_VARIABLE, SERVICE
-from raftkv_server.cli.config_text import toml_value
-from raftkv_server.cli.init.certificates import new_key
-from raftkv_server.cli.init.hosts import address
-from raftkv_server.cli.up.layout import HTTP_PORT, SECRET_FILE
+from raftkv_server.cli.config_text import SECRET_FILE, toml_value
 from raftkv_server.process.preflight import BY_INIT
 
 __all__ = [
@@ -285,7 +285,7 @@ def _tables(tables: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def template(name: str) -> str:
-    return (files("raftkv_server.cli.init") / "templates" / name).read_text("utf-8")
+    return (files("raftkv_ops.init") / "templates" / name).read_text("utf-8")
 
 
 def _number(node_id: str) -> int:

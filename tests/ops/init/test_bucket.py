@@ -19,7 +19,7 @@ from plugins.backup.tests.rig import write_credentials
 from plugins.backup.tests.test_real_nodes import s3_port  # noqa: F401 - a fixture
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_http_port
-from tests.server.cli.init.test_restore import init
+from tests.ops.init.test_restore import init
 from tests.support.commands import run_here
 from tests.support.machines import PATIENT
 

@@ -1,0 +1,23 @@
+"""Registers the commands that set up clusters."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.hookspecs import CommandPlugin, Register, hookimpl
+
+__all__ = ["COMMANDS"]
+
+COMMANDS: Final = tuple(
+    CommandPlugin(name, f"raftkv_ops.{name}.command:{attribute}", summary, group="Nodes")
+    for name, attribute, summary in (
+        ("up", "app", "Run a cluster on this machine, to try things out."),
+        ("init", "init", "Write the files of a secure cluster, for its hosts."),
+    )
+)
+
+
+@hookimpl
+def raftkv_register_commands(register: Register) -> None:
+    for command in COMMANDS:
+        register(command)
