@@ -12,6 +12,8 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
+from raftkv_client import system
+
 __all__ = ["call_after_fork", "is_uwsgi_master", "shared_float"]
 
 _UNUSED: Final[dict[int, list[memoryview[float]]]] = {}
@@ -20,7 +22,7 @@ _UNUSED: Final[dict[int, list[memoryview[float]]]] = {}
 
 def call_after_fork(function: Callable[[], None]) -> None:
     """Call a function in each child of `os.fork` or uWSGI, perhaps twice."""
-    os.register_at_fork(after_in_child=function)
+    system.at_fork(function)
     if uwsgi := sys.modules.get("uwsgi"):
         earlier = getattr(uwsgi, "post_fork_hook", None)
 

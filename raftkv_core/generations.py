@@ -34,7 +34,6 @@ space.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import re
 import shutil
@@ -45,6 +44,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from raftkv_core import system
 from raftkv_core._util.files import free_bytes, sync, write_file
 from raftkv_core.errors import StorageDamaged, StorageError, StorageFull
 
@@ -164,9 +164,9 @@ class Generations:
     def _retire(self, folder: Path) -> None:
         """Remove a store unless a reader holds it. It is renamed first, so that a new reader finds all of it or
         nothing."""
-        descriptor = _open_folder(folder)
+        descriptor = system.open_file(folder, os.O_RDONLY)
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            system.lock(descriptor)
             folder.rename(self._directory / _RETIRED)
         except BlockingIOError:
             return
@@ -208,8 +208,8 @@ class HeldGeneration:
                 self.number = current.generation
                 self.folder = _folder(directory, self.number)
                 try:
-                    self._descriptor = _open_folder(self.folder)
-                    fcntl.flock(self._descriptor, fcntl.LOCK_SH)
+                    self._descriptor = system.open_file(self.folder, os.O_RDONLY)
+                    system.lock(self._descriptor, shared=True)
                 except FileNotFoundError as error:
                     if _read_current(directory, name) == current:
                         raise _missing(self.folder, name) from error
@@ -253,7 +253,3 @@ def _check_engine(current: Current, directory: Path, name: str, engine: str) -> 
 
 def _missing(folder: Path, name: str) -> StorageDamaged:
     return StorageDamaged(f"{name}: {folder} is missing: the store is damaged; replace this node")
-
-
-def _open_folder(folder: Path) -> int:
-    return os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -51,7 +51,7 @@ def main() -> int:
             app.add_typer(command, name=name, short_help=summary)
         else:
             app.command(name, short_help=summary)(command)
-    app(prog_name="raftkv")
+    app(sys.argv[1:], prog_name="raftkv")  # on Windows, typer would expand `*` and `~` in keys and values
     return 0
 
 

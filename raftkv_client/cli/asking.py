@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Final, ParamSpec,
 import typer
 
 from raftkv_client import errors as client
+from raftkv_client import system
 from raftkv_client.cli.failures import reported
 from raftkv_client.client import Client
 from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
@@ -109,6 +110,7 @@ def _with_options(
     @wraps(command)
     def run(*arguments: P.args, **given: P.kwargs) -> None:
         where: dict[str, Any] = {option.name: given.pop(option.name, option.default) for option in options}
+        system.use_utf8()
         with reported():
             try:
                 command(partial(CliClient, **where), *arguments, **given)

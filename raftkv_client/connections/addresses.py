@@ -7,15 +7,13 @@ them. If the whole host is silent, other nodes join the race.
 
 from __future__ import annotations
 
-import errno
 import math
-import os
-import select
 import socket
 import time
 from collections.abc import Sequence
 from typing import Any, Final
 
+from raftkv_client import system
 from raftkv_client.connections.nodes import Node, Overtaken, Rivals
 
 __all__ = ["Addresses", "Race"]
@@ -82,16 +80,13 @@ class Race:
                 continue
             self.pending[sock.fileno()] = node, sock
             sock.setblocking(False)
-            if (code := sock.connect_ex(address)) not in (0, errno.EINPROGRESS):
+            if (code := sock.connect_ex(address)) not in system.CONNECTING:
                 self._fail(sock.fileno(), code)
 
     def winner(self, wait: float = 0.0) -> socket.socket | None:
         """Return a socket that is connected to the node, which now belongs to the caller, or None. Blocks for up to
         `wait` seconds. Raises Overtaken if a rival wins."""
-        ready = select.poll()
-        for number in self.pending:
-            ready.register(number, select.POLLOUT)
-        for number, _events in ready.poll(wait * 1_000):
+        for number in system.connected(self.pending, wait):
             node, sock = self.pending[number]
             if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                 self._fail(number, code)
@@ -105,7 +100,7 @@ class Race:
     def _fail(self, number: int, code: int) -> None:
         node, sock = self.pending.pop(number)
         sock.close()
-        self._note(node, OSError(code, os.strerror(code)))
+        self._note(node, system.error_of_socket(code))
 
     def _note(self, node: Node, error: OSError) -> None:
         if node is self._node:

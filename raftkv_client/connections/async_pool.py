@@ -8,8 +8,8 @@ import os
 import socket
 import time
 from collections import defaultdict
-from contextlib import suppress
-from typing import TypeVar, cast
+from contextlib import ExitStack, suppress
+from typing import Final, TypeVar, cast
 
 from raftkv_client.connections.addresses import Addresses, Race
 from raftkv_client.connections.attempts import Pause, Steps
@@ -21,6 +21,8 @@ from raftkv_client.connections.wire import BrokenAnswer, NotSent, Response, Spea
 __all__ = ["AsyncPool"]
 
 T = TypeVar("T")
+_POLL_INTERVAL_S: Final = 0.02
+"""Above the resolution of Windows' clock, below which a timer is due at once."""
 
 
 class AsyncConnection(asyncio.Protocol):
@@ -212,12 +214,12 @@ async def _writable(numbers: list[int], wait: float) -> None:
     """Wait until one of these file descriptors is writable, at most `wait` seconds."""
     loop = asyncio.get_running_loop()
     woken = asyncio.Event()
-    timer = loop.call_later(wait, woken.set)
-    try:
-        for number in numbers:
-            loop.add_writer(number, woken.set)
+    with ExitStack() as undo:
+        try:
+            for number in numbers:
+                loop.add_writer(number, woken.set)
+                undo.callback(loop.remove_writer, number)
+        except NotImplementedError:  # the usual loop on Windows
+            wait = min(wait, _POLL_INTERVAL_S)
+        undo.callback(loop.call_later(wait, woken.set).cancel)
         await woken.wait()
-    finally:
-        timer.cancel()
-        for number in numbers:
-            loop.remove_writer(number)

@@ -17,15 +17,14 @@ first *settles* the abandoned ones: see `settle`.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Generator, Mapping
-from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
 from raftkv_client.connections.wire import NotSent, Request, Response, document
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
+from raftkv_client.system import clock
 
 __all__ = ["ATTEMPT_MAX_S", "Call", "Exchange", "Pause", "Steps", "attempts", "clock", "no_answer_error", "settle"]
 
@@ -51,9 +50,6 @@ FIRST_WRITE_RETRY_S: Final = 300.0
 configured otherwise, and would then apply the write twice."""
 
 _FULL: Final = ("overloaded", "dedupe_full", "too_many_leases", "too_many_watches")
-
-clock: Final[Callable[[], float]] = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-"""A clock in seconds. It keeps running while the machine is suspended, if the system supports that."""
 
 
 class Pause(NamedTuple):

@@ -5,20 +5,16 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from raftkv_client.connections.idempotency import SequenceNumbers
+from raftkv_client.connections.tls import CERTIFICATE_FILE, TlsFiles
 from raftkv_client.connections.wire import NotSent, Response
-
-if TYPE_CHECKING:
-    from raftkv_client.connections.tls import TlsFiles
 
 __all__ = ["CERTIFICATE_FILE", "DEFAULT_URL", "NO_RIVALS", "Node", "Nodes", "Overtaken", "Rivals"]
 
 DEFAULT_URL: Final = "http://127.0.0.1:8080"
-CERTIFICATE_FILE: Final = "RAFTKV_CERT_FILE"
-"""The variable with the path of a PEM file: a client certificate and its key, for nodes that require one."""
 
 
 class Node:
@@ -142,8 +138,6 @@ class Nodes:
 
     def _tls_files(self) -> TlsFiles:
         if self._tls is None:
-            from raftkv_client.connections.tls import TlsFiles  # noqa: PLC0415 - `ssl` takes a third as long as all other imports
-
             self._tls = TlsFiles(self._ca_file, os.environ.get(CERTIFICATE_FILE))
         return self._tls
 

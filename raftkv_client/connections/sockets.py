@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import socket
 import time
 import weakref
@@ -12,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
+from raftkv_client import system
 from raftkv_client.connections.addresses import Addresses, Race
 from raftkv_client.connections.attempts import Pause, Steps
 from raftkv_client.connections.nodes import NO_RIVALS, Node, Nodes, Overtaken, Rivals
@@ -68,8 +68,7 @@ class BlockingConnection:
         self.timeout = -1.0
         self.is_new = True
         """Whether nothing was sent yet. With TLS, data from the handshake may then still be unread."""
-        self.arrived = select.poll()  # select() fails for file descriptors from 1,024
-        self.arrived.register(sock, select.POLLIN)
+        self.has_input = system.input_probe(sock)
         # No shutdown, which would break the connection for a parent process that still uses it. And no `__del__`: in
         # a cycle of references, the socket's own would run first, and warn.
         weakref.finalize(self, sock.close).atexit = False
@@ -85,7 +84,7 @@ class BlockingConnection:
         self.is_new = False
         try:
             self.sock.sendall(data)
-        except (BrokenPipeError, ConnectionResetError):
+        except ConnectionError:
             return False
         except OSError as error:
             if type(error).__name__ != "SSLEOFError":  # ssl is imported only where it is used
@@ -97,7 +96,7 @@ class BlockingConnection:
         """Shut the connection down. That wakes a thread waiting for an answer, and reaches the node even if a child
         process still has the socket."""
         with suppress(OSError):
-            socket.socket.shutdown(self.sock, socket.SHUT_RDWR)  # the TLS socket's own method is not thread-safe
+            system.shut_down(self.sock)
 
     def close(self) -> None:
         self.end()
@@ -211,9 +210,7 @@ class BlockingPool:
             except IndexError:
                 return None
             # Anything that arrived while the connection was idle means that the node has closed it.
-            if time.monotonic() - connection.since <= IDLE_S and (
-                connection.is_new or not connection.arrived.poll(0)
-            ):
+            if time.monotonic() - connection.since <= IDLE_S and (connection.is_new or not connection.has_input()):
                 return connection
             connection.close()
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-import ssl
 from contextlib import suppress
-from pathlib import Path
 from stat import S_ISREG
+from typing import TYPE_CHECKING, Final
 
-from raftkv_client.connections.nodes import CERTIFICATE_FILE
+if TYPE_CHECKING:
+    import ssl
+    from pathlib import Path
 
-__all__ = ["TlsFiles"]
+__all__ = ["CERTIFICATE_FILE", "TlsFiles"]
+
+CERTIFICATE_FILE: Final = "RAFTKV_CERT_FILE"
+"""The variable with the path of a PEM file: a client certificate and its key, for nodes that require one."""
 
 
 class TlsFiles:
@@ -18,6 +22,8 @@ class TlsFiles:
 
     def __init__(self, ca_file: str | None, certificate_file: str | None) -> None:
         """Raises OSError if a file is unusable."""
+        from pathlib import Path  # noqa: PLC0415 - slow to import, and only needed with TLS
+
         # A daemon changes its working directory.
         self._files = [Path(file).absolute() if file else None for file in (ca_file, certificate_file)]
         self._stamps = self._read_stamps()
@@ -47,6 +53,8 @@ class TlsFiles:
 
 
 def _load(ca_file: str | Path | None, certificate_file: str | Path | None) -> ssl.SSLContext:
+    import ssl  # noqa: PLC0415 - takes a third as long as all other imports
+
     try:
         context = ssl.create_default_context(cafile=ca_file)
     except OSError as error:

@@ -94,6 +94,6 @@ class Transfer(BlockingPool):
         is_plain = not hasattr(connection.sock, "pending")
         for part in parts:
             self.has_begun = True
-            if not connection.send(b"%x\r\n%b\r\n" % (len(part), part)) or (is_plain and connection.arrived.poll(0)):
+            if not connection.send(b"%x\r\n%b\r\n" % (len(part), part)) or (is_plain and connection.has_input()):
                 return
         connection.send(_END)

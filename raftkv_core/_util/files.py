@@ -11,10 +11,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from raftkv_core import system
+from raftkv_core.system import free_bytes
+
 __all__ = ["UNFINISHED", "free_bytes", "saving", "sync", "used_bytes", "write_file"]
 
-FREE_INODES_MIN: Final = 32
-"""Number of free inodes below which a disk counts as full: a node needs a few new files, and so do other programs."""
 UNFINISHED: Final = re.compile(r"\.raftkv-[0-9a-f]{8}\.new$")
 """The end of the name of a file that is being saved."""
 ABANDONED_S: Final = 3_600.0
@@ -24,21 +25,13 @@ _UNSUPPORTED: Final = (errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP, e
 """Not every file system has hard links or syncs folders, and a user who may write into a folder need not read it."""
 
 
-def free_bytes(directory: Path) -> int:
-    """Return the free bytes for this user in `directory`, or 0 if the file system has almost no inodes left."""
-    found = os.statvfs(directory)
-    if found.f_files and found.f_favail < FREE_INODES_MIN:  # file systems without a limit report 0 of 0
-        return 0
-    return found.f_bavail * found.f_frsize
-
-
 def used_bytes(directory: Path) -> int:
     """Return the disk space that the files under `directory` take; 0 if it does not exist."""
     total = 0
     for folder, _folders, names in os.walk(directory):
         for name in names:
             with suppress(FileNotFoundError):
-                total += os.lstat(f"{folder}/{name}").st_blocks * 512
+                total += system.allocated_bytes(os.lstat(f"{folder}/{name}"))
     return total
 
 
@@ -66,7 +59,7 @@ def saving(path: Path, *, replace: bool = True, mode: int = 0o600) -> Iterator[B
         with open(unfinished, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             yield file
             file.flush()
-            os.fsync(file.fileno())
+            system.sync_file(file.fileno())
         if replace or not _link(unfinished, path):
             unfinished.replace(path)
     except OSError as error:
@@ -104,8 +97,8 @@ def _link(source: Path, path: Path) -> bool:
 
 def sync(path: Path) -> None:
     """Make a file's content survive a power loss, or the names in a folder."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    descriptor = system.open_file(path, system.OPEN_TO_SYNC)
     try:
-        os.fsync(descriptor)
+        system.sync_file(descriptor)
     finally:
         os.close(descriptor)

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from raftkv_core import system
 from raftkv_core._util.schema import choices, convert_value, leaves
 from raftkv_core.config import EXTENSION_KINDS, PLUGIN_SECTIONS, SECTIONS, Config, Resolution, Selected
 from raftkv_core.config.checks import check_config
@@ -97,7 +98,7 @@ class Loader:
     def _place_audit_file(self, data_dir: Path) -> None:
         """Start a relative `audit_file` from the data directory if its own folder is read-only, as under systemd."""
         given = self._given.get(("security", "audit_file"))
-        if given is not None and (path := _convert(given)):
+        if system.IS_LINUX and given is not None and (path := _convert(given)):
             with suppress(OSError):  # the node reports a missing folder
                 if os.statvfs(path if Path(path).exists() else Path(path).parent).f_flag & os.ST_RDONLY:
                     self._given[given.path] = given._replace(base=data_dir)

@@ -6,8 +6,9 @@ syncs, and so all writes of clients, wait behind that.
 
 from __future__ import annotations
 
-import os
 from typing import IO, Final
+
+from raftkv_core import system
 
 __all__ = ["PacedWriter"]
 
@@ -27,5 +28,5 @@ class PacedWriter:
         self._unsynced_bytes += len(data)
         if self._unsynced_bytes >= UNSYNCED_BYTES_MAX:
             self._file.flush()
-            os.fdatasync(self._file.fileno())
+            system.sync_data(self._file.fileno())
             self._unsynced_bytes = 0

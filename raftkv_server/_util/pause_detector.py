@@ -7,12 +7,11 @@ A worker that replaces another was never paused, so it checks how long each conn
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from raftkv_core.errors import Unavailable
+from raftkv_core.system import boottime
 
 __all__ = ["CHECK_INTERVAL_S", "DISTRUST_S", "PAUSE_MIN_S", "PauseDetector", "boottime"]
 
@@ -21,9 +20,6 @@ PAUSE_MIN_S: Final = 5.0
 DISTRUST_S: Final = 1.0
 """Seconds after a pause in which old requests may still arrive."""
 CHECK_INTERVAL_S: Final = 1.0
-
-boottime: Final[Callable[[], float]] = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
-"""A clock in seconds, shared by all processes of a machine. It keeps running while the machine is suspended."""
 
 
 class PauseDetector:

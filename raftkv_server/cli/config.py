@@ -83,8 +83,9 @@ def _save(path: Path, content: bytes, *, replace: bool) -> None:
     with saving(path.resolve() if replace else path, replace=replace, mode=0o666) as file:
         with suppress(FileNotFoundError, PermissionError):
             old = path.stat()
-            os.fchmod(file.fileno(), old.st_mode & 0o777)
-            os.fchown(file.fileno(), old.st_uid, old.st_gid)
+            if hasattr(os, "fchown"):
+                os.fchmod(file.fileno(), old.st_mode & 0o777)
+                os.fchown(file.fileno(), old.st_uid, old.st_gid)
         file.write(content)
 
 

@@ -34,7 +34,7 @@ SPARE_HANDSHAKES: Final = 64
 TLS_SHUTDOWN_TIMEOUT_S: Final = 86_400.0
 """uvloop's timeout for closing TLS. Connections have their own, which spares a client that is still reading."""
 
-_PROBES: Final = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 3}
+_PROBES: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 """Find a client whose machine is gone: its quiet watch or waiting lock would otherwise stay for ever."""
 
 _logger = logging.getLogger("raftkv.transport")
@@ -53,6 +53,7 @@ class Acceptor:
         handshake_timeout_s: float,
         alpn: Sequence[str] = (),
         protocol_refuses: bool = False,
+        raises_file_limit: bool = True,
     ) -> None:
         """`connect(is_stale)` makes the protocol of a connection, which keeps itself in `connections`. A stale one
         has waited so long, as for a worker that was replaced, that its client may have given up: the protocol must
@@ -60,7 +61,9 @@ class Acceptor:
 
         With `protocol_refuses`, the protocol refuses clients beyond `connections_max` itself, with a reason.
         Raises ConfigError for unusable certificates."""
-        self.connections_max = allow_files(settings.connections_max)
+        self.connections_max = (
+            allow_files(settings.connections_max) if raises_file_limit else settings.connections_max
+        )
         self.opening: dict[asyncio.Task[None], socket.socket] = {}
         """Connections that their protocol does not know yet."""
         self._loop: Any = asyncio.get_running_loop()
@@ -81,7 +84,7 @@ class Acceptor:
         listener.setblocking(False)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # its connections inherit the options
         for option, value in _PROBES.items():
-            listener.setsockopt(socket.IPPROTO_TCP, option, value)
+            listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
         self._listening.append(self._loop.create_task(self._listen(listener)))
         self._listening[-1].add_done_callback(lambda _task: listener.close())
 

@@ -6,13 +6,13 @@ of these commands need sockets, TLS or asyncio.
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
+from raftkv_core import system
 from raftkv_core._util.text_files import read_tokens
 from raftkv_core.addresses import Address
 from raftkv_core.errors import ConfigError
@@ -112,4 +112,4 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     def worker_count(self) -> int:
         """The number of workers, by default one per core. Only the workers serve reads, and for writes they need more
         CPU time than the node. Beyond 8, the node is the bottleneck, so more workers would only use memory."""
-        return self.workers or min(len(os.sched_getaffinity(0)), AUTO_WORKERS_MAX)
+        return self.workers or min(system.usable_cores(), AUTO_WORKERS_MAX)

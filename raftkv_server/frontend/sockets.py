@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import resource
 import socket
 from contextlib import ExitStack
 from typing import Final
@@ -63,6 +62,8 @@ def _shared(family: int, at: tuple[str, int]) -> socket.socket:
 
 def allow_files(connections: int) -> int:
     """Raise this process's limit of open files; return how many connections it allows."""
+    import resource  # noqa: PLC0415 - Windows lacks it, and has no workers
+
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = connections + OTHER_FILES
     if soft != resource.RLIM_INFINITY and soft < wanted:

@@ -1,14 +1,21 @@
-"""Asks Linux about a client's connection, for facts that the event loop reports late or never."""
+"""Asks Linux about a client's connection, for facts that the event loop reports late or never.
+
+On other systems, and on a pair of sockets inside one process, the event loop's knowledge has to do.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import socket
 import struct
 import sys
-import termios
 from typing import Final
+
+from raftkv_core import system
+
+if system.IS_LINUX:
+    import fcntl
+    import termios
 
 __all__ = ["ESTABLISHED", "RESET", "STATE_CACHE_S", "queued_bytes", "silent_s", "state_of"]
 
@@ -25,7 +32,8 @@ def state_of(transport: asyncio.BaseTransport) -> int:
     """Return the TCP state. It shows that a client has left while its last requests are still unread."""
     if transport.is_closing():
         return RESET
-    if (endpoint := transport.get_extra_info("socket")) is None:
+    endpoint = transport.get_extra_info("socket")
+    if endpoint is None or not system.IS_LINUX or not transport.get_extra_info("sockname"):
         return ESTABLISHED
     return int(endpoint.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0])
 
@@ -39,6 +47,6 @@ def silent_s(client: socket.socket) -> float:
 def queued_bytes(transport: asyncio.BaseTransport) -> int:
     """Return the bytes that the kernel has taken for the client and not delivered yet."""
     endpoint = transport.get_extra_info("socket")
-    if endpoint is None or endpoint.fileno() < 0:
+    if endpoint is None or not system.IS_LINUX or endpoint.fileno() < 0:
         return 0
     return int.from_bytes(fcntl.ioctl(endpoint.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)

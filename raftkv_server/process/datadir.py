@@ -23,7 +23,6 @@ its descriptor to the node, so the directory stays locked while a dead node is r
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import shutil
 from collections.abc import Callable, Mapping, Sequence
@@ -33,6 +32,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from raftkv_core import system
 from raftkv_core._util.files import sync, write_file
 from raftkv_core.config import Config
 from raftkv_core.errors import DataDirectoryError, DirectoryFull, DirectoryLocked, IdentityMismatch, Unavailable
@@ -66,7 +66,7 @@ _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
 def _note_pid(path: Path) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    descriptor = system.open_file(path, os.O_WRONLY | os.O_CREAT)
     try:
         _write_pid(descriptor)
     finally:
@@ -76,7 +76,7 @@ def _note_pid(path: Path) -> None:
 def _write_pid(descriptor: int) -> None:
     """Overwrite the pid in place, so that this needs no disk space if the file exists. Always write the same length
     at once, so that no reader sees the rest of an older pid. A shell's `$(cat FILE)` strips the line ends."""
-    os.pwrite(descriptor, (b"%d" % os.getpid()).ljust(_PID_BYTES, b"\n"), 0)
+    system.write_at(descriptor, (b"%d" % os.getpid()).ljust(_PID_BYTES, b"\n"), 0)
 
 
 class Layout:
@@ -200,16 +200,16 @@ class DirectoryLock:
         try:
             owner = other_owner(layout.path)
             layout.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            descriptor = os.open(layout.lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            descriptor = system.open_file(layout.lock_file, os.O_RDWR | os.O_CREAT)
         except OSError as error:
             raise DataDirectoryError(
                 f"data directory {layout.path} is unusable: {error.strerror}; "
                 "make it writable for this user or choose another directory"
             ) from error
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            system.lock(descriptor)
         except BlockingIOError:
-            holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip() or "unknown"
+            holder = system.read_at(descriptor, 32, 0).decode("ascii", "replace").strip() or "unknown"
             os.close(descriptor)
             raise DirectoryLocked(
                 f"data directory {layout.path} is in use by process {holder}; "

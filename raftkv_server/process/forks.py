@@ -28,6 +28,7 @@ from pathlib import Path
 from types import CodeType
 from typing import IO, Any, Final, NoReturn
 
+from raftkv_core import system
 from raftkv_core.config import Config
 from raftkv_core.registry.loading import CORE
 from raftkv_server._util.gc_tuning import tune_gc
@@ -38,8 +39,9 @@ from raftkv_server.process.observability import get_logger
 __all__ = ["Fork", "holds_more", "preload"]
 
 _PR_SET_NAME, _PR_SET_MM, _PR_SET_MM_MAP = 15, 35, 14
-_libc: Final = ctypes.CDLL(None, use_errno=True)
-_libc.sbrk.restype = ctypes.c_size_t
+if system.IS_LINUX:  # a node in one process imports this module too
+    _libc: Final = ctypes.CDLL(None, use_errno=True)
+    _libc.sbrk.restype = ctypes.c_size_t
 
 
 def preload(config: Config, own_fds: Collection[int] = ()) -> bool:

@@ -11,6 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from raftkv_core import system
+
 __all__ = ["Owner", "other_owner"]
 
 
@@ -48,7 +50,7 @@ class Owner(NamedTuple):
 def other_owner(path: Path) -> Owner | None:
     """Return whose `path` is, or will be by the folder above it; None unless this is root and that is another user.
     Call it before creating `path`. A folder in which everybody may write, such as /tmp, makes nothing its owner's."""
-    if os.geteuid():
+    if not system.IS_LINUX or os.geteuid():
         return None
     top = existing = path.resolve()
     while not existing.exists():

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Protocol
 
+from raftkv_core import system
 from raftkv_core._util.files import sync
 
 __all__ = ["Disk", "DiskFile", "RealDisk", "SyncExecutor", "ThreadExecutor", "Timer"]
@@ -92,18 +93,15 @@ class _RealFile:
         return os.fstat(self._descriptor).st_size
 
     def written(self) -> int:
-        try:
-            return os.lseek(self._descriptor, 0, os.SEEK_HOLE)
-        except OSError:  # the file is empty, or the file system does not support this
-            return 0
+        return system.first_hole(self._descriptor)
 
     def read(self, offset: int, size: int) -> bytes:
-        data = os.pread(self._descriptor, size, offset)
+        data = system.read_at(self._descriptor, size, offset)
         if len(data) in (0, size):
             return data
         pieces = [data]
         got = len(data)
-        while got < size and (data := os.pread(self._descriptor, size - got, offset + got)):
+        while got < size and (data := system.read_at(self._descriptor, size - got, offset + got)):
             pieces.append(data)
             got += len(data)
         return b"".join(pieces)
@@ -121,20 +119,20 @@ class _RealFile:
         done = 0
         while done < size:
             try:
-                done += os.pwrite(descriptor, view[done:], offset + done)
+                done += system.write_at(descriptor, view[done:], offset + done)
             except OSError as error:
                 if descriptor != self._direct or error.errno != errno.EINVAL:
                     raise
                 os.close(self._direct)  # this file system opens files for direct writes, but then rejects the writes
                 self._direct, descriptor = -1, self._descriptor
         if sync:
-            os.fdatasync(self._descriptor)
+            system.sync_data(self._descriptor)
 
     def allocate(self, size: int) -> None:
-        os.posix_fallocate(self._descriptor, 0, size)
+        system.allocate(self._descriptor, 0, size)
 
     def sync(self) -> None:
-        os.fdatasync(self._descriptor)
+        system.sync_data(self._descriptor)
 
     def close(self) -> None:
         for descriptor in (self._descriptor, self._direct):
@@ -158,13 +156,8 @@ class RealDisk:
         return sorted(os.listdir(directory))  # noqa: PTH208 - names, not paths
 
     def open(self, path: Path, *, create: bool = False) -> DiskFile:
-        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_TRUNC if create else 0)
-        descriptor = os.open(path, flags, 0o600)
-        try:
-            direct = os.open(path, os.O_WRONLY | os.O_CLOEXEC | os.O_DIRECT)
-        except OSError:  # this file system does not support O_DIRECT
-            direct = -1
-        return _RealFile(descriptor, direct)
+        descriptor = system.open_file(path, os.O_RDWR | (os.O_CREAT | os.O_TRUNC if create else 0))
+        return _RealFile(descriptor, system.open_direct(path))
 
     def rename(self, old: Path, new: Path) -> None:
         old.replace(new)

@@ -20,9 +20,9 @@ import lmdb
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.storage import TABLES
+from raftkv_core.system import can_map, open_file, read_at
 from raftkv_storage_lmdb.environment import (
     DATA_NAME,
-    can_map,
     fill_up_file,
     open_environment,
     storage_errors,
@@ -72,7 +72,7 @@ class Database:
                 if not readonly:
                     fill_up_file(self._env, folder)
                 self._tables = {name: self._env.open_db(name.encode(), create=create) for name in TABLES}
-                self._file = os.open(folder / DATA_NAME, os.O_RDONLY)
+                self._file = open_file(folder / DATA_NAME, os.O_RDONLY)
         except StorageError:
             self._env.close()
             raise
@@ -153,7 +153,7 @@ class Database:
 
     def _read_file(self, read: LmdbRead, size: int, offset: int) -> bytes:
         try:
-            return os.pread(self._file, size, offset)
+            return read_at(self._file, size, offset)
         except OSError as error:
             raise StorageError(f"lmdb: reading failed: {error}") from error
         finally:
@@ -199,7 +199,8 @@ class Database:
         return min(2 * self._map_bytes, self._size_max or 2 * self._map_bytes)
 
     def can_grow(self) -> bool:
-        """Whether the map can be enlarged. Once this is False, it stays so."""
+        """Whether the map can be enlarged. Once this is False, it stays so. Ask first: LMDB unmaps the old
+        map, and would have none if the system then refused."""
         size = self._next_map_bytes
         self._map_fixed = self._map_fixed or size <= self._map_bytes or not can_map(size)
         return not self._map_fixed

@@ -3,12 +3,12 @@
 The map is address space, not disk or memory: the data file only grows as it is written. The map is therefore huge
 from the start, because enlarging it later means unmapping it under every transaction of the process. If the system
 refuses, because address space (a 39-bit kernel, `ulimit -v`) or file sizes are limited, half the size is tried.
+Only on Windows is the file as large as the map, which therefore starts small.
 """
 
 from __future__ import annotations
 
 import errno
-import mmap
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,12 +20,12 @@ import lmdb
 from raftkv_core.errors import StorageDamaged, StorageError, StorageFull
 from raftkv_core.generations import os_errors
 from raftkv_core.interfaces.storage import TABLES
+from raftkv_core.system import MAPS_FILL_FILES, can_map
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
 __all__ = [
     "DATA_NAME",
     "LOCK_NAME",
-    "can_map",
     "fill_up_file",
     "open_environment",
     "storage_errors",
@@ -93,18 +93,6 @@ def _too_short(folder: Path) -> StorageDamaged:
     return StorageDamaged(f"lmdb: {folder / DATA_NAME} is far shorter than its header says")
 
 
-def can_map(size: int) -> bool:
-    """Whether the process has that much address space left.
-
-    Check this before growing a map: LMDB unmaps the old one first, and would have none if the system then refused.
-    """
-    try:
-        mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=0).close()
-    except OSError:
-        return False
-    return True
-
-
 @contextmanager
 def storage_errors(operation: str) -> Iterator[None]:
     """Convert errors of LMDB and the system in the block to the core's."""
@@ -140,6 +128,8 @@ def _map_size(folder: Path, settings: LmdbSettings) -> int:
     size = settings.map_size
     while size < 2 * _file_bytes(folder):
         size *= 2
+    if MAPS_FILL_FILES:
+        size = max(1 << 20, _file_bytes(folder))
     return min(size, settings.size_max) if settings.size_max else size
 
 

@@ -8,11 +8,12 @@ ones out. LMDB can only choose once, when it opens the file.
 from __future__ import annotations
 
 import ctypes
-import mmap
 import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+from raftkv_core.system import IS_LINUX
 
 __all__ = ["LARGE_VALUE_BYTES", "LONG_SCAN_ROWS", "ReadAhead"]
 
@@ -21,8 +22,10 @@ LARGE_VALUE_BYTES: Final = 64 << 10
 HOLD_S: Final = 1.0
 """How long reading ahead stays on after a long read."""
 
-_madvise: Final = ctypes.PyDLL(None).madvise
-_madvise.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
+_MADV_NORMAL, _MADV_RANDOM = 0, 1
+if IS_LINUX:
+    _madvise: Final = ctypes.PyDLL(None).madvise
+    _madvise.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
 
 
 class ReadAhead:
@@ -30,20 +33,20 @@ class ReadAhead:
     be found, the system keeps reading ahead."""
 
     def __init__(self, file: Path) -> None:
-        self._spans = _find_maps(file)
+        self._spans = _find_maps(file) if IS_LINUX else []
         self.until_s = 0.0
         """When reading ahead may end; 0 while it is off."""
-        self._advise(mmap.MADV_RANDOM)
+        self._advise(_MADV_RANDOM)
 
     def begin(self) -> None:
         """Read ahead for the next `HOLD_S`."""
         was_on, self.until_s = self.until_s, time.monotonic() + HOLD_S
         if not was_on:
-            self._advise(mmap.MADV_NORMAL)
+            self._advise(_MADV_NORMAL)
 
     def end_if_due(self) -> None:
         if time.monotonic() >= self.until_s:
-            self._advise(mmap.MADV_RANDOM)
+            self._advise(_MADV_RANDOM)
             self.until_s = 0.0  # last, or another thread's `begin` could be undone for as long as it scans
 
     def _advise(self, advice: int) -> None:

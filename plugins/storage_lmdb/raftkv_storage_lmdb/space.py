@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import lmdb
 
 from raftkv_core.generations import free_bytes
+from raftkv_core.system import allocate, allocated_bytes, open_file
 
 if TYPE_CHECKING:
     from lmdb import _Database
@@ -103,9 +104,9 @@ class Reserve:
             return
         if free_bytes(self._path.parent) < 2 * self.size_bytes:
             return
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        descriptor = open_file(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:
-            os.posix_fallocate(descriptor, 0, self.size_bytes)
+            allocate(descriptor, 0, self.size_bytes)
             self.held = True
         except OSError:  # the space was taken meanwhile; `space` then reports no reserve
             self._path.unlink()
@@ -124,7 +125,7 @@ class Reserve:
             found = self._path.stat()
         except FileNotFoundError:
             return False
-        if 0 < found.st_size == self.size_bytes <= found.st_blocks * 512:
+        if 0 < found.st_size == self.size_bytes <= allocated_bytes(found):
             return True
         self._path.unlink()
         return False

@@ -21,11 +21,14 @@ from typing import Any, Final
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, Space, Storage, WriteTransaction
 from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
+from raftkv_core.system import IS_LINUX
 from raftkv_storage_memory.tables import Lifetime, MemoryTables, Pin
 
 __all__ = ["MemoryStorage"]
 
 _CGROUP: Final = Path("/sys/fs/cgroup")
+_UNLIMITED_BYTES: Final = 1 << 40
+"""macOS and Windows enlarge their swap files as needed."""
 _MEMINFO: Final = Path("/proc/meminfo")
 
 
@@ -255,6 +258,8 @@ def _check_keys(keys: Collection[bytes]) -> None:
 
 def _memory_free_bytes() -> int:
     """Return the memory available without swapping, or the rest of the container's limit if that is less."""
+    if not IS_LINUX:
+        return _UNLIMITED_BYTES
     found = re.search(r"^MemAvailable:\s+(\d+) kB", _MEMINFO.read_text(), re.MULTILINE)
     free = int(found[1]) << 10 if found else 0
     try:

@@ -1,23 +1,28 @@
 """Runs the user's command for `raftkv lock`, `lease` and `watch`, with the terminal, signals and exit status that it
-would have in a shell. `reaper.py` runs in between, and ends all processes that the command started."""
+would have in a shell. On Linux, `reaper.py` runs in between, and ends all processes that the command started."""
 
 from __future__ import annotations
 
 import math
 import os
 import select
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from typing import IO, Final
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import IO, Any, Final
 
-from raftkv_client.cli.locks import reaper
+from raftkv_client import system
 from raftkv_client.client import Flag
 from raftkv_client.errors import InvalidRequest, Lost
+
+if system.IS_LINUX:
+    from raftkv_client.cli.locks import reaper
 
 __all__ = ["run"]
 
@@ -29,6 +34,10 @@ _WARNING_PART: Final = 4
 """The command gets SIGTERM when 1/4 of the time to live is left, or `_LOST_GRACE_S` if that is less."""
 _POLL_INTERVAL_S: Final = 0.5
 _READ_BYTES: Final = 4_096
+_WITHOUT_REAPER: Final = (
+    "raftkv: on this system, processes that the command starts are neither awaited nor ended, and the command "
+    "goes on if raftkv is killed\n"
+)
 
 
 def run(
@@ -48,6 +57,8 @@ def run(
     environ: variables to add to its environment. stdin_data: its standard input; by default, ours. lost, ttl:
     describe the lock that it needs. All its processes end before the time to live is over.
     """
+    if not system.IS_LINUX:
+        return _run_without_reaper(command, environ, stdin_data, lost, ttl)
     has_terminal = _is_in_foreground()
     ours, theirs = socket.socketpair()
     with ours, _signals(ours):
@@ -55,51 +66,92 @@ def run(
             options = [str(theirs.fileno()), str(_GRACE_S), str(has_terminal)]
             blocked = signal.pthread_sigmask(signal.SIG_BLOCK, reaper.PASSED_ON)
             try:
-                process = subprocess.Popen(  # noqa: S603 - runs the user's own command
+                process = _start(
+                    command[0],
                     [sys.executable, "-I", "-S", reaper.__file__, *options, *command],
-                    env={**os.environ, **environ},
-                    stdin=None if stdin_data is None else subprocess.PIPE,
+                    environ,
+                    stdin_data,
                     pass_fds=[theirs.fileno()],
                     start_new_session=not has_terminal,  # so that signals reach all of it; not possible at a terminal
                 )
-            except (OSError, ValueError) as error:  # ValueError: a zero byte in an argument
-                raise InvalidRequest(f"{command[0]} cannot be run: {error}") from error
             finally:
                 signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         try:
-            if process.stdin is not None:
-                threading.Thread(target=_write_stdin, args=(process.stdin, stdin_data), daemon=True).start()
-            was_lost = lost is not None and _end_with(lost, ttl, ours)
+            terminate, kill = (partial(ours.send, bytes([number])) for number in (reaper.END_ALL, signal.SIGKILL))
+            was_lost = lost is not None and _end_with(lost, ttl, partial(_can_read, ours), terminate, kill)
             complaint = _read_all(ours)
         finally:
             ours.close()  # makes the reaper end all processes, if there was an error
             status = process.wait()
     if complaint:
         raise InvalidRequest(f"{command[0]} cannot be run: {complaint.decode()}")
+    return _exit_status(status, was_lost=was_lost)
+
+
+def _write_stdin(stdin: IO[bytes], stdin_data: bytes | None) -> None:
+    """Write the command's standard input, which it may leave unread."""
+    with suppress(OSError), stdin:  # a broken pipe, which Windows calls an invalid argument
+        stdin.write(stdin_data or b"")
+
+
+def _run_without_reaper(
+    command: Sequence[str], environ: Mapping[str, str], stdin_data: bytes | None, lost: Flag | None, ttl: float
+) -> int:
+    """Like `run`, but only the command's own process is awaited and ended."""
+    if lost is not None:
+        sys.stderr.write(_WITHOUT_REAPER)
+    process = _start(command[0], [shutil.which(command[0]) or command[0], *command[1:]], environ, stdin_data)
+
+    def has_ended(wait_s: float) -> bool:
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(wait_s)
+        return process.returncode is not None
+
+    with ExitStack() as undo:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            undo.callback(signal.signal, number, signal.signal(number, lambda _number, _frame: process.terminate()))
+        was_lost = lost is not None and _end_with(lost, ttl, has_ended, process.terminate, process.kill)
+        return _exit_status(process.wait(), was_lost=was_lost)
+
+
+def _start(
+    name: str, words: Sequence[str], environ: Mapping[str, str], stdin_data: bytes | None, **options: Any
+) -> subprocess.Popen[bytes]:
+    stdin = None if stdin_data is None else subprocess.PIPE
+    try:
+        process = subprocess.Popen(words, env={**os.environ, **environ}, stdin=stdin, **options)  # noqa: S603 - the user's own
+    except (OSError, ValueError) as error:  # ValueError: a zero byte in an argument
+        raise InvalidRequest(f"{name} cannot be run: {error}") from error
+    if process.stdin is not None:
+        threading.Thread(target=_write_stdin, args=(process.stdin, stdin_data), daemon=True).start()
+    return process
+
+
+def _exit_status(status: int, *, was_lost: bool) -> int:
     if was_lost:
         raise Lost("the command was ended because its lock could not be renewed")
     return 128 - status if status < 0 else status
 
 
-def _write_stdin(stdin: IO[bytes], stdin_data: bytes | None) -> None:
-    """Write the command's standard input, which it may leave unread."""
-    with suppress(BrokenPipeError), stdin:
-        stdin.write(stdin_data or b"")
-
-
-def _end_with(lost: Flag, ttl: float, reaping: socket.socket) -> bool:
+def _end_with(
+    lost: Flag,
+    ttl: float,
+    has_ended: Callable[[float], bool],
+    terminate: Callable[[], object],
+    kill: Callable[[], object],
+) -> bool:
     """Wait until the command ends or the lock is lost, and then end the command. Returns whether the lock was
-    lost."""
+    lost. `has_ended` takes the seconds to wait."""
     warning_s = min(_LOST_GRACE_S, ttl / _WARNING_PART)
     while (left_s := lost.left) > warning_s and not lost:
-        if _can_read(reaping, min(_POLL_INTERVAL_S, left_s - warning_s)):
+        if has_ended(min(_POLL_INTERVAL_S, left_s - warning_s)):
             return False
     # If the claim was removed, the next holder may have started already, so the usual grace time does no more harm.
     grace_s = _LOST_GRACE_S if left_s == -math.inf else max(0.0, left_s)
-    for number, wait_s in ((reaper.END_ALL, grace_s), (signal.SIGKILL, 0.0)):
+    for end, wait_s in ((terminate, grace_s), (kill, 0.0)):
         with suppress(OSError):  # it has just ended
-            reaping.send(bytes([number]))
-        if _can_read(reaping, wait_s):
+            end()
+        if has_ended(wait_s):
             break
     return True
 

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from raftkv_core import system
 from raftkv_core._util.files import sync
 from raftkv_core.config import Config
 from raftkv_core.errors import StorageDamaged, StorageFull, StreamInvalid
@@ -123,14 +124,14 @@ class SnapshotFile:
         return source.label
 
     def _write_temporary(self, source: SnapshotSource) -> None:
-        descriptor = os.open(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        descriptor = system.open_file(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         with os.fdopen(descriptor, "wb", buffering=0) as file:
             # reserves all of the space, or fails before any write
-            os.posix_fallocate(descriptor, 0, source.length_bytes)
+            system.allocate(descriptor, 0, source.length_bytes)
             writer = PacedWriter(file)
             for chunk in source.chunks():
                 writer.write(chunk)
-            os.fsync(descriptor)
+            system.sync_file(descriptor)
 
     @property
     def _temporary(self) -> Path:

@@ -13,7 +13,6 @@ that writes need.
 from __future__ import annotations
 
 import asyncio
-import os
 import tempfile
 import threading
 import time
@@ -23,6 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Final
 
+from raftkv_core import system
 from raftkv_core._util.files import free_bytes, used_bytes
 from raftkv_core.errors import Overloaded, StorageError, StorageFull
 from raftkv_core.interfaces.consensus import Position
@@ -154,7 +154,7 @@ class SnapshotSender:
         with _ALLOCATING:
             if free_bytes(self._limits.spool_directory) < left + self._limits.keep_free_bytes:
                 return False
-            os.posix_fallocate(spool.fileno(), self._sent_bytes, left)
+            system.allocate(spool.fileno(), self._sent_bytes, left)
         spool.seek(self._sent_bytes)
         return True
 
@@ -163,7 +163,7 @@ class SnapshotSender:
         size = min(SPOOL_CHUNK_BYTES, spool.tell() - self._sent_bytes)
         if size > 0 and self._take_slot(wait_s):
             spool.flush()
-            self._send(os.pread(spool.fileno(), size, self._sent_bytes))
+            self._send(system.read_at(spool.fileno(), size, self._sent_bytes))
         return size > 0
 
     def _check(self) -> None:

@@ -39,6 +39,7 @@ class ConnectionManager(WorkerState):
             self.metrics.count_refused,
             handshake_timeout_s=self.limits.header_timeout_s,
             protocol_refuses=True,
+            raises_file_limit=False,  # gunicorn's master has done so, and a store inside a program must not
         )
         for listener in listeners:
             self.acceptor.start(listener)

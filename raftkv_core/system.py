@@ -1,0 +1,213 @@
+"""The system calls that differ between Linux, macOS and Windows, for a node in one process and its storage engines.
+
+Clusters, and nodes with several processes, run only on Linux; their modules call it directly. Functions on files
+block, and raise OSError.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import shutil
+import stat
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from raftkv_core.errors import ConfigError
+
+__all__ = [
+    "IS_LINUX",
+    "MAPS_FILL_FILES",
+    "allocate",
+    "allocated_bytes",
+    "boottime",
+    "can_map",
+    "free_bytes",
+    "lock",
+    "open_file",
+    "read_at",
+    "sync_data",
+    "sync_file",
+    "write_at",
+]
+
+IS_LINUX: Final[bool] = sys.platform == "linux"
+MAPS_FILL_FILES: Final[bool] = sys.platform == "win32"
+"""Whether a file takes as much disk space as its memory map is large."""
+FREE_INODES_MIN: Final = 32
+"""Number of free inodes below which a disk counts as full: a node needs a few new files, and so do other programs."""
+_ZEROS_BYTES: Final = 1 << 20
+
+boottime: Callable[[], float]
+"""A clock in seconds, shared by all processes of a machine. It keeps running while the machine is suspended."""
+
+
+def require_linux(what: str) -> None:
+    """Raise ConfigError on other systems."""
+    if not IS_LINUX:
+        raise ConfigError(f"{what} needs Linux; on this system, `raftkv up` runs one node for development")
+
+
+def sync_file(descriptor: int) -> None:
+    """Make a file's content and attributes survive a power loss."""
+    if sys.platform == "darwin":  # its fsync leaves the data in the drive's cache
+        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+    else:
+        os.fsync(descriptor)
+
+
+if sys.platform != "win32":
+    import fcntl
+
+    def open_file(path: Path, flags: int) -> int:
+        """Open a file or folder, which can be renamed or removed meanwhile. A new file is private to its owner."""
+        return os.open(path, flags, 0o600)
+
+    def read_at(descriptor: int, size: int, offset: int) -> bytes:
+        """Like `os.pread`."""
+        return os.pread(descriptor, size, offset)
+
+    def write_at(descriptor: int, data: bytes | memoryview, offset: int) -> int:
+        """Like `os.pwrite`."""
+        return os.pwrite(descriptor, data, offset)
+
+    def lock(descriptor: int, *, shared: bool = False) -> None:
+        """Lock a file or folder until it is closed. A `shared` lock, only for folders, waits; an exclusive one raises
+        BlockingIOError instead."""
+        fcntl.flock(descriptor, fcntl.LOCK_SH if shared else fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    def allocated_bytes(status: os.stat_result) -> int:
+        """Return the disk space that a file takes."""
+        return status.st_blocks * 512
+
+    def can_map(size: int) -> bool:
+        """Return whether the process has that much address space left."""
+        try:
+            mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=0).close()
+        except OSError:
+            return False
+        return True
+
+    OPEN_TO_SYNC: Final = os.O_RDONLY
+
+else:
+    import ctypes
+    import msvcrt
+
+    _READ, _WRITE, _SHARE_ALL, _OPEN_EXISTING, _ALSO_FOLDERS = 1 << 31, 1 << 30, 7, 3, 1 << 25
+    _LOCKED_OFFSET: Final = 1 << 30
+    """Beyond the content, because others cannot read locked bytes."""
+    _create_file = ctypes.WinDLL("kernel32", use_last_error=True).CreateFileW
+    _create_file.restype = ctypes.c_ssize_t
+    _seeking: Final = threading.Lock()
+
+    def open_file(path: Path, flags: int) -> int:
+        if flags & os.O_CREAT:
+            with suppress(FileExistsError):
+                path.touch(exist_ok=False)
+        access = ctypes.c_uint32(_READ | (_WRITE if flags & (os.O_WRONLY | os.O_RDWR) else 0))
+        handle = _create_file(str(path), access, _SHARE_ALL, None, _OPEN_EXISTING, _ALSO_FOLDERS, None)
+        if handle == -1:
+            raise OSError(0, ctypes.FormatError(code := ctypes.get_last_error()), str(path), code)
+        descriptor = msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
+        if flags & os.O_TRUNC:
+            os.ftruncate(descriptor, 0)
+        return descriptor
+
+    @contextmanager
+    def _at(descriptor: int, offset: int) -> Iterator[None]:
+        with _seeking:
+            before = os.lseek(descriptor, 0, os.SEEK_CUR)
+            os.lseek(descriptor, offset, os.SEEK_SET)
+            try:
+                yield
+            finally:
+                os.lseek(descriptor, before, os.SEEK_SET)
+
+    def read_at(descriptor: int, size: int, offset: int) -> bytes:
+        with _at(descriptor, offset):
+            return os.read(descriptor, size)
+
+    def write_at(descriptor: int, data: bytes | memoryview, offset: int) -> int:
+        with _at(descriptor, offset):
+            return os.write(descriptor, data)
+
+    def lock(descriptor: int, *, shared: bool = False) -> None:
+        if shared or stat.S_ISDIR(os.fstat(descriptor).st_mode):
+            return  # Windows itself refuses to rename a folder with open files
+        try:
+            with _at(descriptor, _LOCKED_OFFSET):
+                msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+        except PermissionError as error:
+            raise BlockingIOError(*error.args) from error
+
+    def allocated_bytes(status: os.stat_result) -> int:
+        return status.st_size
+
+    def can_map(size: int) -> bool:
+        return size < sys.maxsize // 2
+
+    OPEN_TO_SYNC: Final = os.O_RDWR
+
+
+if sys.platform == "linux":
+    boottime = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+
+    def sync_data(descriptor: int) -> None:
+        """Make a file's content survive a power loss."""
+        os.fdatasync(descriptor)
+
+    def allocate(descriptor: int, offset: int, size: int) -> None:
+        """Take the disk space for a part of a file. New bytes are zeros."""
+        os.posix_fallocate(descriptor, offset, size)
+
+    def free_bytes(directory: Path) -> int:
+        """Return the free bytes for this user in `directory`, or 0 if the file system has almost no inodes left."""
+        found = os.statvfs(directory)
+        if found.f_files and found.f_favail < FREE_INODES_MIN:  # file systems without a limit report 0 of 0
+            return 0
+        return found.f_bavail * found.f_frsize
+
+else:
+    if sys.platform == "win32":
+        boottime = time.monotonic
+    else:
+        boottime = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+    sync_data = sync_file
+
+    def allocate(descriptor: int, offset: int, size: int) -> None:
+        at, end = max(offset, os.fstat(descriptor).st_size), offset + size
+        while at < end:
+            at += write_at(descriptor, bytes(min(_ZEROS_BYTES, end - at)), at)
+
+    def free_bytes(directory: Path) -> int:
+        return shutil.disk_usage(directory).free
+
+
+def open_direct(path: Path) -> int:
+    """Open a file for writes that bypass the page cache. Returns -1 if the system or file system cannot."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            return os.open(path, os.O_WRONLY | os.O_DIRECT)
+    return -1
+
+
+def first_hole(descriptor: int) -> int:
+    """Return the offset of the first block that was never written; 0 if that is unknown."""
+    if sys.platform == "linux":
+        with suppress(OSError):  # the file is empty, or the file system does not support this
+            return os.lseek(descriptor, 0, os.SEEK_HOLE)
+    return 0
+
+
+def usable_cores() -> int:
+    cores = os.cpu_count() or 1
+    if sys.platform == "linux":
+        cores = len(os.sched_getaffinity(0))
+    return cores
