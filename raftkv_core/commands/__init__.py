@@ -18,7 +18,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | LEASE_KEEPALIVE | array of leases |
 | LEASE_REVOKE | lease |
 | EXPIRE | lease, the expiry (by the cluster's clock) that the leader saw |
-| COMPACT | revision |
+| COMPACT, SKIP_REVISIONS | revision |
 | SETTINGS | map of name to integer |
 | GENESIS | cluster id, history id, format, settings, base revision, base (a `Base` as an array) |
 | REPORT | node id, readable formats, low space, gone |
@@ -123,6 +123,7 @@ __all__ = [
     "quota_remove",
     "quota_set",
     "settings",
+    "skip_revisions",
     "txn",
 ]
 
@@ -370,6 +371,12 @@ def expire(lease: int, expiry_ms: int) -> bytes:
 def compact(revision: int) -> bytes:
     """Remove history at or below `revision`."""
     return _command(Op.COMPACT, None, revision)
+
+
+def skip_revisions(revision: int) -> bytes:
+    """Let a store without keys continue at `revision` or above, with no history before that. It changes nothing if
+    the history begins there or later already, so it may be repeated."""
+    return _command(Op.SKIP_REVISIONS, None, revision)
 
 
 def settings(changes: Mapping[str, int]) -> bytes:

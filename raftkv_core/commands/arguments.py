@@ -602,6 +602,7 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.ADVERTISE: (3, _advertise),
     Op.FORMAT_5: (0, lambda: None),
     Op.FORMAT_6: (0, lambda: None),
+    Op.SKIP_REVISIONS: (1, partial(_number, "a revision", code="bad_revision", maximum=1 << 52)),  # JSON keeps 2^53
     Op.FORMAT_7: (0, lambda: None),
     Op.TIME: (3, _time),
     Op.TXN_STRICT: (3, check_wide),

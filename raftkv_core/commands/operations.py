@@ -71,6 +71,7 @@ class Op(IntEnum):
     NAME_REMOVE_BACKUP = 40
     FORMAT_7 = 41
     """Only raises the store's format. From then on, rows get checksums: see `fsm/storage/checksums.py`."""
+    SKIP_REVISIONS = 42
 
 
 WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))

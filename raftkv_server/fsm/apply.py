@@ -548,6 +548,16 @@ class Applier:
         state.compacted = revision
         self.times.trim(self.identity.base_revision)
 
+    def _skip_revisions(self, revision: int) -> None:
+        state = self.state
+        if revision <= state.compacted:
+            return
+        if state.keys:
+            raise CommandRefused(Status.INVALID, "only a store without keys can skip revisions; use a new one")
+        state.revision = state.compacted = max(revision, state.revision + 1)
+        self.identity = EpochIdentity(self.identity.cluster_id, self.history_id, state.revision)
+        self._buffer.put("meta", IDENTITY_KEY, self.identity.encode())
+
     def _raise_limits(self, sizes: int) -> None:
         """A member that cannot follow, because it was added meanwhile, stops here."""
         check_held(sizes, self.held_sizes)
@@ -684,6 +694,7 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.TXN: Applier._txn,
     Op.GET: Applier._get,
     Op.COMPACT: Applier._compact,
+    Op.SKIP_REVISIONS: Applier._skip_revisions,
     Op.SETTINGS: Applier._change_settings,
     Op.GENESIS: Applier._genesis,
     Op.REPORT: Applier._report,

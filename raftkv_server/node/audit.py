@@ -53,6 +53,7 @@ _FIELDS: Final[dict[int, tuple[str, ...]]] = {
     Op.QUOTA_SET: ("prefix", "keys_max", "bytes_max"),
     Op.QUOTA_REMOVE: ("prefix",),
     Op.COMPACT: ("up_to",),
+    Op.SKIP_REVISIONS: ("up_to",),
     Op.SEAL: (),
 }
 """The operations that are logged, and the names of their arguments."""

@@ -147,6 +147,7 @@ ROUTES = [
     ("http", "GET", "/v1/changes"),
     ("http", "GET", "/v1/history/a"),
     ("http", "GET", "/v1/revision"),
+    ("http", "POST", "/v1/revision"),
     ("http", "GET", "/v1/revert"),
     ("http", "POST", "/v1/revert"),
     ("http", "GET", "/v1/status"),

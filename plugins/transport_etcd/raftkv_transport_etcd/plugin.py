@@ -16,6 +16,7 @@ from msgspec import Meta
 
 from raftkv_core.addresses import Address
 from raftkv_core.hookspecs import Listener, Register, hookimpl
+from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_server.frontend import Seconds, ServingSettings, in_workers
 
 __all__ = ["ETCD", "EtcdSettings", "raftkv_register_transport"]
@@ -33,6 +34,14 @@ class EtcdSettings(ServingSettings, kw_only=True):
         int, Meta(description="open requests and streams per worker; further ones are refused", ge=1)
     ] = 20_000
     watches_max: Annotated[int, Meta(description="watches per worker; further ones are refused", ge=1)] = 50_000
+    txn_operations_max: Annotated[
+        int,
+        Meta(
+            description="operations in a branch of a transaction, like etcd's --max-txn-ops",
+            ge=1,
+            le=TXN_OPERATIONS_MAX,
+        ),
+    ] = 128
     bodies_bytes_max: Annotated[
         int, Meta(description="maximum size of all large requests in one worker; more are refused", ge=4 << 20)
     ] = 64 << 20

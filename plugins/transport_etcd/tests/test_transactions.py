@@ -131,3 +131,11 @@ def test_a_few_gets_are_answered_like_any_transaction(server, etcd):
     server.store.asked.clear()
     assert etcd("KV/Txn", success=gets) == expected
     assert [what for what, _options in server.store.asked] == ["get_many"]
+
+
+def test_the_limit_of_operations_is_a_setting(serve):
+    """Up to what the store takes."""
+    etcd, puts = serve(txn_operations_max=1_024).grpc(), [put(b"%d" % number) for number in range(1_025)]
+    assert len(etcd("KV/Txn", success=puts[1:]).responses) == 1_024
+    with pytest.raises(Failed, match="too many operations"):
+        etcd("KV/Txn", success=puts)

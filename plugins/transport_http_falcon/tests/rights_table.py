@@ -77,6 +77,7 @@ ROWS = {
     "http GET /readyz": Row("nothing", "/readyz"),
     "http GET /health": Row("nothing", "/health"),
     "http GET /v1/cluster": Row("metrics", "/v1/cluster"),
+    "http POST /v1/revision": Row("admin", "/v1/revision?revision=0"),
     "http POST /v1/scrub": Row("admin", "/v1/scrub"),
     "http GET /metrics": Row("metrics", "/metrics"),
     "http GET /version": Row("token", "/version"),

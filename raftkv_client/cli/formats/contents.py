@@ -82,6 +82,8 @@ class Contents:
         self.rows = rows
         self.notes: list[str] = []
         """What the user should know about how the file was read."""
+        self.revision = 0
+        """That of the etcd which wrote the file; 0 if unknown."""
         self.maybe_cut = ""
         """Why the file may have broken off, with the remedy; empty if nothing suggests it."""
 

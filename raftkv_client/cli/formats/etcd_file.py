@@ -3,14 +3,57 @@
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64encode
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, key_name
 from raftkv_client.cli.formats.json_values import base64_field, json_values, row_object
 
-__all__ = ["read", "write"]
+__all__ = ["START", "leased_note", "read", "read_parts", "write"]
+
+START: Final = re.compile(rb'\s*\{\s*"header":\s*\{[^{}]*\},\s*"kvs":\s*\[\s*\{\s*"key":')
+"""How etcdctl's own output begins, if it has keys."""
+_ROW: Final = re.compile(rb'(\{\s*"key":[^{}]*\})\s*,?\s*')
+"""A row has only numbers and base64, and so no braces."""
+_NO_VALUES: Final = (
+    'no key has a value; run `etcdctl get` without --keys-only. If all are empty, add "value":"" to one'
+)
+
+
+def read_parts(parts: Iterable[bytes], take: Callable[[Row], None]) -> int:
+    """Read a file of any length that begins with `START`, and return etcd's revision. Raises BadFile.
+
+    The rows are cut out as they pass, and `read` checks the frame that is left."""
+    frame, rest, has_values = bytearray(), b"", False
+
+    def cut(found: re.Match[bytes]) -> bytes:
+        nonlocal has_values
+        [(_line, fields)] = json_values(found[1].decode(errors="replace"))
+        has_values = has_values or "value" in fields
+        take(_row(fields, 0))
+        return b""
+
+    for part in parts:
+        whole, brace, rest = (rest + part).rpartition(b"{")
+        frame += _ROW.sub(cut, whole)
+        rest = brace + rest
+    contents = read((frame + _ROW.sub(cut, rest)).decode(errors="replace"))
+    for row in contents.rows:
+        take(row)
+    if not has_values:
+        raise BadFile(_NO_VALUES)
+    return contents.revision
+
+
+def leased_note(row: Row) -> str:
+    return f"{key_name(row.key)} is left out, because it has a lease"
+
+
+def _row(fields: dict[str, Any], line: int) -> Row:
+    is_leased = fields.get("lease", 0) not in (0, "0")
+    return Row(base64_field(fields, "key", line), base64_field(fields, "value", line), line, is_leased)
 
 
 def read(text: str) -> Contents:
@@ -20,20 +63,17 @@ def read(text: str) -> Contents:
         if isinstance(value, dict) and ("kvs" in value or "header" in value):
             if value.get("more"):
                 raise BadFile("etcd has more keys than the file; run `etcdctl get` without --limit")
+            match value:
+                case {"header": {"revision": revision}} if re.fullmatch("[0-9]{1,19}", str(revision)):
+                    contents.revision = max(contents.revision, int(revision))
             value = value.get("kvs", [])  # noqa: PLW2901
         elif isinstance(value, dict):
             contents.maybe_cut = "rows alone do not show where they end. Import the whole output of etcdctl"
         found += [(0, each) for each in value] if isinstance(value, list) else [(line, value)]
-    for line, value in found:
-        fields = row_object(value, line)
-        is_leased = fields.get("lease", 0) not in (0, "0")
-        contents.rows.append(
-            Row(base64_field(fields, "key", line), base64_field(fields, "value", line), line, is_leased)
-        )
+    contents.rows += [_row(row_object(value, line), line) for line, value in found]
+    contents.notes += [leased_note(row) for row in contents.rows if row.is_leased]
     if found and not any("value" in fields for _line, fields in found):  # etcd leaves out empty values
-        raise BadFile(
-            'no key has a value; run `etcdctl get` without --keys-only. If all are empty, add "value":"" to one'
-        )
+        raise BadFile(_NO_VALUES)
     return contents
 
 

@@ -19,9 +19,11 @@ import typer
 from raftkv_client.cli import formats
 from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
 from raftkv_client.cli.difference import Yes, confirm, count_differences, difference_row, print_differences
+from raftkv_client.cli.formats import etcd_file
 from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit, check_prefix, key_name
 from raftkv_client.cli.formats.detection import format_of_lines, may_be_settings, refuse_other_files, warn_of_base64
 from raftkv_client.cli.keyspace import syncing
+from raftkv_client.cli.keyspace.from_etcd import import_etcd, skip_revisions
 from raftkv_client.cli.keyspace.streaming import stream_export, stream_import
 from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, printable, progress, write
@@ -118,6 +120,12 @@ def import_keys(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would change, and write nothing.")] = False,
     prune: Annotated[bool, typer.Option("--prune", help="Remove the prefix's keys that the file lacks.")] = False,
     allow_empty: Annotated[bool, typer.Option("--allow-empty", help="Accept a file without keys.")] = False,
+    continue_revisions: Annotated[
+        bool,
+        typer.Option(
+            "--continue-revisions", help="Go on above the revisions of etcd. Needs an admin and an empty store."
+        ),
+    ] = False,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
@@ -146,14 +154,22 @@ def import_keys(
         parts = _parts(source)
         head = _first_line(parts)
         start = head.decode("utf-8-sig", "replace")
-        may_stream = prefix is None and not (dry_run or typed) and given in (None, Format.ndjson)
-        if may_stream and _node_reads(start, "" if given else file):
+        may_stream = prefix is None and not (dry_run or typed)
+        if (
+            may_stream
+            and given in (None, Format.ndjson)
+            and not continue_revisions
+            and _node_reads(start, "" if given else file)
+        ):
             if not given and (warning := warn_of_base64(start)):
                 _note(warning)
             stream_import(db, chain([head], parts), size, as_json=as_json)
             return
         under = os.fsencode(prefix or "")
         try:
+            if may_stream and given in (None, Format.etcd) and etcd_file.START.match(head):
+                import_etcd(db, chain([head], parts), continue_revisions=continue_revisions, as_json=as_json)
+                return
             refuse_other_files(head)  # they may be larger than the memory
             contents = formats.read(b"".join([head, *parts]), file, given, typed=typed)
             rows = syncing.place(contents, under, prune=prune, allow_empty=allow_empty)
@@ -161,6 +177,8 @@ def import_keys(
             raise InvalidRequest(f"{'standard input' if file == '-' else file}: {error}") from error
         for note in contents.notes:
             _note(note)
+        if continue_revisions and not dry_run:
+            skip_revisions(db, contents.revision)
         with progress("comparing"):
             plan = syncing.compare(db, rows, prune_prefix=under if prune else None)
         if contents.format.is_relative and (broken := next(filter(_breaks_json, plan.writes), None)):
@@ -233,10 +251,10 @@ def _node_reads(start: str, name: str) -> bool:
 
 
 def _first_line(parts: Iterator[bytes]) -> bytes:
-    """Take parts until they contain a whole line that is not empty."""
+    """Take parts until they contain a whole line that is not empty, or the start of etcd's only line."""
     head = bytearray()
     for part in parts:
         head += part
-        if b"\n" in part and b"\n" in head.lstrip(BOM_UTF8 + b" \t\r\n"):
+        if etcd_file.START.match(head) or (b"\n" in part and b"\n" in head.lstrip(BOM_UTF8 + b" \t\r\n")):
             break
     return bytes(head)

@@ -159,10 +159,13 @@ def read_keys(db: CliClient, keys: Iterable[bytes]) -> tuple[dict[bytes, Entry],
     return {octets(entry.key): entry for each in found for entry in each}, revision
 
 
-def apply(db: CliClient, plan: Plan, *, is_guarded: bool, report: Callable[[str], None]) -> tuple[int, int]:
+def apply(
+    db: CliClient, plan: Plan, *, is_guarded: bool, report: Callable[[str], None], before: int = 0
+) -> tuple[int, int]:
     """Write the plan, as one transaction if it fits. Returns the last revision and the number of transactions.
 
-    `is_guarded`: fail if a key to write has changed since it was compared. Raises ClientError.
+    `is_guarded`: fail if a key to write has changed since it was compared. `before`: the changes that earlier plans
+    of this command wrote. Raises ClientError.
     """
     revision, count, done = plan.revision, 0, 0
     maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
@@ -175,19 +178,23 @@ def apply(db: CliClient, plan: Plan, *, is_guarded: bool, report: Callable[[str]
             if isinstance(error, InvalidRequest) and error.code in TOO_LARGE and len(part) > 1:
                 maximum = sum(len(each.differences) for each in part) // 2
                 continue
-            if not done:
+            if not before + done:
                 raise
             kind = OutcomeUnknown if error.outcome == "unknown" else ClientError  # others say that nothing changed
-            raise kind(f"{error}; {_stopped(done, plan)}") from error
+            raise kind(f"{error}; {_stopped(before, done, plan)}") from error
         if not result.succeeded:
-            raise ClientError(f"another client changed a key after it was compared; {_stopped(done, plan)}")
+            raise ClientError(f"another client changed a key after it was compared; {_stopped(before, done, plan)}")
         revision, count, done = result.revision, count + 1, done + len(part)
-        report(f"{done:,} of {len(plan.writes):,} changes written")
+        report(f"{_written(before, done, plan)} changes written")
     return revision, count
 
 
-def _stopped(done: int, plan: Plan) -> str:
-    state = f"{done:,} of {len(plan.writes):,} changes were written before" if done else "nothing was changed"
+def _written(before: int, done: int, plan: Plan) -> str:
+    return f"{before + done:,}" if before else f"{done:,} of {len(plan.writes):,}"
+
+
+def _stopped(before: int, done: int, plan: Plan) -> str:
+    state = f"{_written(before, done, plan)} changes were written before" if before + done else "nothing was changed"
     return f"{state}. Run the command again"
 
 

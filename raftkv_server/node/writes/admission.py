@@ -43,6 +43,7 @@ _CLIENTS: Final = frozenset(
         Op.DELETE,
         Op.TXN,
         Op.COMPACT,
+        Op.SKIP_REVISIONS,
         Op.SETTINGS,
         Op.LEASE_GRANT,
         Op.LEASE_KEEPALIVE,

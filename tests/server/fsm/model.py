@@ -316,6 +316,8 @@ class Model:
             return self._revoke(*arguments)
         if op == Op.EXPIRE:
             return self._expire(*arguments)
+        if op == Op.SKIP_REVISIONS:
+            return self._skip_revisions(*arguments)
         if op == Op.COMPACT:
             return self._compact(*arguments)
         if op == Op.SETTINGS:
@@ -693,6 +695,12 @@ class Model:
         self.intervals = [settings["tick_ms"]]
         self.grace = self.clock_ms if self.leases else self.grace
         self.revision = self.compacted = self.began = base_revision
+
+    def _skip_revisions(self, revision: int) -> None:
+        if revision > self.compacted:
+            if self.live:
+                raise _Refused(Status.INVALID)
+            self.revision = self.compacted = self.began = max(revision, self.revision + 1)
 
     def _tick(self, term: int, interval_ms: int, entry_term: int) -> None:
         if term != entry_term:

@@ -226,6 +226,7 @@ actions: st.SearchStrategy[Action] = weighted(
     (4, st.tuples(st.just(Op.EXPIRE), st.integers(0, 9), st.sampled_from([0, 0, 0, 1]))),
     (1, st.tuples(st.sampled_from([Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7]))),
     (2, st.tuples(st.just(Op.TIME), st.integers(0, 3), st.integers(-1, 2), st.integers(0, 9))),
+    (1, st.tuples(st.just(Op.SKIP_REVISIONS), st.integers(0, 20))),
     (1, st.tuples(st.just(Op.COMPACT), st.integers(-1, 6))),
     (1, st.tuples(st.just(Op.SETTINGS), _changed_settings)),
     (1, st.tuples(st.just(Op.REPORT), st.sampled_from(["n1", "n2"]), _flags, st.sampled_from([False, False, True]))),
@@ -368,6 +369,8 @@ class Sender:
             return Command(msgpack.packb([int(op), None, *rest]))
         if op == Op.ADVERTISE:
             return Command(commands.advertise(*rest))
+        if op == Op.SKIP_REVISIONS:
+            return Command(commands.skip_revisions(rest[0]))
         if op == Op.COMPACT:
             return Command(commands.compact(max(0, model.revision - rest[0])))
         if op == _EXACT:

@@ -26,8 +26,9 @@ __all__ = ["Keys"]
 class Keys:
     """Of the commands for one write, only the last one changes anything."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, operations_max: int) -> None:
         self._node = node
+        self._operations_max = operations_max
 
     async def put(self, store: Store, request: pb.PutRequest) -> pb.PutResponse:
         if request.ignore_value or request.ignore_lease or request.lease < 0:
@@ -65,7 +66,7 @@ class Keys:
     async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
         if self._node.newest_sent and (gets := transactions.plain_gets(request)):
             return await self._get_all(store, gets)
-        command = transactions.command_of(request)
+        command = transactions.command_of(request, self._operations_max)
         if not self._node.newest_sent:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
         if only_reads(command):

@@ -40,7 +40,7 @@ _REMEDIES: Final = {
 def methods_of(
     node: Node, authenticator: Authenticator, settings: EtcdSettings, metrics: SharedMetrics
 ) -> list[Method]:
-    ranges, keys = Ranges(node, settings.answers_bytes_max), Keys(node)
+    ranges, keys = Ranges(node, settings.answers_bytes_max), Keys(node, settings.txn_operations_max)
     leases, health = Leases(node), Health(node, settings.streams_max)
     watches, locks = Watches(node, settings, metrics), Locks(node, leases)
     cluster, auth = Cluster(node, settings.client_url), Auth(node, authenticator)

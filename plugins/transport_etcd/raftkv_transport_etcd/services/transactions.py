@@ -24,8 +24,6 @@ from raftkv_transport_etcd.services.rows import (
 
 __all__ = ["command_of", "delete", "execute", "parts_of", "plain_gets", "put", "response_to"]
 
-OPERATIONS_MAX: Final = 128
-"""etcd's default. Nested transactions get what the enclosing ones leave."""
 PLAIN_GETS_MAX: Final = 8
 """So few values can be read and encoded on the event loop, however large they are."""
 
@@ -59,9 +57,9 @@ def plain_gets(request: pb.TxnRequest) -> list[pb.RangeRequest]:
     return gets
 
 
-def command_of(request: pb.TxnRequest) -> bytes:
-    """Raises InvalidRequest."""
-    _count(request, OPERATIONS_MAX)
+def command_of(request: pb.TxnRequest, operations_max: int) -> bytes:
+    """Nested transactions get what the enclosing ones leave of `operations_max`. Raises InvalidRequest."""
+    _count(request, operations_max)
     parts = parts_of(request)
     _check_writes(request.success)
     _check_writes(request.failure)
@@ -85,7 +83,7 @@ def _count(request: pb.TxnRequest, operations_max: int) -> int:
     lengths = len(request.compare), len(request.success), len(request.failure)
     if max(lengths) > operations_max:
         raise InvalidRequest(
-            f"a transaction has at most {OPERATIONS_MAX} operations in a branch", code="txn_too_large"
+            "a branch has more operations than transport.etcd.txn_operations_max", code="txn_too_large"
         )
     total = sum(lengths)
     for each in (*request.success, *request.failure):

@@ -83,7 +83,7 @@ def test_a_serializable_read_sees_what_another_worker_answered(run, connected):
             figures = SharedMetrics(["_revision"], 2)
             other = copy(figures)
             other.enter(1)
-            writer, reader = Keys(Node(store, "node1", figures)), Ranges(Node(store, "node1", other), 1 << 20)
+            writer, reader = Keys(Node(store, "node1", figures), 128), Ranges(Node(store, "node1", other), 1 << 20)
             for value in b"1", b"2":
                 await writer.put(store, pb.PutRequest(key=b"a", value=value))
                 assert (await reader.range(store, pb.RangeRequest(key=b"a", serializable=True))).kvs[0].value == value

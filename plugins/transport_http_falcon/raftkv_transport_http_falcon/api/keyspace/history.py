@@ -12,8 +12,9 @@ from urllib.parse import quote
 import msgspec
 from falcon.asgi import Response
 
-from raftkv_core.values import Change, Version
-from raftkv_transport_http_falcon.api.description import document, reads
+from raftkv_core import commands
+from raftkv_core.values import Change, Version, raise_for_status
+from raftkv_transport_http_falcon.api.description import document, reads, writes
 from raftkv_transport_http_falcon.api.messages import schemas
 from raftkv_transport_http_falcon.api.messages.answers import change_row, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.messages.large import respond_with
@@ -52,7 +53,7 @@ class HistoryResource(Resource):
 
 
 class RevisionResource(Resource):
-    """GET and HEAD."""
+    """GET, HEAD and POST."""
 
     @reads(
         "[find the revision for a time](#history)",
@@ -67,6 +68,21 @@ class RevisionResource(Resource):
         respond(req, resp, {"revision": await req.store.revision_at(time_ms, timeout_s=query.seconds("timeout_s"))})
 
     on_head = on_get
+
+    @writes(
+        "[skip revisions](#history)",
+        document(schemas.Revision),
+        "revision.first",
+        "timeout_s",
+        errors={409},
+        right="admin",
+    )
+    async def on_post(self, req: Request, resp: Response) -> None:
+        wants_msgpack(req)  # raises 406 before anything is changed
+        if (revision := req.query().number("revision")) is None:
+            raise Problem(400, "bad_parameter", "give the revision at which to continue: revision=…")
+        outcome = await req.store.propose(commands.skip_revisions(revision), timeout_s=req.timeout_s)
+        respond(req, resp, {"revision": raise_for_status(outcome).revision})
 
 
 def _version_row(key: bytes, version: Version, *, binary: bool) -> dict[str, Any]:

@@ -45,6 +45,7 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "time": (schemas.Time, "a date and time with a zone (RFC 3339)"),
     "to": (Number, "the revision to go back to"),
     "revision.shown": (Number, "the revision of the difference; by default the newest, but POST needs it"),
+    "revision.first": (Number, "the revision at which a store without keys continues"),
     "revision.oldest": (Number, "the oldest revision to keep; by default the newest"),
     "stale": (bool, "also from a node that may lack acknowledged writes"),
     "start.part": (Octets, "the first key of this part"),

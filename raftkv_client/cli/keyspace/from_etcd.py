@@ -1,0 +1,63 @@
+"""The move from etcd: imports its keys from a file of any length, and continues its revisions."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import closing
+from typing import Final
+
+import typer
+
+from raftkv_client.cli.asking import CliClient, document
+from raftkv_client.cli.difference import count_differences
+from raftkv_client.cli.formats import etcd_file
+from raftkv_client.cli.formats.contents import Contents, Format, Row
+from raftkv_client.cli.keyspace import syncing
+from raftkv_client.cli.keyspace.spool import Spool, batches
+from raftkv_client.cli.printing import print_result, printable, progress
+from raftkv_client.errors import ClientError, InvalidRequest, RequestError
+
+__all__ = ["import_etcd", "skip_revisions"]
+
+REVISIONS_SKIPPED: Final = 1_000_000
+"""etcd goes on after the export, if only because leases end."""
+
+
+def skip_revisions(db: CliClient, etcds_revision: int) -> None:
+    if not etcds_revision:
+        raise InvalidRequest("--continue-revisions needs the whole output of `etcdctl get -w json`, with its header")
+    db.ask("POST", f"/v1/revision?revision={etcds_revision + REVISIONS_SKIPPED}", read=document)
+
+
+def import_etcd(db: CliClient, parts: Iterable[bytes], *, continue_revisions: bool, as_json: bool) -> None:
+    """Check the whole file, then write what differs, and print the result. Raises BadFile."""
+
+    def place(rows: list[Row]) -> dict[bytes, Row]:
+        return syncing.place(Contents(Format.etcd, rows), b"", prune=False, allow_empty=False)
+
+    counts: Counter[str] = Counter()
+    with closing(Spool[Row]()) as spool:
+        revision = etcd_file.read_parts(parts, spool.add)
+        for rows in batches(spool):
+            for row in place(rows).values():
+                if row.is_leased:
+                    typer.echo(printable(etcd_file.leased_note(row)), err=True)
+        if continue_revisions:
+            skip_revisions(db, revision)
+        with progress("importing") as report:
+            for rows in batches(spool):
+                try:
+                    plan = syncing.compare(db, place(rows), prune_prefix=None)
+                except RequestError as error:  # its exit code says that nothing changed
+                    if not counts["written"]:
+                        raise
+                    raise ClientError(f"{error}; a part was written before. Run the command again") from error
+                revision, count = syncing.apply(db, plan, is_guarded=False, report=report, before=counts["written"])
+                counts.update(count_differences(plan.differences))
+                counts.update(
+                    unchanged=plan.unchanged, skipped=plan.leased, written=len(plan.writes), transactions=count
+                )
+    summary = ", ".join(f"{counts[what]:,} {what}" for what in ("added", "changed", "unchanged"))
+    summary += f" in {counts['transactions']:,} transactions" if counts["transactions"] > 1 else ""
+    print_result({**counts, "revision": revision}, f"{summary}, revision {revision}", as_json=as_json)
