@@ -495,6 +495,7 @@ class MachineStore:
             "role": "leader",
             "leader": "node1",
             "term": _TERM,
+            "applied_index": self.index,
             "revision": self.revision,
             "format": self._machine.state.form,
             "sizes": {**largest(self._machine.state.sizes), "held": []},

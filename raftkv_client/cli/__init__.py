@@ -24,7 +24,7 @@ _BY_GROUP: Final = {
     ),
     "History and files": (
         ("history", "keyspace.history:history", "List the kept versions of a key, or the changes of many."),
-        ("revert", "keyspace.history:revert", "Bring keys back to an older state."),
+        ("revert", "keyspace.revert:revert", "Bring keys back to an older state."),
         ("import", "keyspace.bulk:import_keys", "Set many keys from a file."),
         ("export", "keyspace.bulk:export_keys", "Print keys and values as NDJSON, or in another format."),
     ),

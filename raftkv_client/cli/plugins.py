@@ -11,18 +11,20 @@ arguments and options of the others. Pass keys and values through `printable` be
 
 from __future__ import annotations
 
-from raftkv_client.cli.asking import Connect, Json, client_command
+from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
 from raftkv_client.cli.cluster.surveying import ask_node
-from raftkv_client.cli.past import format_time, parse_time
+from raftkv_client.cli.past import format_time, parse_duration, parse_time
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.cli.progress_bar import progress_bar
 
 __all__ = [
+    "CliClient",
     "Connect",
     "Json",
     "ask_node",
     "client_command",
     "format_time",
+    "parse_duration",
     "parse_time",
     "print_result",
     "print_table",

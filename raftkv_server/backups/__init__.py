@@ -12,7 +12,8 @@ verify_backup(path, folder)                         # restore it, and count what
 
 from raftkv_server.backups.follower import BackupGap, Follower, FullBackup
 from raftkv_server.backups.merge import merge_backup
+from raftkv_server.backups.records import read_records
 from raftkv_server.backups.verify import verify_backup
 from raftkv_server.fsm.snapshots.increments import BackupPosition
 
-__all__ = ["BackupGap", "BackupPosition", "Follower", "FullBackup", "merge_backup", "verify_backup"]
+__all__ = ["BackupGap", "BackupPosition", "Follower", "FullBackup", "merge_backup", "read_records", "verify_backup"]

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final, Literal, cast
 
 import msgspec
+import xxhash
 
 from raftkv_core.commands.records import CHANGE_KEY, change_key
 from raftkv_core.errors import NotApplied, RaftkvError
@@ -17,9 +18,9 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_server.backups.loose_rows import meta_from
 from raftkv_server.fsm.snapshots.increment_pages import Page, PageRequest, contents_of
 from raftkv_server.fsm.snapshots.increments import BackupPosition, End, begin_increment, encode_frame
-from raftkv_server.fsm.snapshots.snapshot import SnapshotReader
+from raftkv_server.fsm.snapshots.snapshot import END, END_MARK, HEAD, ROW, TABLES, SnapshotReader, encode_header
 from raftkv_server.fsm.snapshots.unversioned import position_of
-from raftkv_server.fsm.storage.meta import STATE_KEY, Meta
+from raftkv_server.fsm.storage.meta import STATE_KEY, TIMES_START
 from raftkv_server.ipc.calls import RowStore
 from raftkv_server.reads.backups import open_backup
 
@@ -81,21 +82,30 @@ class Follower:
 
     @asynccontextmanager
     async def open_backup(self) -> AsyncIterator[FullBackup]:
-        """Begin a full backup with every write that was acknowledged before. Another task should go on calling
-        `increment` meanwhile. Raises Unavailable or Overloaded."""
+        """Begin a full backup with every write that was acknowledged before, and no history. Another task should go
+        on calling `increment` meanwhile. Raises Unavailable or Overloaded."""
         async with AsyncExitStack() as stack:
             async with self._cutting:
                 began_s = time.time()
                 stream = await stack.enter_async_context(open_backup(self._store))
                 rest = stream.chunks()
-                first, meta = await _read_meta(rest)
+                first, rows = await _read_meta(rest)
+                meta = meta_from(rows)
                 position = position_of(meta, None, began_s)
                 now = await self._read(PageRequest(position.epoch, None))
                 if now.end is not None and (now.epoch, now.contents) == (position.epoch, contents_of(meta)):
                     position = msgspec.structs.replace(position, rows_digest=now.end.position.rows_digest)
                 self._full, self._known = position, set()
                 self.position = self.position or position
-            yield FullBackup(position, stream.length_bytes, first, rest)
+            yield _without_history(FullBackup(position, stream.length_bytes, first, rest), rows)
+
+    async def has_diverged(self, position: BackupPosition) -> bool:
+        """Return whether the store's past lacks this position of its epoch, as after its disks went back in time.
+        False if the history is too short to tell. Raises RequestError."""
+        page = await self._read(PageRequest(position.epoch, None, cut=True, digest_at=position.revision))
+        if (await self._store.status())["applied_index"] < position.index:
+            return True
+        return position.revision >= page.compacted and page.keys_digest != position.keys_digest
 
     async def increment(self, interval_s: float) -> AsyncIterator[bytes]:
         """Follow the store for `interval_s`, then cut. Yields one increment, in chunks of a few megabytes; at its end
@@ -167,14 +177,40 @@ class Follower:
         )
 
 
-async def _read_meta(chunks: AsyncIterator[bytes]) -> tuple[list[bytes], Meta]:
-    """Read a snapshot up to its state. Returns the chunks that this took, too."""
+async def _read_meta(chunks: AsyncIterator[bytes]) -> tuple[list[bytes], dict[bytes, bytes]]:
+    """Read a snapshot up to its state. Returns the chunks that this took, and the rows of `meta` so far."""
     reader, taken = SnapshotReader(), []
     found: dict[bytes, bytes] = {}
     while STATE_KEY not in found:
         taken.append(await anext(chunks))
         found.update(row for table, rows in reader.rows(taken[-1]) if table == "meta" for row in rows)
-    return taken, meta_from(found)
+    return taken, found
+
+
+def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBackup:
+    """Return the backup as if the store had just been compacted. A restore would drop the history anyway."""
+    meta = meta_from(meta_rows)
+    state = meta.state
+    state.compacted = state.revision
+    uncounted = {key: row for key, row in meta_rows.items() if key < TIMES_START} | {STATE_KEY: state.encode()}
+    length_bytes = HEAD.size + sum(ROW.size + len(key) + len(row) for key, row in uncounted.items())
+    length_bytes += state.aux_bytes + state.live_bytes + ROW.size * state.keys + END.size
+    header = encode_header(meta, length_bytes)
+
+    async def rest() -> AsyncIterator[bytes]:
+        reader, checksum = SnapshotReader(), xxhash.xxh3_64(header)
+        async for chunk in whole.chunks():
+            for table, rows in reader.rows(chunk):
+                if table != "changes":
+                    number = TABLES.index(table)
+                    kept = [(key, uncounted.get(key, row)) for key, row in rows] if table == "meta" else rows
+                    data = b"".join([ROW.pack(number, len(key), len(row)) + key + row for key, row in kept])
+                    checksum.update(data)
+                    yield data
+        reader.finish()
+        yield END.pack(END_MARK, checksum.intdigest())
+
+    return FullBackup(whole.position, length_bytes, [header], rest())
 
 
 def _raise_for_gap(request: PageRequest, page: Page) -> None:

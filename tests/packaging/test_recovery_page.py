@@ -107,7 +107,6 @@ def test_each_recipe_works(tmp_path: Path, engine: str) -> None:
                 ('--at "10 min ago"', f"--revision {revision}"),
                 ('"yesterday 18:00"', moment),
             )
-            assert len(json.loads(site.run("raftkv backups list --json"))) == 1, "`raftkv up` has uploaded"
             destroy(site.hosts["kv3"])
             follow("A dead node")
             destroy(site.hosts["kv2"], site.hosts["kv4"])

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftkv_core.errors import ConfigError
 
-__all__ = ["check_address", "credentials_template", "is_folder", "read_credentials"]
+__all__ = ["check_address", "credentials_template", "is_folder", "read_credentials", "variable_prefix"]
 
 _VARIABLES: Final = {
     "s3": (
@@ -19,6 +19,7 @@ _VARIABLES: Final = {
         "AWS_REGION=us-east-1",
         "AWS_ENDPOINT_URL=https://s3.example.org",
         "AWS_ALLOW_HTTP=true",
+        "AWS_CA_BUNDLE=/etc/ssl/company.pem",
     ),
     "gs": ("GOOGLE_SERVICE_ACCOUNT_PATH=/etc/raftkv/google.json",),
     "az": ("AZURE_STORAGE_ACCOUNT_NAME=", "AZURE_STORAGE_ACCOUNT_KEY="),
@@ -57,6 +58,11 @@ def credentials_template(address: str) -> str:
     return "".join(f"# {line}\n" for line in lines)
 
 
+def variable_prefix(address: str) -> str:
+    """Return how the variables for a bucket begin, such as `AWS_`."""
+    return _VARIABLES[address[:2]][0].partition("_")[0] + "_"
+
+
 def read_credentials(address: str, file: Path | None) -> dict[str, str]:
     """Return the file's variables for this kind of store. Raises ConfigError."""
     from dotenv import dotenv_values  # noqa: PLC0415 - every command imports this module
@@ -67,7 +73,10 @@ def read_credentials(address: str, file: Path | None) -> dict[str, str]:
         values = dotenv_values(stream=StringIO(file.read_text("utf-8", "replace")), interpolate=False)
     except OSError as error:
         raise ConfigError(f"cannot read the credentials file {file}: {error.strerror}") from None
-    prefix = _VARIABLES[address[:2]][0].partition("_")[0]
-    if not all(re.fullmatch(f"{prefix}_[A-Z0-9_]+", name) and value is not None for name, value in values.items()):
-        raise ConfigError(f"each line of {file} must be a comment or {prefix}_NAME=VALUE")
+    prefix = variable_prefix(address)
+    if not all(re.fullmatch(f"{prefix}[A-Z0-9_]+", name) and value is not None for name, value in values.items()):
+        raise ConfigError(
+            f"each line of {file} must be a comment or {prefix}NAME=VALUE, such as {prefix}PROXY_URL or "
+            f"{prefix}CA_BUNDLE"
+        )
     return {name: value for name, value in values.items() if value}

@@ -35,6 +35,7 @@ __all__ = [
     "list_epochs",
     "make_key",
     "public_key",
+    "public_keys",
     "require_libraries",
 ]
 
@@ -55,10 +56,15 @@ def make_key() -> tuple[str, str]:
 
 def public_key(key_file: Path) -> str:
     """Return the public key of the first private key in a file."""
+    return public_keys(key_file)[0]
+
+
+def public_keys(key_file: Path) -> list[str]:
+    """Return the public key of each private key in a file; at least one."""
     require_libraries()
     from raftkv_backup.encryption import read_identities
 
-    return str(read_identities(key_file)[0].to_public())
+    return [str(each.to_public()) for each in read_identities(key_file)]
 
 
 def list_epochs(address: str, credentials_file: Path | None = None) -> list[Epoch]:

@@ -14,24 +14,26 @@ __all__ = ["Catalog", "link", "newest_cuts", "path_to"]
 Links = Mapping[Cut, Cut | None]
 
 
-def link(cuts: Iterable[Cut]) -> Links:
+def link(cuts: Iterable[Cut], twins: Mapping[int, int] | None = None) -> Links:
     """Return the cuts that can be restored, oldest first, each with the one that it builds on, if any.
 
     An increment builds on the newest full backup that was cut while it ran, or else on the increment before it. Two
     leaders may both continue from one cut, and the increments of one need not fit the other's full backup.
+    `twins` maps the index of a lost full backup to that of an earlier cut with the same data.
     """
     links: dict[Cut, Cut | None] = {}
     fulls: list[Cut] = []
     increments: dict[int, Cut] = {}
     for cut in sorted(cuts):
         earlier = bisect_left(fulls, cut.log_index, key=lambda full: full.log_index)
+        since = twins.get(cut.since, cut.since) if twins and cut.has_reset else cut.since
         if cut.is_full:
             links[cut] = None
             fulls.append(cut)
-        elif cut.has_reset and earlier and fulls[earlier - 1].log_index >= cut.since:
+        elif cut.has_reset and earlier and fulls[earlier - 1].log_index >= since:
             links[cut] = fulls[earlier - 1]
-        elif cut.since in increments:
-            links[cut] = increments[cut.since]
+        elif since in increments:
+            links[cut] = increments[since]
         if cut in links and not cut.is_full:
             increments[cut.log_index] = cut
     return links
@@ -85,7 +87,7 @@ class Catalog:
         lacking = ((cut, name) for cut in self.cuts for name in cut.part_names if name not in self.parts)
         return {cut: f"{name} is missing" for cut, name in lacking}
 
-    def links(self, without: Collection[Cut] = ()) -> Links:
+    def links(self, without: Collection[Cut] = (), twins: Mapping[int, int] | None = None) -> Links:
         """Link the cuts that have all their parts."""
         unusable = {*without, *self.missing()}
-        return link(cut for cut in self.cuts if cut not in unusable)
+        return link((cut for cut in self.cuts if cut not in unusable), twins)

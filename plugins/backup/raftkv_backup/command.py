@@ -1,12 +1,12 @@
-"""`raftkv backups`. Only `now` asks the cluster; the others read the target, so they work when no node is left."""
+"""`raftkv backups`. Only `now` needs the cluster; the others read the target, so they work when no node is left."""
 
 # ruff: noqa: PLC0415 - `now` and the help work without the extra's libraries
 
 from __future__ import annotations
 
-import signal
-import sys
 import time
+from datetime import datetime, timezone
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any, Final
@@ -14,15 +14,17 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
-from raftkv_backup import api
+from raftkv_backup import api, live
 from raftkv_backup.errors import BackupError, Damaged
 from raftkv_backup.plugin import BACKUP, REQUEST_KEY
+from raftkv_client import ClientError
 from raftkv_client.cli.plugins import (
     Connect,
     Json,
     ask_node,
     client_command,
     format_time,
+    parse_duration,
     print_result,
     print_table,
     printable,
@@ -32,6 +34,7 @@ from raftkv_core.errors import ConfigError
 
 __all__ = ["app"]
 
+MAX_AGE: Final = "5min"
 POLL_INTERVAL_S: Final = 0.25
 PATIENCE_S: Final = 30.0
 """For a leader to begin the backup that `now` asks for."""
@@ -54,10 +57,8 @@ At = Annotated[str | None, _option("--at", 'Not the newest moment, but "14:02", 
 
 
 @app.callback()
-def _clean_up_on_sigterm(context: typer.Context) -> None:
-    """Temporary folders hold decrypted data."""
-    before = signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
-    context.call_on_close(lambda: signal.signal(signal.SIGTERM, before))
+def _clean_up_on_signals(context: typer.Context) -> None:
+    context.with_resource(live.exiting_on_signals())
 
 
 @app.command("list")
@@ -94,7 +95,10 @@ def _cells(row: dict[str, Any]) -> list[str]:
 
 
 @app.command()
+@client_command
 def verify(
+    connect: Connect,
+    context: typer.Context,
     file: Annotated[Path | None, typer.Argument(help="A backup file, instead of the target.")] = None,
     *,
     target: Address = None,
@@ -102,31 +106,65 @@ def verify(
     credentials_file: Credentials = None,
     at: At = None,
     epoch: EpochId = None,
+    max_age: Annotated[str | None, _option("--max-age", "Fail if older changes may be missing, such as 1h.")] = None,
     as_json: Json = False,
 ) -> None:
     """Restore the newest moment into a temporary folder, and compare it with the digest that the cluster recorded.
 
     Exits with 1 if an object is damaged or missing. TMPDIR needs room for about three times the data.
+
+    With --url or RAFTKV_URL, it takes that cluster's backups, and fails if they lack a change that is older than
+    --max-age, by default five minutes. Without a cluster, --max-age limits the age of the newest moment.
     """
     from raftkv_server.backups import verify_backup
 
     if file and (at or epoch):
         raise ConfigError("a file holds one moment; leave out --at and --epoch")
+    if at and max_age:
+        raise ConfigError("--max-age is for the newest moment; leave out --at")
+    due_s = max(0.0, time.time() - parse_duration(max_age or MAX_AGE))
+    own_epoch = "" if file or epoch else _ask_epoch_of_cluster(connect, context)
+    choose = partial(live.choose_own, own_epoch, at) if own_epoch else api.ask_epoch
     with TemporaryDirectory(prefix="raftkv-verify-") as folder:
         (restored := Path(folder, "restored")).mkdir()
         if file:
             found = verify_backup(file, restored)
             facts, about = {}, f"{printable(str(file))}: revision {found.revision}, {found.keys:,} keys"
         else:
-            fetched = _fetch(Path(folder, "backup"), target, key_file, credentials_file, at=at, epoch=epoch)
+            fetched = _fetch(
+                Path(folder, "backup"), target, key_file, credentials_file, at=at, epoch=epoch, choose=choose
+            )
             from raftkv_backup.restore import check_position
 
             check_position(found := verify_backup(Path(folder, "backup"), restored), fetched.position)
             facts, about = _facts(fetched), str(fetched)
-    facts |= {"epoch": found.epoch, "revision": found.revision, "keys": found.keys, "digest": found.keys_digest}
+    if own_epoch and not at:
+        with connect() as db:
+            live.check_current(db, fetched, datetime.fromtimestamp(due_s, timezone.utc))
+    elif max_age and found.complete_s < due_s:
+        raise BackupError(f"{about} is older than {max_age}; check that backups are still made")
+    facts = {
+        "epoch": found.epoch,
+        **facts,
+        "revision": found.revision,
+        "keys": found.keys,
+        "digest": found.keys_digest,
+    }
     print_result(facts, f"verified {about}, digest {found.keys_digest}", as_json=as_json)
     if facts.get("faults"):
         raise Damaged("this moment can be restored, but other objects are damaged or missing")
+
+
+def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:
+    """Return "" if no cluster was named, or none answers."""
+    if (source := context.get_parameter_source("url")) and source.name != "DEFAULT":
+        try:
+            with connect() as db:
+                db.txn()  # needs a quorum
+                return str(ask_node(db).own["history_id"])
+        except ClientError as error:
+            typer.echo(printable(f"warning: the backups are not compared with the cluster: {error}"), err=True)
+    return ""
 
 
 @app.command()
@@ -144,13 +182,13 @@ def fetch(
     """Save the newest moment as a file for `raftkv restore`. The file is not encrypted."""
     if file.exists() and not force:
         raise ConfigError(f"{file} exists; choose another file, or pass --force")
-    fetched = _fetch(file, target, key_file, credentials_file, at=at, epoch=epoch)
+    fetched = _fetch(file, target, key_file, credentials_file, at=at, epoch=epoch, choose=api.ask_epoch)
     print_result(_facts(fetched), f"{printable(str(file))}: {fetched}", as_json=as_json)
 
 
 def _fetch(file: Path, target: str | None, key_file: Path | None, credentials: Path | None, **moment: Any) -> Any:
     address, key = _given(target, "--target"), Path(_given(key_file, "--key-file"))
-    return api.fetch(address, file, key_file=key, credentials_file=credentials, choose=api.ask_epoch, **moment)
+    return api.fetch(address, file, key_file=key, credentials_file=credentials, **moment)
 
 
 def _facts(fetched: Any) -> dict[str, Any]:

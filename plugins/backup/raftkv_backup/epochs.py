@@ -16,7 +16,7 @@ from raftkv_backup.target import Target
 from raftkv_client.cli.plugins import format_time, printable
 from raftkv_core.errors import ConfigError
 
-__all__ = ["Epoch", "choose_epoch", "describe_fulls", "read_epochs", "time_of"]
+__all__ = ["Epoch", "choose_epoch", "describe_fulls", "find_manifest", "read_epochs", "time_of"]
 
 READERS: Final = 8
 
@@ -27,7 +27,7 @@ def time_of(cut: Cut) -> datetime:
 
 @dataclass(frozen=True)
 class Epoch:
-    """The backups of one cluster, from its start, restore or change of engine until the next."""
+    """The backups of one cluster, from its start, restore, rollback or change of engine until the next."""
 
     id: str
     cluster: str
@@ -42,7 +42,8 @@ class Epoch:
         return f"epoch {self.id[:8]} of {printable(self.cluster)}: {span}, revision {self.revision}"
 
 
-def _manifest(target: Target, cut: Cut) -> Manifest | None:
+def find_manifest(target: Target, cut: Cut) -> Manifest | None:
+    """Return None if it is damaged or missing."""
     try:
         return Manifest.decode(cut, target.get(cut.name))
     except Damaged:
@@ -57,7 +58,7 @@ def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
         is_wanted = epoch.startswith(prefix) and re.fullmatch("[0-9a-f]{32}", epoch)  # lost+found is unreadable
         if is_wanted and (catalog := Catalog.read(target, epoch)).cuts:
             cuts = list(catalog.links()) or catalog.cuts
-            last = next(filter(None, (_manifest(target, cut) for cut in cuts[:-READERS:-1])), None)
+            last = next(filter(None, (find_manifest(target, cut) for cut in cuts[:-READERS:-1])), None)
             cluster, revision = (last.cluster, last.position.revision) if last else ("?", 0)
             found.append(Epoch(epoch, cluster, time_of(cuts[0]), time_of(cuts[-1]), revision, catalog))
     if not found and prefix:
@@ -85,7 +86,7 @@ def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], 
     ends = {full: cut for cut, full in fulls.items()}
     with ThreadPoolExecutor(READERS) as pool:
         wanted = sorted({*ends, *ends.values()})
-        manifests = dict(zip(wanted, pool.map(lambda cut: _manifest(target, cut), wanted), strict=True))
+        manifests = dict(zip(wanted, pool.map(lambda cut: find_manifest(target, cut), wanted), strict=True))
     faults = [*catalog.missing().values(), *(f"{cut.name} is damaged" for cut in wanted if not manifests[cut])]
     if catalog.cuts[-1].log_index > max((cut.log_index for cut in links), default=-1):
         faults.append("the newest changes cannot be restored: what comes before them is missing, or still uploading")

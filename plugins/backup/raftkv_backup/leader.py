@@ -14,10 +14,10 @@ from raftkv_backup.catalog import Catalog, newest_cuts
 from raftkv_backup.connection import Backoff, Connection
 from raftkv_backup.encryption import parse_recipients
 from raftkv_backup.errors import Damaged, TargetError
-from raftkv_backup.manifest import Cut, Manifest, new_upload, part_name
+from raftkv_backup.manifest import Cut, Manifest, chain_id, fingerprint, new_upload, newest_chain, part_name
 from raftkv_backup.plugin import REQUEST_KEY
-from raftkv_backup.retention import expired
-from raftkv_backup.settings import BackupSettings, parse_rules
+from raftkv_backup.retention import Retention, marker_of
+from raftkv_backup.settings import BackupSettings
 from raftkv_backup.target import Target
 from raftkv_backup.tasks import race
 from raftkv_backup.uploads import UploadQueue, write_parts
@@ -42,11 +42,25 @@ class Leader:
     """One term of leadership. It learns from the target where the last leader stopped."""
 
     def __init__(
-        self, store: Store, settings: BackupSettings, connection: Connection, *, cluster: str, epoch: str
+        self,
+        store: Store,
+        settings: BackupSettings,
+        connection: Connection,
+        *,
+        cluster: str,
+        epoch: str,
+        unsaved_since_s: float,
     ) -> None:
+        """`unsaved_since_s` counts until the target says what it has."""
         self._store, self._settings, self._connection = store, settings, connection
         self._cluster, self._epoch = cluster, epoch
         self._recipients = parse_recipients(settings.recipients)
+        self._fingerprints = frozenset(map(fingerprint, settings.recipients))
+        self._chain = epoch
+        """The folder in the target."""
+        self._has_new_key = False
+        """The newest cut needs the key of other recipients."""
+        self._inspect_at = 0.0
         self._queue = UploadQueue(connection)
         self._follower = Follower(store)
         self._has_begun = asyncio.Event()
@@ -58,7 +72,11 @@ class Leader:
         self._is_broken = False
         """The follower has met a gap."""
         self._seen_revision = self._requested_revision = 0
-        self._began_s = time.time()
+        self._began_s = self._full_began_s = time.time()
+        self._unsaved_since_s = unsaved_since_s
+        self.retention = Retention(connection, settings.keep)
+        self.divergence = ""
+        """Why this leader has begun a new chain, if it has."""
         self.revision = 0
         """The store's; the caller keeps it current."""
         self.saved: BackupPosition | None = None
@@ -73,39 +91,62 @@ class Leader:
     def unsaved_s(self) -> float:
         """Return how old the oldest change that cannot be restored is, at most; 0 if there is none."""
         if self.saved is None:
-            return time.time() - self._began_s
+            return max(0.0, time.time() - self._unsaved_since_s)
         age_s = max(0.0, time.time() - self.saved.complete_s)
         is_quiet = self.revision <= self.saved.revision and not (self._queue or self._needs_full)
         return 0.0 if is_quiet else age_s
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Work until cancelled, or until the chain gets a cut that is not this store's."""
         try:
-            if found := await self._connection.insist("a look for earlier backups", self._find_newest):
-                self.full, self.saved = found
-                self._follower, self._needs_full = Follower(self._store, self.saved), False
-                self._has_begun.set()
-            await race(self._queue.run(), self._run_chains())
+            await self._choose_chain()
+            await race(self._queue.run(), self._run_backups(), self._run_inspections())
         finally:
             for activity in (FULL, INSPECTION):
                 self._connection.failures.pop(activity, None)
 
-    def _find_newest(self, target: Target) -> tuple[BackupPosition, BackupPosition] | None:
+    async def _choose_chain(self) -> None:
+        """Continue the epoch's newest chain if that is the store's past, and otherwise begin the next."""
+        activity = "a look for earlier backups"
+        self._chain = newest_chain(self._epoch, await self._connection.insist(activity, Target.folders))
+        if not (found := await self._connection.insist(activity, self._find_newest)):
+            return
+        full, last = found
+        if await self._has_diverged(last.position):
+            left, self._chain = self._chain, chain_id(self._chain, 1)
+            self.divergence = (
+                f"the store lacks changes that epoch {left[:8]} of the backups has up to revision "
+                f"{last.position.revision}, so backups go on as epoch {self._chain[:8]}"
+            )
+            self._note_gap(self.divergence)
+            return
+        self.full, self.saved = full.position, last.position
+        self._has_new_key = any(each.recipients != self._fingerprints for each in found)
+        self._follower, self._needs_full = Follower(self._store, self.saved), False
+        self._has_begun.set()
+
+    async def _has_diverged(self, position: BackupPosition) -> bool:
+        while True:
+            with suppress(RequestError):  # the node is away or has no quorum, which have findings of their own
+                return await self._follower.has_diverged(position)
+            await asyncio.sleep(min(1.0, self._settings.interval_s))
+
+    def _find_newest(self, target: Target) -> tuple[Manifest, Manifest] | None:
         """Return the newest full backup and the newest cut. Passes over damaged manifests."""
         damaged: set[Cut] = set()
-        while path := newest_cuts(target, self._epoch, damaged):
+        while path := newest_cuts(target, self._chain, damaged):
             found = []
             try:
                 for cut in (path[0], path[-1]):
-                    found.append(Manifest.decode(cut, target.get(cut.name)).position)
+                    found.append(Manifest.decode(cut, target.get(cut.name)))
                 return found[0], found[1]
             except Damaged as error:
                 _logger.warning("%s", error)
                 damaged.add(cut)
         return None
 
-    async def _run_chains(self) -> None:
-        """After a gap, finish what is under way, and begin a new chain."""
+    async def _run_backups(self) -> None:
+        """After a gap, finish what is under way, and begin again with a full backup."""
         backoff = Backoff(self._settings.interval_s / 10, BACKOFF_MAX_S)
         while True:
             began = time.monotonic()
@@ -138,7 +179,7 @@ class Leader:
         after, upload = self._follower.position, new_upload()
 
         async def put(number: int, data: bytes) -> None:
-            await self._queue.put(part_name(self._epoch, upload, number), data)
+            await self._queue.put(part_name(self._chain, upload, number), data)
 
         parts = await write_parts(self._follower.increment(interval_s), self._recipients, put)
         position = self._follower.position
@@ -150,9 +191,10 @@ class Leader:
                 position=position,
                 after=after,
                 has_reset=self._follower.has_reset,
+                recipients=self._fingerprints,
                 upload=upload,
                 parts=parts,
-            ).encode()
+            ).encode(self._chain)
             await self._queue.put(cut.name, manifest, partial(self._note_uploaded, position))
         elif not self._queue:
             self._note_uploaded(position)
@@ -168,10 +210,9 @@ class Leader:
             self.saved = position
 
     async def _schedule(self) -> None:
-        """Make full backups and inspect the target, until the chain is broken and the last of it is uploaded."""
+        """Make full backups, until the chain is broken and the last of it is uploaded."""
         backoff = Backoff(self._settings.interval_s / 10, BACKOFF_MAX_S)
-        retries = Backoff(self._settings.interval_s, BACKOFF_MAX_S)
-        full_at = inspect_at = 0.0
+        full_at = 0.0
         while self._queue or not self._is_broken:
             may_start = await self._has_new_request() or time.monotonic() >= full_at
             if may_start and not self._is_broken and self._is_full_due():
@@ -179,14 +220,7 @@ class Leader:
                     backoff.reset()
                 else:
                     full_at = time.monotonic() + backoff.next_s()
-                inspect_at = 0.0
-            if time.monotonic() >= inspect_at:
-                await self._inspect()
-                if INSPECTION in self._connection.failures:  # the doctor reports it until one succeeds
-                    inspect_at = time.monotonic() + retries.next_s()
-                else:
-                    retries.reset()
-                    inspect_at = time.monotonic() + min(INSPECTION_INTERVAL_S, self._settings.full_interval_s)
+                self._inspect_at = 0.0
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
     async def _has_new_request(self) -> bool:
@@ -202,7 +236,7 @@ class Leader:
 
     def _is_full_due(self) -> bool:
         full, now = self.full, self._follower.position
-        if self._needs_full or full is None or now is None:
+        if self._needs_full or self._has_new_key or full is None or now is None:
             return True
         has_changed = now.revision > full.revision or full.rows_digest not in ("", now.rows_digest)
         is_old = abs(time.time() - full.complete_s) >= self._settings.full_interval_s  # a clock may be set back
@@ -213,17 +247,23 @@ class Leader:
         upload, gap, gaps_before, names = new_upload(), self.gap, self.gaps_total, []
 
         async def put(number: int, data: bytes) -> None:
-            names.append(part_name(self._epoch, upload, number))
+            names.append(part_name(self._chain, upload, number))
             await self._connection.call(methodcaller("put", names[-1], data))
 
-        self.is_making_full = True
+        self.is_making_full, self._full_began_s = True, time.time()
         try:
             async with self._follower.open_backup() as backup:
                 self._has_begun.set()
                 parts = await write_parts(backup.chunks(), self._recipients, put)
             cut, manifest = Manifest(
-                kind="full", cluster=self._cluster, position=backup.position, gap=gap, upload=upload, parts=parts
-            ).encode()
+                kind="full",
+                cluster=self._cluster,
+                position=backup.position,
+                gap=gap,
+                recipients=self._fingerprints,
+                upload=upload,
+                parts=parts,
+            ).encode(self._chain)
             names.clear()  # a manifest may arrive although its request fails
             await self._connection.call(methodcaller("put", cut.name, manifest))
         except (TargetError, ConfigError, RequestError) as error:
@@ -235,29 +275,49 @@ class Leader:
             self.is_making_full = False
         _logger.info("a full backup at revision %d is uploaded", backup.position.revision)
         self._connection.failures.pop(FULL, None)
-        self.full, self._needs_full = backup.position, False
+        self.full, self._needs_full, self._has_new_key = backup.position, False, False
         self._note_saved(self.full)
         self._note_saved(self._uploaded)
         if self.gaps_total == gaps_before:
             self.gap = ""
         return True
 
+    async def _run_inspections(self) -> None:
+        """Return if the newest cut is not this store's, as when a machine went back in time with its memory."""
+        retries = Backoff(self._settings.interval_s, BACKOFF_MAX_S)
+        while True:
+            await asyncio.sleep(min(1.0, self._settings.interval_s))
+            if time.monotonic() < self._inspect_at:
+                continue
+            self._inspect_at = time.monotonic() + min(INSPECTION_INTERVAL_S, self._settings.full_interval_s)
+            try:
+                found = await self._connection.call(self._find_newest)
+                if found and await self._has_diverged(found[-1].position):
+                    return
+                await self._inspect()
+            except (TargetError, ConfigError, RequestError) as error:
+                self._connection.fail(INSPECTION, error)  # the doctor reports it until one succeeds
+                self._inspect_at = min(self._inspect_at, time.monotonic() + retries.next_s())
+            else:
+                self._connection.failures.pop(INSPECTION, None)
+                retries.reset()
+
     async def _inspect(self) -> None:
         """Check that the target still has what was saved, and delete what has expired."""
-        saved, rules = self.saved, parse_rules(self._settings.keep)
+        saved, full, status = self.saved, self.full, await self._store.status()
+        others = [each["node_id"] for each in status["members"] if each["node_id"] != status["node_id"]]
         waiting_since_s = self._uploaded.complete_s if self._uploaded else self._began_s  # no queued upload is older
+        if self.is_making_full:
+            waiting_since_s = min(waiting_since_s, self._full_began_s)
 
-        def inspect(target: Target) -> bool:
-            catalog = Catalog.read(target, self._epoch)
-            target.delete(expired(catalog, rules, time.time(), waiting_since_s - ABANDONED_S))
-            return saved is None or any(cut.log_index >= saved.index for cut in catalog.links())
+        def read(target: Target) -> tuple[Catalog, list[str]]:
+            own = marker_of(self._settings.keep)
+            dissenters = [each for each in others if target.get(f"{self._epoch}/members/{each}") != own]
+            return Catalog.read(target, self._chain), dissenters
 
-        try:
-            is_whole = await self._connection.call(inspect)
-        except (TargetError, ConfigError) as error:
-            self._connection.fail(INSPECTION, error)
-            return
-        self._connection.failures.pop(INSPECTION, None)
-        if not (is_whole or self._needs_full):
+        catalog, dissenters = await self._connection.call(read)
+        is_whole = saved is None or any(cut.log_index >= saved.index for cut in catalog.links())
+        if not (is_whole or self._needs_full) and full is self.full:
             self._needs_full = True
             self._note_gap(f"objects have vanished from {self._settings.target}")
+        await self.retention.delete_expired(catalog, dissenters, waiting_since_s - ABANDONED_S)

@@ -6,6 +6,9 @@
 A manifest's name has all that is needed to plan a restore, so a listing replaces thousands of reads. `UPLOAD` has the
 time at which the upload began and a random number, so no two writers choose one name. An `r` after `SINCE` marks an
 increment that can continue a full backup.
+
+If a store goes back in time, its epoch gets another *chain*: a folder whose id is the epoch's, with the number of the
+chain added to the first eight digits. Every release reads it as an epoch of its own.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import os
 import re
 import time
+from collections.abc import Iterable
 from hashlib import sha256
 from typing import Final, Literal, NamedTuple
 
@@ -21,10 +25,35 @@ import msgspec
 from raftkv_backup.errors import BackupError, Damaged
 from raftkv_server.backups import BackupPosition
 
-__all__ = ["Cut", "Manifest", "Part", "new_upload", "part_name", "upload_prefix"]
+__all__ = [
+    "Cut",
+    "Manifest",
+    "Part",
+    "chain_id",
+    "fingerprint",
+    "new_upload",
+    "newest_chain",
+    "part_name",
+    "upload_prefix",
+]
 
 FORMAT: Final = 1
 _NAME: Final = re.compile(r"(\w+)/(full|changes)/(\d{20})-(\d+)(r?)-(\d{1,14})-(\w+)-(\d{1,7})-(\w+)\.json", re.ASCII)
+
+
+def chain_id(epoch: str, number: int) -> str:
+    return f"{(int(epoch[:8], 16) + number) % 16**8:08x}{epoch[8:]}"
+
+
+def newest_chain(epoch: str, folders: Iterable[str]) -> str:
+    """Return the folder into which a cluster of this epoch writes."""
+    own = (int(each[:8], 16) for each in folders if re.fullmatch(f"[0-9a-f]{{8}}{epoch[8:]}", each))
+    return chain_id(epoch, max(((each - int(epoch[:8], 16)) % 16**8 for each in own), default=0))
+
+
+def fingerprint(public_key: str) -> int:
+    """Return a number that stands for a recipient, and fits into a metric."""
+    return int(_checksum(public_key.lower().encode()), 16)
 
 
 def upload_prefix(time_s: float) -> str:
@@ -100,14 +129,16 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     has_reset: bool = False
     gap: str = ""
     """Why no increments lead up to a full backup, if some should."""
+    recipients: frozenset[int] = frozenset()
+    """Their fingerprints; empty before release 0.1.5."""
     upload: str
     parts: list[Part]
 
-    def encode(self) -> tuple[Cut, bytes]:
+    def encode(self, chain: str) -> tuple[Cut, bytes]:
         data, position = msgspec.json.encode(self), self.position
         start = (position.index, int(position.complete_s * 1_000), self.kind == "full")
         since = self.after.index if self.after else 0
-        return Cut(*start, since, position.epoch, self.upload, len(self.parts), _checksum(data), self.has_reset), data
+        return Cut(*start, since, chain, self.upload, len(self.parts), _checksum(data), self.has_reset), data
 
     @classmethod
     def decode(cls, cut: Cut, data: bytes | None) -> Manifest:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime, timezone
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final
 
 from raftkv_backup.catalog import path_to
 from raftkv_backup.encryption import decrypt
-from raftkv_backup.epochs import READERS, Epoch, time_of
+from raftkv_backup.epochs import READERS, Epoch, find_manifest, time_of
 from raftkv_backup.errors import BackupError, Damaged
 from raftkv_backup.manifest import Cut, Manifest, Part
 from raftkv_backup.target import Target
@@ -23,6 +23,8 @@ from raftkv_server.backups import BackupPosition, merge_backup
 __all__ = ["Fetched", "check_position", "fetch"]
 
 PARTS_AHEAD: Final = 3
+USUAL_LAG_S: Final = 15.0
+"""A moment may be this much older than was asked for, without a warning."""
 
 Progress = Callable[[int, int], None]
 
@@ -71,15 +73,18 @@ def fetch(
         raise BackupError(f"the oldest backup is of {format_time(epoch.oldest)}; give a later time with --at")
     faults, reached, position = catalog.missing(), None, None
     while position is None:
-        links = catalog.links(faults)
-        if (reached := max((cut for cut in cuts if cut in links), default=None)) is None:
+        twins = _find_twins(target, cuts, faults)
+        links = catalog.links(faults, twins)
+        usable = (cut for cut in cuts if cut in links)
+        if (reached := max(usable, key=lambda cut: (cut.log_index, cut.is_full, cut), default=None)) is None:
             break
         try:
             position = _merge(target, path_to(reached, links), identities, file, progress)
         except _Unusable as error:
             faults[error.cut] = error.why
-    if reached and position and reached.log_index == cuts[-1].log_index:
-        return Fetched(epoch, time_of(reached), position, list(faults.values()), _gap(catalog.cuts, reached, at))
+    if reached and position and reached.log_index >= twins.get(cuts[-1].log_index, cuts[-1].log_index):
+        gap = _gap(target, catalog.cuts, cuts[-1], at) if at else ""
+        return Fetched(epoch, time_of(reached), position, list(faults.values()), gap)
     start = reached.log_index if reached else -1
     causes = [why for cut, why in sorted(faults.items()) if start < cut.log_index <= cuts[-1].log_index]
     following = next(cut for cut in cuts if cut.log_index > start)
@@ -90,15 +95,32 @@ def fetch(
     raise Damaged(f'{cause}; the newest moment that can still be restored is --at "{moment}"')
 
 
-def _gap(cuts: Sequence[Cut], reached: Cut, at: datetime | None) -> str:
-    """While the store is idle there are no cuts either, but then an increment continues the last one."""
+def _find_twins(target: Target, cuts: Sequence[Cut], faults: Collection[Cut]) -> dict[int, int]:
+    """See `link`. A quiet store's full backup follows the last increment by log entries that changed nothing."""
+    twins = {}
+    for full in (cut for cut in faults if cut.is_full):
+        earlier = (cut for cut in reversed(cuts) if cut.log_index <= full.log_index and cut not in faults)
+        if before := next(earlier, None):
+            found = [each.position for cut in (before, full) if (each := find_manifest(target, cut))]
+            if len(found) == 2 and len({(each.revision, each.rows_digest) for each in found}) == 1:
+                twins[full.log_index] = before.log_index
+    return twins
+
+
+def _gap(target: Target, cuts: Sequence[Cut], reached: Cut, at: datetime) -> str:
+    """While the store is idle there are no cuts either, but then the next increment says until when it was."""
     later = [cut for cut in cuts if cut.log_index > reached.log_index]
-    is_continued = any(not cut.is_full and cut.since <= reached.log_index for cut in later)
-    if at is None or not later or is_continued or at - time_of(reached) < timedelta(seconds=1):
+    following = next((cut for cut in later if not cut.is_full and cut.since <= reached.log_index), None)
+    manifest = find_manifest(target, following) if following else None
+    known_s = max(reached.time_ms / 1_000, manifest.after.complete_s if manifest and manifest.after else 0)
+    if at.timestamp() - known_s < (1 if later and not following else USUAL_LAG_S):
         return ""
+    known = format_time(datetime.fromtimestamp(known_s, timezone.utc))
+    if not later:
+        return f"the backups end at {known}; if the store changed after that, those changes are missing"
     return (
-        f"the backups have no moment between {format_time(time_of(reached))} and {format_time(time_of(later[0]))}, "
-        "because of a gap or their retention; this is the earlier one"
+        f"the backups have no moment between {known} and {format_time(time_of(later[0]))}, because of an outage, a "
+        "gap or their retention; this is the earlier one"
     )
 
 
@@ -141,8 +163,10 @@ def _merge(
         reading: dict[int, Future[bytes]] = {}
         merged = merge_backup(chunks(path[0]), map(chunks, path[1:]), file)
     except StreamInvalid as error:
-        remedy = f'try the full backup alone, with --at "{format_time(time_of(path[0]))}"' if path[1:] else ""
-        remedy = remedy or "try an earlier moment with --at"
+        if len(path) == 1:
+            raise _Unusable(path[0], Damaged(f"{path[0].name} is damaged ({error})")) from None
+        _merge(target, path[:1], identities, file, progress)  # raises if the full backup is to blame
+        remedy = f'try the full backup alone, with --at "{format_time(time_of(path[0]))}"'
         raise Damaged(f"the objects up to {path[-1].name} do not fit together ({error}); {remedy}") from None
     finally:
         pool.shutdown(cancel_futures=True)

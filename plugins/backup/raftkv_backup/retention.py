@@ -1,15 +1,77 @@
-"""Chooses the objects of an epoch that are no longer needed."""
+"""Chooses the objects of a chain that are no longer needed, and deletes them unless there is a doubt."""
 
 from __future__ import annotations
 
+import logging
+import time
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
+from operator import methodcaller
+from typing import Final
 
 from raftkv_backup.catalog import Catalog
+from raftkv_backup.connection import Connection
 from raftkv_backup.manifest import Cut, upload_prefix
-from raftkv_backup.settings import Rule
+from raftkv_backup.settings import Rule, parse_rules
+from raftkv_core.interfaces.transport import Finding
 
-__all__ = ["expired"]
+__all__ = ["Retention", "expired", "marker_of"]
+
+CATCH_UP: Final = 2
+"""After a jump of the clock, backups age this many times as fast as time passes."""
+PATIENCE_S: Final = 86_400
+DELETES_AT_ONCE: Final = 16
+"""A thread cannot be cancelled, so a former leader finishes as many."""
+
+_logger = logging.getLogger("raftkv.backup")
+
+
+def marker_of(keep: str) -> bytes:
+    """Return the content of a member's marker, which is the same for the same rules."""
+    return ", ".join(f"{period_s} {age_s}" for period_s, age_s in sorted({*parse_rules(keep)})).encode()
+
+
+class Retention:
+    """For one term of leadership."""
+
+    def __init__(self, connection: Connection, keep: str) -> None:
+        self._connection, self._rules = connection, parse_rules(keep)
+        self._trusted_s = self._monotonic_s = 0.0
+        self.finding: Finding | None = None
+
+    def now_s(self, catalog: Catalog) -> float:
+        """Return the time by which backups expire. Before this term, a jump shows only as a pause between cuts."""
+        if self._trusted_s:
+            limit_s = self._trusted_s + CATCH_UP * (time.monotonic() - self._monotonic_s)
+        else:
+            times = [*accumulate((cut.time_ms / 1_000 for cut in catalog.cuts), max)] or [time.time()]
+            limit_s = min(start + CATCH_UP * (times[-1] - end) for start, end in pairwise([*times, times[-1]]))
+        now_s = min(limit_s, time.time())
+        self._trusted_s, self._monotonic_s = max(self._trusted_s, now_s), time.monotonic()
+        return now_s
+
+    async def delete_expired(self, catalog: Catalog, dissenters: Sequence[str], abandoned_s: float) -> None:
+        """`dissenters` are the members that may have other rules. Raises TargetError or ConfigError."""
+        now_s = self.now_s(catalog)
+        names = [] if dissenters else expired(catalog, self._rules, now_s, min(now_s, abandoned_s))
+        self.finding = self._find_overdue(catalog, names, dissenters)
+        for first in range(0, len(names), DELETES_AT_ONCE):
+            some = names[first : first + DELETES_AT_ONCE]
+            _logger.info("retention deletes %s", " ".join(some))
+            await self._connection.call(methodcaller("delete", some))
+
+    def _find_overdue(self, catalog: Catalog, deleted: Sequence[str], dissenters: Sequence[str]) -> Finding | None:
+        then_s = time.time() - PATIENCE_S
+        then = Catalog([cut for cut in catalog.cuts if cut.time_ms < then_s * 1_000], catalog.parts)
+        if not {*expired(then, self._rules, then_s, 0)}.difference(deleted):
+            return None
+        summary = "backups that expired more than a day ago are kept, because "
+        if dissenters:
+            summary += f"the same `keep` is not confirmed by {', '.join(dissenters)}"
+            remedy = "Give every member release 0.1.5 or newer and the same [service.backup], and start it"
+            return Finding("backup_retention", "warning", summary, remedy)
+        summary += "the clock has jumped ahead, or nothing was uploaded for long"
+        return Finding("backup_retention", "note", summary, "Check the clock. Retention catches up by itself")
 
 
 def expired(catalog: Catalog, rules: Sequence[Rule], now_s: float, abandoned_s: float) -> list[str]:

@@ -1,7 +1,7 @@
 """The service. It runs on every member: the leader makes the backups, and each member checks that it could take over.
 
-Each one leaves an empty marker in the target. A member that does not find the leader's uses another target, such as
-a local folder of the same name.
+Each one leaves a marker with its rules of retention in the target. A member that does not find the leader's uses
+another target, such as a local folder of the same name.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from typing import Any, Final
 from raftkv_backup.address import is_folder
 from raftkv_backup.connection import Connection
 from raftkv_backup.leader import Leader
+from raftkv_backup.manifest import fingerprint
+from raftkv_backup.outage import Outage
 from raftkv_backup.plugin import BACKUP
+from raftkv_backup.retention import marker_of
 from raftkv_backup.settings import BackupSettings
 from raftkv_backup.target import Target
 from raftkv_backup.tasks import race
@@ -28,6 +31,7 @@ __all__ = ["run"]
 POLL_INTERVAL_S: Final = 0.5
 MARKER_PATIENCE: Final = 6
 """In upload intervals: by default a minute, for which NFS may remember that a file does not exist."""
+DIVERGENCE_SHOWN_S: Final = 3_600.0
 RESERVE: Final = 3
 """A folder keeps this many times the space free at which a node refuses writes."""
 
@@ -44,6 +48,8 @@ class _Member:
         self._status: dict[str, Any] = {}
         """The last that the node gave."""
         self._leader: Leader | None = None
+        self._leads_since = 0.0
+        self._outage = Outage()
         self._stranger = ""
         """The leader whose marker is not in the target."""
 
@@ -57,6 +63,10 @@ class _Member:
                 self._connection.reserve_bytes = RESERVE * status["space"]["low_bytes"]
                 if self._leader:
                     self._leader.revision = status["revision"]
+                    age_s = self._leader.unsaved_s()
+                    self._outage.note(age_s if age_s > 2 * self._settings.interval_s else None)
+                elif self._connection.failures:
+                    self._outage.note(0.0)
                 await self._store.tell_figures(BACKUP.name, self._figures())
                 await self._store.tell_findings(BACKUP.name, list(dict.fromkeys(self._findings())))
             await asyncio.sleep(self._poll_s)
@@ -73,7 +83,10 @@ class _Member:
         while True:
             await watch("")
             epoch, cluster = self._led_epoch(), self._status["cluster_name"]
-            self._leader = Leader(self._store, self._settings, self._connection, cluster=cluster, epoch=epoch)
+            self._leads_since, since_s = time.monotonic(), self._outage.since_s or time.time()
+            self._leader = Leader(
+                self._store, self._settings, self._connection, cluster=cluster, epoch=epoch, unsaved_since_s=since_s
+            )
             self._leader.revision = self._status["revision"]
             await race(self._leader.run(), watch(epoch))
             self._leader = None
@@ -88,8 +101,11 @@ class _Member:
             own, leaders = (
                 f"{self._status['history_id']}/members/{each}" for each in (self._status["node_id"], leader)
             )
-            if await self._connection.insist("a look at the target", partial(_exchange_markers, own, leaders)):
+            exchange = partial(_exchange_markers, own, marker_of(self._settings.keep), leaders)
+            if await self._connection.insist("a look at the target", exchange):
                 self._stranger, missing_since = "", None
+                if own != leaders:
+                    self._outage.note(None)
             elif missing_since is None:
                 missing_since = time.monotonic()
             elif time.monotonic() - missing_since >= MARKER_PATIENCE * interval_s:
@@ -98,6 +114,8 @@ class _Member:
 
     def _figures(self) -> dict[str, float]:
         figures: dict[str, float] = {"failures_total": self._connection.failures_total}
+        for number, public_key in enumerate(self._settings.recipients, 1):
+            figures[f"recipient_{number}"] = fingerprint(public_key)
         if leader := self._leader:
             figures["unsaved_s"] = round(leader.unsaved_s(), 3)
             figures["late_after_s"] = self._settings.late_after_s
@@ -121,7 +139,15 @@ class _Member:
             yield Finding("backup_target", "warning", summary, remedy, member=self._stranger)
         if (leader := self._leader) is None:
             return
-        if leader.gap:
+        if leader.retention.finding:
+            yield leader.retention.finding
+        if leader.divergence and time.monotonic() - self._leads_since < DIVERGENCE_SHOWN_S:
+            remedy = (
+                "Machines were put back to a snapshot, or a clone writes to the target. Both epochs can be restored; "
+                "`raftkv revert --from-backups --epoch ID` brings lost keys back. This warning ends after an hour"
+            )
+            yield Finding("backup_diverged", "warning", leader.divergence, remedy)
+        if leader.gap not in ("", leader.divergence):
             remedy = (
                 "A full backup closes it. If this repeats, the target is too slow, or the history too short for the "
                 "rate of writes: `raftkv settings` shows and changes its length"
@@ -133,8 +159,8 @@ class _Member:
             yield Finding("backup_late", "warning", summary, remedy)
 
 
-def _exchange_markers(own: str, leaders: str, target: Target) -> bool:
+def _exchange_markers(own: str, content: bytes, leaders: str, target: Target) -> bool:
     """Return whether the leader's marker is there."""
-    if target.get(own) is None:
-        target.put(own, b"")
+    if target.get(own) != content:
+        target.put(own, content)
     return own == leaders or target.get(leaders) is not None

@@ -11,27 +11,30 @@ import re
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import timedelta
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from obstore.store import LocalStore, ObjectStore, from_url
+from obstore.exceptions import GenericError
+from obstore.store import LocalStore, ObjectStore
 
 from raftkv_backup.address import check_address, is_folder, read_credentials
+from raftkv_backup.bucket import open_bucket
 from raftkv_backup.errors import TargetError
 from raftkv_client.health import size
 
 __all__ = ["Target"]
 
-_CLIENT: Final[Any] = {"connect_timeout": timedelta(seconds=5), "timeout": timedelta(seconds=120)}
-"""A part of 8 MiB may take that long."""
-_RETRIES: Final[Any] = {"max_retries": 3, "retry_timeout": timedelta(seconds=30)}
+_WANTS_CHECKSUM: Final = re.compile(r"content-?md5|x-amz-checksum", re.IGNORECASE)
+"""Object Lock needs a checksum with each put, and some look-alikes of S3 refuse one."""
+_RESTART: Final = ", then restart the node if systemd runs it"
+"""The unit's sandbox opens only a folder that existed at its start."""
 _PHRASES: Final = {
+    "Read-only file system": f"it is read-only; make it writable{_RESTART}",
     "BadScheme": "its endpoint has no TLS; use https, or set AWS_ALLOW_HTTP=true",
     "Received redirect": "the bucket is in another region; set AWS_REGION",
     "latest/api/token": "no credentials are set, and the machine has none from its cloud",
     "dns error": "its host name is unknown",
-    "InvalidCertificate": "its certificate is not trusted",
+    "InvalidCertificate": "its certificate is not trusted; set AWS_CA_BUNDLE to the file of its authority",
     "TimedOut": "it does not answer in time",
     "Configuration key": "a variable in the credentials file is unknown",
     "Account must be specified": "AZURE_STORAGE_ACCOUNT_NAME is not set",
@@ -47,22 +50,22 @@ class Target:
         self.reserve_bytes = 0
         """Space that `put` leaves free in a folder, which may share its disk with a node."""
         self._folder = Path(address) if is_folder(address) else None
-        config: Any = {name.lower(): value for name, value in read_credentials(address, credentials_file).items()}
-        allow_http = config.pop("aws_allow_http", os.environ.get("AWS_ALLOW_HTTP", "")).lower() in ("true", "1")
-        client = _CLIENT | {"allow_http": allow_http}  # obstore takes that variable only here
+        self._variables = read_credentials(address, credentials_file)
         with self._asking("use"):
-            self._store: ObjectStore = (
-                LocalStore(address)
-                if self._folder
-                else from_url(address, config=config, client_options=client, retry_config=_RETRIES)
-            )
+            self._store: ObjectStore = LocalStore(address) if self._folder else open_bucket(address, self._variables)
 
     def put(self, name: str, data: bytes) -> None:
         """Store an object durably, and check it by reading it back."""
         with self._asking("write to"):
             if self._folder and (free := shutil.disk_usage(self._folder).free) < len(data) + self.reserve_bytes:
                 raise TargetError(f"{self.address} has only {size(free)} left, and backups leave some space free")
-            self._store.put(name, data, use_multipart=False)
+            try:
+                self._store.put(name, data, use_multipart=False)
+            except GenericError as error:
+                if not _WANTS_CHECKSUM.search(str(error)):
+                    raise
+                self._store = open_bucket(self.address, self._variables | {"AWS_CHECKSUM_ALGORITHM": "sha256"})
+                self._store.put(name, data, use_multipart=False)
             if self._folder:  # obstore syncs nothing
                 for each in (Path(name), *Path(name).parents):
                     _sync(self._folder / each)
@@ -97,7 +100,7 @@ class Target:
     def _asking(self, action: str) -> Iterator[None]:
         try:
             if self._folder and not self._folder.is_dir():  # obstore would create it, on the wrong disk
-                raise TargetError(f"the folder {self.address} does not exist; create or mount it")
+                raise TargetError(f"the folder {self.address} does not exist; create or mount it{_RESTART}")
             yield
         except (TargetError, KeyboardInterrupt, SystemExit):
             raise

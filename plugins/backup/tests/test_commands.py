@@ -16,10 +16,10 @@ import msgspec
 import pytest
 from raftkv_backup import api, encryption
 from raftkv_backup.epochs import time_of
-from raftkv_backup.manifest import Cut, Manifest
+from raftkv_backup.manifest import Cut, Manifest, Part
 from raftkv_backup.target import Target
 
-from plugins.backup.tests.rig import EPOCH, Rig
+from plugins.backup.tests.rig import EPOCH, Rig, until
 from raftkv_testing import machine_store
 from tests.support.commands import run_here
 
@@ -96,26 +96,61 @@ def test_an_older_full_backup_replaces_a_damaged_one(play: Any) -> None:
     assert "nothing up to that moment can be restored" in rig.command("backups", "verify")[1]
 
 
-def test_a_moment_in_a_gap_is_not_replaced_in_silence(play: Any, monkeypatch: Any) -> None:
-    """The state before the gap comes with a warning. A time at which the store was idle needs none."""
-    now_s = time.time
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_a_moment_in_a_gap_is_not_replaced_in_silence(play: Any, monkeypatch: Any, is_compacted: bool) -> None:
+    """The state before an outage comes with a warning. A time at which the store was seen idle needs none."""
+    now_s, hours_ago = time.time, [6]
+    monkeypatch.setattr(time, "time", lambda: now_s() - hours_ago[0] * 3_600)
 
     async def scenario(rig: Rig) -> None:
-        for hours_ago, keys in ((6, ""), (4, "a"), (2, "bcd")):
-            monkeypatch.setattr(time, "time", lambda hours=hours_ago: now_s() - hours * 3_600)
-            for key in keys:
-                rig.store.put(key.encode(), b"")
-            if len(keys) > 1:
-                rig.store.compact(rig.store.revision)
-            async with rig.service(full_interval_s=86_400):
-                await rig.saved()
+        async with rig.service(full_interval_s=86_400):
+            await rig.saved()
+            hours_ago[0] = 4
+            await rig.rounds(10)
+            await rig.put("a")
+        hours_ago[0] = 2
+        rig.store.set_up(b=b"", c=b"", d=b"")
+        if is_compacted:
+            rig.store.compact(rig.store.revision)
+        async with rig.service(full_interval_s=86_400):
+            await rig.saved()
 
     rig = play(scenario)
-    idle, lost = (
-        rig.command("backups", "fetch", str(rig.folder / hours), "--at", f"{hours} h ago") for hours in "53"
+    idle, lost, late = (
+        rig.command("backups", "fetch", str(rig.folder / hours), "--at", f"{hours} h ago") for hours in "531"
     )
     assert (idle[0], "warning" in idle[1]) == (0, False)
     assert (lost[0], "1 keys" in lost[1], "warning: the backups have no moment between" in lost[1]) == (0, True, True)
+    assert "warning: the backups end at" in late[1]
+    hours_ago[0] = 0
+    assert [rig.command("backups", "verify", "--max-age", age)[0] for age in ("1h", "3h", "soon")] == [1, 0, 2]
+
+
+@pytest.mark.parametrize("later_keys", ["", "b"])
+def test_a_full_backup_with_wrong_content_is_passed_over(play: Any, later_keys: str) -> None:
+    """Its parts match their manifest. It may be the newest cut, some log entries after the last increment."""
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.saved()
+            await rig.put("a")
+        rig.store.compact(0)
+        async with rig.service(full_interval_s=0.001):
+            await until(lambda: rig.figure("full_revision") == 1)
+        async with rig.service():
+            for key in later_keys:
+                await rig.put(key)
+
+    rig = play(scenario)
+    full = [cut for cut in rig.catalog.cuts if cut.is_full][-1]
+    manifest = Manifest.decode(full, (rig.target / full.name).read_bytes())
+    (rig.target / full.name).unlink()
+    part = encryption.encrypt(b"rubbish", encryption.parse_recipients([rig.recipient]))
+    cut, data = msgspec.structs.replace(manifest, parts=[Part.of(part)]).encode(EPOCH)
+    (rig.target / cut.name).write_bytes(data)
+    (rig.target / cut.part_names[0]).write_bytes(part)
+    fetched = rig.answer("fetch", str(rig.folder / "file"))
+    assert (fetched["keys"], cut.name in fetched["faults"][0]) == (1 + len(later_keys), True)
 
 
 def test_a_deletion_during_the_listing_is_no_damage(rig: Rig, monkeypatch: Any) -> None:
@@ -139,7 +174,7 @@ def test_data_is_compared_with_the_recorded_digest(rig: Rig) -> None:
     manifest = Manifest.decode(last, (rig.target / last.name).read_bytes())
     (rig.target / last.name).unlink()
     position = msgspec.structs.replace(manifest.position, keys_digest="0" * 16)
-    cut, data = msgspec.structs.replace(manifest, position=position).encode()
+    cut, data = msgspec.structs.replace(manifest, position=position).encode(EPOCH)
     (rig.target / cut.name).write_bytes(data)
     code, text = rig.command("backups", "verify")
     assert (code, f"but the cluster had 3 keys with the digest {'0' * 16}" in text) == (1, True)

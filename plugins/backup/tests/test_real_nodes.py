@@ -94,7 +94,12 @@ def test_a_bucket_from_its_first_failure_to_a_restore(s3_port: int, tmp_path: Pa
         assert node.request("GET", "/v1/cluster").json()["backups"]["unsaved_s"] == 0
 
         shown = set(re.findall(rf"^{PREFIX}(\w+) ", node.request("GET", "/metrics").body.decode(), re.MULTILINE))
-        documented = (PLUGIN / "README.md").read_text().partition("| name | meaning |")[2].partition("\n\n")[0]
+        documented = (
+            (PLUGIN.parents[1] / "docs/backups.md")
+            .read_text()
+            .partition("| name | meaning |")[2]
+            .partition("\n\n")[0]
+        )
         assert shown == set(re.findall(r"`(\w+)`", documented))
         rules = (PLUGIN.parents[1] / "config/prometheus-rules.yml").read_text()
         assert set() < set(re.findall(rf"{PREFIX}(\w+)", rules)) <= shown

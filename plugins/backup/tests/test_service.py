@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 import pytest
-from raftkv_backup import encryption, leader, uploads
+from raftkv_backup import encryption, leader, retention, uploads
 from raftkv_backup.connection import Backoff
 from raftkv_backup.errors import TargetError
 from raftkv_backup.manifest import Manifest, new_upload, part_name
@@ -133,7 +133,9 @@ def test_a_former_leaders_full_backup_does_not_break_the_chain(play: Any) -> Non
             await rig.put("a")
             async with Follower(rig.store).open_backup() as full:
                 parts = await uploads.write_parts(full.chunks(), encryption.parse_recipients([rig.recipient]), put)
-            cut, data = Manifest(kind="full", cluster="", position=full.position, upload=upload, parts=parts).encode()
+            cut, data = Manifest(kind="full", cluster="", position=full.position, upload=upload, parts=parts).encode(
+                EPOCH
+            )
             target.put(cut.name, data)
             await rig.put("b")
 
@@ -151,17 +153,23 @@ def test_retention_spares_an_upload_that_a_full_backup_has_overtaken(play: Any, 
         put(self, name, data)
 
     monkeypatch.setattr(Target, "put", slow_put)
-    inspections, delete = [], Target.delete
-    monkeypatch.setattr(Target, "delete", lambda self, names: (delete(self, names), inspections.append(names)))
+    inspections, delete = [], retention.Retention.delete_expired
+
+    async def counted(self: Any, catalog: Any, *given: Any) -> None:
+        await delete(self, catalog, *given)
+        inspections.append(sum(cut.is_full for cut in catalog.cuts))
+
+    monkeypatch.setattr(retention.Retention, "delete_expired", counted)
+    monkeypatch.setattr(retention.Retention, "now_s", lambda *_given: time.time())
 
     async def scenario(rig: Rig) -> None:
         async with rig.service():
             await rig.saved()
-            await until(lambda: inspections)
+            await until(lambda: 1 in inspections)
             rig.store.put(b"a", b"")
             await until(lambda: held)
             monkeypatch.setattr(time, "time", lambda: now_s() + 2 * leader.ABANDONED_S)
-            await until(lambda: len(inspections) == 2)
+            await until(lambda: 2 in inspections)
             release.set()
             await until(lambda: kinds(rig).count("c") == 1)
         assert (kinds(rig), rig.catalog.missing()) == ("FcF", {})
@@ -240,7 +248,7 @@ def test_a_failed_inspection_is_soon_repeated(play: Any, monkeypatch: Any) -> No
     async def scenario(rig: Rig) -> None:
         async with rig.service():
             with monkeypatch.context() as patch:
-                patch.setattr(leader, "expired", refuse)
+                patch.setattr(retention, "expired", refuse)
                 await until(lambda: "backup_failed" in rig.findings)
             await until(lambda: not rig.findings)
 
@@ -250,7 +258,7 @@ def test_a_failed_inspection_is_soon_repeated(play: Any, monkeypatch: Any) -> No
 def test_a_target_that_is_away_is_reported_and_catches_up(play: Any, monkeypatch: Any) -> None:
     """The service does not create a missing folder, and loses no change that it had read."""
     is_listed = threading.Event()
-    monkeypatch.setattr(leader, "expired", lambda *_arguments: is_listed.set() or [])
+    monkeypatch.setattr(retention, "expired", lambda *_arguments: is_listed.set() or [])
 
     async def scenario(rig: Rig) -> None:
         async with rig.service(late_after_s=0.05):

@@ -3,16 +3,19 @@ library would ask a cloud's metadata address."""
 
 from __future__ import annotations
 
+import os
+import re
 import threading
 import traceback
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
+import obstore
 import pytest
-from raftkv_backup import api, target
-from raftkv_backup.address import read_credentials
+from raftkv_backup import api, bucket, target
+from raftkv_backup.address import read_credentials, variable_prefix
 from raftkv_backup.errors import TargetError
 
 from plugins.backup.tests.rig import SECRET, write_credentials
@@ -22,19 +25,27 @@ from tests.support.commands import said_here
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Refuses and quotes the credentials, or under /bucket/forgetful takes an object and returns another."""
+    """Refuses and quotes the credentials, or under /bucket/forgetful takes an object and returns another. Under
+    /bucket/forgetful/locked, a put needs a checksum."""
+
+    seen: ClassVar[list[str]] = []
 
     def do_PUT(self) -> None:
         self.rfile.read(int(self.headers.get("content-length", 0)))
         body = f"<Error><Code>SignatureDoesNotMatch</Code>{self.headers['authorization']} {SECRET}</Error>".encode()
-        self.send_response(200 if "forgetful" in self.path else 403)
+        status = 200 if "forgetful" in self.path else 403
+        self.seen.append(f"{self.requestline}\n{self.headers}")
+        if "locked" in self.path:
+            is_refused = self.command == "PUT" and "x-amz-checksum-sha256" not in self.headers
+            status, body = (400, b"Content-MD5 is required") if is_refused else (200, b"1")
+        self.send_response(status)
         self.send_header("content-length", str(len(body)))
         self.send_header("etag", '"1"')
         self.send_header("last-modified", self.date_time_string())
         self.end_headers()
         self.wfile.write(body)
 
-    do_GET = do_PUT
+    do_GET = do_DELETE = do_PUT
 
     def log_message(self, *_given: Any) -> None:
         pass
@@ -42,7 +53,7 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def port(monkeypatch: Any) -> Iterator[int]:
-    monkeypatch.setitem(target._RETRIES, "max_retries", 0)
+    monkeypatch.setitem(bucket._RETRIES, "max_retries", 0)
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server.server_port
@@ -55,8 +66,11 @@ def test_errors_give_the_reason_and_no_credential(port: int, tmp_path: Path, cap
         ({}, "it answers 403 SignatureDoesNotMatch"),
         ({"AWS_ENDPOINT_URL": f"http://me:{SECRET}@127.0.0.1:{free_ports(1)[0]}"}, "Connection refused"),
         ({"AWS_ALLOW_HTTP": "false"}, "set AWS_ALLOW_HTTP=true"),
-        ({"AWS_SKIP_SIGNATURE": SECRET}, "check the endpoint and the credentials"),
-        ({"AWS_MISTAKE": SECRET}, "a variable in the credentials file is unknown"),
+        ({"AWS_SKIP_SIGNATURE": SECRET}, "AWS_SKIP_SIGNATURE in the credentials file has a wrong value"),
+        ({"AWS_MISTAKE": SECRET}, "AWS_MISTAKE in the credentials file is unknown"),
+        ({"AWS_TIMEOUT": "30"}, "AWS_TIMEOUT in the credentials file must be a time with its unit"),
+        ({"AWS_PROXY_URL": SECRET}, "AWS_PROXY_URL in the credentials file must be a URL"),
+        ({"AWS_CA_BUNDLE": str(tmp_path / "none")}, "cannot read the file in AWS_CA_BUNDLE"),
         ({"AWS_SESSION_TOKEN": f'"{SECRET}\\n"'}, "check the endpoint and the credentials"),
     ):
         with pytest.raises(TargetError, match=reason) as raised:
@@ -68,6 +82,54 @@ def test_an_upload_is_read_back(port: int, tmp_path: Path) -> None:
     """A target that says yes is not believed."""
     with pytest.raises(TargetError, match="does not return a as it was uploaded"):
         target.Target("s3://bucket/forgetful", write_credentials(tmp_path, port)).put("a", b"1")
+
+
+def test_object_lock_gets_a_checksum_and_deletes_are_plain(port: int, tmp_path: Path) -> None:
+    """This server has no bulk delete."""
+    locked = target.Target("s3://bucket/forgetful/locked", write_credentials(tmp_path, port))
+    locked.put("a", b"1")
+    locked.delete(["a"])
+    assert [each.split()[0] for each in Handler.seen[-4:]] == ["PUT", "PUT", "GET", "DELETE"]
+
+
+def test_the_shells_variables_do_not_mix_with_the_files(port: int, tmp_path: Path, monkeypatch: Any) -> None:
+    """Unless the file has no identity. Its proxy and timeout count."""
+    shell = {"AWS_SESSION_TOKEN": "of-the-shell", "AWS_ACCESS_KEY_ID": "shell", "AWS_SECRET_ACCESS_KEY": "shell"}
+    for name, value in shell.items():
+        monkeypatch.setenv(name, value)
+    more = {"AWS_PROXY_URL": f"http://127.0.0.1:{port}", "AWS_TIMEOUT": "1min"}
+    for keys in ({}, {"AWS_ACCESS_KEY_ID": "", "AWS_SECRET_ACCESS_KEY": ""}):
+        target.Target("s3://bucket/forgetful", write_credentials(tmp_path, port, **more, **keys)).get("a")
+        assert ("shell" in Handler.seen[-1], Handler.seen[-1].startswith("GET http://")) == (bool(keys), True)
+    assert shell.items() <= os.environ.items()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("scheme", "module"), [("s3", "aws"), ("gs", "gcs"), ("az", "azure")])
+def test_each_option_of_the_library_is_taken_or_refused(
+    scheme: str, module: str, port: int, tmp_path: Path, capfd: Any
+) -> None:
+    """None causes a panic. Opening a bucket makes no request."""
+    url, address = f"http://127.0.0.1:{port}", f"{scheme}://bucket"
+    fixed = {
+        "s3": write_credentials(tmp_path, port).read_text(),
+        "gs": f"GOOGLE_BASE_URL={url}\nGOOGLE_SKIP_SIGNATURE=true\n",
+        "az": f"AZURE_STORAGE_ENDPOINT={url}\nAZURE_STORAGE_ACCOUNT_NAME=a\nAZURE_STORAGE_ACCOUNT_KEY=YQ==\n",
+    }[scheme]
+    own, client = (Path(obstore.__file__).with_name("_store") / f"_{name}.pyi" for name in (module, "client"))
+    prefix = variable_prefix(address)
+    names = {*re.findall(rf"`({prefix}\w+)`", own.read_text())}
+    names |= {prefix + name.upper() for name in re.findall(r"(?m)^    (\w+): ", client.read_text())}
+    assert len(names) > 20
+    for name in sorted(names):
+        value = "5s" if name.endswith(("TIMEOUT", "INTERVAL")) else url if re.search("URL|ENDPOINT", name) else "true"
+        (tmp_path / "all.env").write_text(f"{fixed}{name}={value}\n")
+        try:
+            target.Target(address, tmp_path / "all.env")
+        except TargetError as error:
+            print(name, error)
+    said = "".join(capfd.readouterr())
+    assert not re.search("(?i)panic|check the endpoint", said), said
 
 
 def test_addresses_and_credentials_are_checked_without_a_request(tmp_path: Path) -> None:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import Callable
 from itertools import groupby
+from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
 from raftkv_client.cli.asking import Config, Connect, Json, client_command
+from raftkv_client.cli.backups import find_backups
 from raftkv_client.cli.cluster.surveying import ask_every_url, ask_locally
 from raftkv_client.cli.printing import printable
 from raftkv_client.health import Finding, Survey, report
@@ -50,6 +53,8 @@ def doctor(
                 db.ask("POST", "/v1/scrub", read=lambda _answer: None)
         _wait_for_scrubs(lambda: ask()[0])
     survey, more = _finished(ask)
+    if (key_file := os.environ.get("RAFTKV_BACKUP_KEY_FILE")) and (backups := find_backups()):
+        more += backups.findings(survey, Path(key_file))
     found = report(survey, more, needs_all=True)
     if as_json:
         typer.echo(json.dumps(found, indent=2))

@@ -1,4 +1,4 @@
-"""`raftkv history` and `revert`: see what happened to keys, and take it back."""
+"""`raftkv history`: see what happened to keys."""
 
 from __future__ import annotations
 
@@ -9,19 +9,18 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from raftkv_client.cli.asking import CliClient, Connect, Json, JsonLines, client_command
-from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
+from raftkv_client.cli.asking import CliClient, Connect, JsonLines, client_command
 from raftkv_client.cli.keyspace.keys import Key
-from raftkv_client.cli.past import format_time, resolve_revision
-from raftkv_client.cli.printing import one_line, print_result, print_table, printable, progress
+from raftkv_client.cli.past import format_time
+from raftkv_client.cli.printing import one_line, print_table, printable
 from raftkv_client.connections.wire import document
 from raftkv_client.errors import ClientError, Compacted
 from raftkv_client.steps.batches import PAGE, change_of
-from raftkv_client.steps.history import Version, check_room
+from raftkv_client.steps.history import Version
 from raftkv_client.steps.operations import query, quoted
 from raftkv_client.values import Change, octets, put_octets
 
-__all__ = ["history", "revert"]
+__all__ = ["history"]
 
 _VALUE_LETTERS_MAX: Final = 60
 
@@ -123,53 +122,3 @@ def _excerpt(value: bytes | None) -> str:
         return "(deleted)"
     text = one_line(value, f"({len(value):,} bytes of binary data)")
     return text if len(text) <= _VALUE_LETTERS_MAX else f"{text[:_VALUE_LETTERS_MAX]}..."
-
-
-@client_command
-def revert(
-    connect: Connect,
-    prefix: Annotated[str, typer.Argument(help="Keys that begin with this; '' for all keys.", show_default=False)],
-    *,
-    to: Annotated[
-        str,
-        typer.Option(
-            "--to", metavar="REVISION|TIME", help='A revision, or a time such as "10 min ago".', show_default=False
-        ),
-    ],
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the difference.")] = False,
-    yes: Yes = False,
-    as_json: Json = False,
-) -> None:
-    """Bring keys back to an older state, as a new change.
-
-    Shows the difference and asks first. Fails if a key with the prefix is created,
-    changed or deleted meanwhile. Keys with leases are left alone.
-    """
-    with connect() as db:
-        revision = int(to) if to.isascii() and to.isdigit() else resolve_revision(db, None, to)
-        assert revision is not None
-        with progress("comparing"):
-            plan = db.plan_revert(os.fsencode(prefix), revision)
-        differences = [Difference(octets(key), current, old) for key, current, old in plan.changes]
-        print_differences(differences, err=as_json)
-        for key in plan.leased:
-            typer.echo(f"{printable(key)} is left alone, because it has or had a lease", err=True)
-        check_room(plan)
-        if plan.transactions > 1:
-            typer.echo(
-                f"This takes {plan.transactions:,} transactions, and readers see the states between them. If one "
-                "fails, run the command again for the rest.",
-                err=True,
-            )
-        counts, revision = count_differences(differences), plan.revision
-        summary = ", ".join(f"{count:,} {what}" for what, count in counts.items())
-        if not differences:
-            summary = "nothing to revert"
-        elif dry_run:
-            summary = f"dry run: {summary}"
-        else:
-            confirm(f"Revert to revision {plan.to} ({summary})?", yes=yes)
-            with progress("reverting"):
-                revision = db.revert(plan, in_parts=True)
-    result = {**counts, "leased": len(plan.leased), "to": plan.to, "revision": revision}
-    print_result(result, f"{summary}, revision {revision}", as_json=as_json)

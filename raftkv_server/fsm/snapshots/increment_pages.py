@@ -13,13 +13,21 @@ from typing import Final
 
 import msgspec
 
-from raftkv_core.commands.records import CHANGE_HEAD, CHANGE_KEY, KEY_PREFIX, change_key, changed_key
+from raftkv_core.commands.records import (
+    CHANGE_HEAD,
+    CHANGE_KEY,
+    KEY_PREFIX,
+    change_key,
+    changed_key,
+    decode_change,
+    row_hash,
+)
 from raftkv_core.errors import StorageDamaged, Unavailable
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
 from raftkv_server.fsm.snapshots.increments import End, Rows, TableRow, encode_frame
 from raftkv_server.fsm.snapshots.unversioned import add_ids, is_own, position_of, read_unversioned, row_id
-from raftkv_server.fsm.storage.meta import ENGINE_KEY, STATE_KEY, TIMES_END, TIMES_START, Meta, read_meta
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, ENGINE_KEY, STATE_KEY, TIMES_END, TIMES_START, Meta, read_meta
 
 __all__ = ["LEASE_OF_RECORD", "NO_LEASE", "Page", "PageRequest", "contents_of", "decode_request", "read_page"]
 
@@ -49,6 +57,8 @@ class PageRequest(msgspec.Struct, array_like=True):
     """For a cut: if no key changed and this is the `rows_digest`, no rows are wanted."""
     times_from: int = 0
     """For a cut: the revision from which on the times are wanted."""
+    digest_at: int | None = None
+    """Asks only for the `keys_digest` of this revision."""
 
 
 class Page(msgspec.Struct, array_like=True):
@@ -65,6 +75,8 @@ class Page(msgspec.Struct, array_like=True):
     removed: list[bytes] = []
     has_more: bool = False
     end: End | None = None
+    keys_digest: str = ""
+    """Empty if the revision is compacted, or still to come."""
 
 
 decode_request: Final = msgspec.msgpack.Decoder(PageRequest).decode
@@ -82,7 +94,10 @@ def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
     if not meta.identity.history_id:
         raise Unavailable("this node has none of the cluster's data yet; retry later", code="no_data")
     page = Page(meta.identity.history_id.hex(), meta.state.compacted, contents_of(meta))
-    if request.cursor is None:
+    if request.digest_at is not None:
+        if page.compacted <= request.digest_at <= meta.state.revision:
+            page.keys_digest = _keys_digest_at(txn, meta, request.digest_at)
+    elif request.cursor is None:
         page.end = End(position_of(meta, add_ids(map(row_id, read_unversioned(txn)))), [])
     elif page.epoch == request.epoch and CHANGE_KEY.unpack(request.cursor)[0] > page.compacted:
         rows = Rows()
@@ -95,6 +110,16 @@ def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
         if rows != Rows():
             page.frame = encode_frame(rows)
     return msgspec.msgpack.encode(page)
+
+
+def _keys_digest_at(txn: ReadTransaction, meta: Meta, revision: int) -> str:
+    """The digest is a sum, so later changes can be taken out of it."""
+    digest = meta.state.kv_digest
+    for _at, row in txn.scan("changes", change_key(revision + 1, 0)):
+        if (change := decode_change(row)).prev[0] <= revision:  # the key's first change since then
+            for sign, record in ((1, change.preimage), (-1, txn.get("kv", KEY_PREFIX + change.key))):
+                digest += sign * row_hash(change.key, record) if record else 0
+    return f"{digest & DIGEST_MASK:016x}"
 
 
 def _add_keys(txn: ReadTransaction, cursor: bytes, rows: Rows) -> bytes | None:

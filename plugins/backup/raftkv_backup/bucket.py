@@ -1,0 +1,79 @@
+"""Turns the variables of a credentials file, or of the environment, into obstore's options."""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final
+
+from obstore.exceptions import BaseError, UnknownConfigurationKeyError
+from obstore.store import ObjectStore, from_url
+
+from raftkv_backup.address import variable_prefix
+from raftkv_backup.errors import TargetError
+
+__all__ = ["open_bucket"]
+
+_RETRIES: Final[Any] = {"max_retries": 3, "retry_timeout": timedelta(seconds=30)}
+_CLIENT_DEFAULTS: Final = {"connect_timeout": "5s", "timeout": "120s"}
+"""A part of 8 MiB may take that long."""
+_CLIENT_OPTION: Final = re.compile(
+    r"allow_(http|invalid_certificates)|(connect_|read_|pool_idle_)?timeout|default_content_type|http[12]_only|"
+    r"http2_(keep_alive_(interval|timeout|while_idle)|max_frame_size)|pool_max_idle_per_host|randomize_addresses|"
+    r"proxy_(url|ca_certificate|excludes)|user_agent|ca_bundle"
+)
+"""obstore panics if one of these is among the store's options."""
+_IDENTITY: Final = re.compile(
+    r"(ACCESS|ACCOUNT|MASTER|SAS)_KEY|_TOKEN|CLIENT_SECRET|SERVICE_ACCOUNT|APPLICATION_CREDENTIALS"
+)
+_FORMS: Final = {
+    r"_(ENDPOINT|URL|URL_S3)$": (r"(https?|socks5h?)://[!-~]+", "a URL, such as https://host:9000"),
+    r"_(TIMEOUT|INTERVAL)$": (r"(\d+ ?[a-z]+ ?)+", "a time with its unit, such as 30s"),
+}
+_environment_lock: Final = threading.Lock()
+
+
+def open_bucket(address: str, variables: Mapping[str, str]) -> ObjectStore:
+    """Makes no request. If the `variables` have an identity, those of the environment do not count: they may be for
+    another account. Raises TargetError, and obstore's errors."""
+    prefix = variable_prefix(address)
+    for name, value in variables.items():
+        for ending, (form, wanted) in _FORMS.items():
+            if re.search(ending, name) and not re.fullmatch(form, value):
+                raise TargetError(f"{name} in the credentials file must be {wanted}")
+    with _environment_lock:  # obstore always reads the environment
+        names = [name for name in os.environ if name.startswith(prefix)]
+        hidden = {name: os.environ.pop(name) for name in names} if any(map(_IDENTITY.search, variables)) else {}
+        try:
+            return _open(address, variables, prefix)
+        except (BaseError, UnknownConfigurationKeyError) as error:
+            is_unknown = isinstance(error, UnknownConfigurationKeyError)
+            fault = "is unknown; remove it" if is_unknown else "has a wrong value, or conflicts with another variable"
+            for name in reversed([*variables]):  # the error may quote a secret, and seldom names the variable
+                with suppress(BaseError, UnknownConfigurationKeyError):
+                    _open(address, {each: value for each, value in variables.items() if each != name}, prefix)
+                    raise TargetError(f"{name} in the credentials file {fault}") from None
+            raise
+        finally:
+            os.environ.update(hidden)
+
+
+def _open(address: str, variables: Mapping[str, str], prefix: str) -> ObjectStore:
+    client: Any = dict(_CLIENT_DEFAULTS)
+    config: Any = {"aws_disable_bulk_delete": "true"} if prefix == "AWS_" else {}  # some look-alikes lack that call
+    for name, value in {**os.environ, **variables}.items():
+        if value and name.startswith(prefix) and _CLIENT_OPTION.fullmatch(option := name[len(prefix) :].lower()):
+            client[option] = value
+        elif name in variables:
+            config[name.lower()] = value
+    if authorities := client.pop("ca_bundle", ""):
+        try:
+            client["root_certificate"] = Path(authorities).read_bytes()
+        except OSError as error:
+            raise TargetError(f"cannot read the file in {prefix}CA_BUNDLE: {error.strerror}") from None
+    return from_url(address, config=config, client_options=client, retry_config=_RETRIES)

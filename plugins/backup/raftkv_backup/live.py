@@ -1,0 +1,125 @@
+"""The backups next to their running cluster: for `raftkv backups verify`, `doctor` and `revert --from-backups`.
+
+The client's commands find this module by an entry point. It imports without the extra's libraries.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import datetime, timezone
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+import typer
+
+from raftkv_backup import api
+from raftkv_backup.errors import BackupError
+from raftkv_backup.manifest import fingerprint, newest_chain
+from raftkv_client import Compacted, Entry
+from raftkv_client.cli.plugins import CliClient, ask_node, parse_time
+from raftkv_client.health import Finding, Survey
+from raftkv_core.errors import ConfigError
+from raftkv_server.backups import read_records
+
+if TYPE_CHECKING:
+    from raftkv_backup.epochs import Epoch
+    from raftkv_backup.restore import Fetched
+
+__all__ = ["check_current", "choose_own", "exiting_on_signals", "findings", "read_entries"]
+
+
+@contextmanager
+def exiting_on_signals() -> Iterator[None]:
+    """Let SIGTERM and a closed terminal unwind the stack: temporary folders hold decrypted data."""
+    numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) != signal.SIG_IGN]
+    before = {each: signal.signal(each, lambda number, _frame: sys.exit(128 + number)) for each in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def choose_own(epoch: str, at: str | None, epochs: Sequence[Epoch]) -> Epoch:
+    """Return the chain of the cluster with this epoch. Asks if there is none, or if it began after `at`."""
+    chain = newest_chain(epoch, (each.id for each in epochs))
+    for each in epochs:
+        if each.id == chain and (at is None or each.oldest <= parse_time(at, datetime.now(timezone.utc))):
+            return each
+    return api.ask_epoch(epochs)
+
+
+def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
+    """Raise BackupError unless the backup is this cluster's, and has its changes up to `due`."""
+    revision, status = db.txn().revision, ask_node(db).own
+    if fetched.position.epoch != status["history_id"] or fetched.revision > revision:
+        raise BackupError(
+            f"{fetched} is not the past of the running cluster (epoch {status['history_id'][:8]}, revision "
+            f"{revision}); `raftkv doctor` may say why. Pass --epoch to verify it all the same"
+        )
+    if fetched.time < due and fetched.revision < revision:
+        with suppress(Compacted):  # then no change is known to be recent
+            revision = db.revision_at(due)
+        if fetched.revision < revision:
+            raise BackupError(f"{fetched} lacks the changes up to revision {revision}; `raftkv doctor` may say why")
+
+
+def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
+    """Report the members whose backups the key cannot read."""
+    recipients = {
+        node_id: {value for name, value in figures.items() if name.startswith("recipient_")}
+        for node_id, status in survey.answers.items()
+        if "recipient_1" in (figures := status.get("figures", {}).get("services", {}).get("backup", {}))
+    }
+    try:
+        held = {*map(fingerprint, api.public_keys(key_file))} if recipients else set()
+    except ConfigError as error:  # the key may be locked away on purpose
+        yield Finding(
+            "backup_key",
+            "note",
+            None,
+            f"the key of the backups is not checked: {error}",
+            "Run the doctor where the key is",
+        )
+        return
+    if others := ", ".join(node_id for node_id, each in recipients.items() if not each & held):
+        summary = f"{key_file} cannot read the backups of {others}: it is none of their recipients"
+        remedy = "Find their key, or give the members a new one"
+        yield Finding("backup_key", "critical", None, summary, remedy, "raftkv init FOLDER --rotate-backup-key")
+
+
+def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> Iterator[Entry]:
+    """Yield the keys with a prefix in order, as the backups have them for a time. Raises RaftkvError."""
+    address, key_file, credentials = (
+        os.environ.get(f"RAFTKV_BACKUP_{name}") for name in ("TARGET", "KEY_FILE", "CREDENTIALS_FILE")
+    )
+    if not (address and key_file):
+        raise ConfigError("set RAFTKV_BACKUP_TARGET and RAFTKV_BACKUP_KEY_FILE, or source the cluster's admin.env")
+    status = ask_node(db).own
+    with exiting_on_signals(), TemporaryDirectory(prefix="raftkv-revert-") as folder:
+        fetched = api.fetch(
+            address,
+            Path(folder, "backup"),
+            key_file=Path(key_file),
+            credentials_file=Path(credentials) if credentials else None,
+            at=at,
+            epoch=epoch,
+            choose=partial(choose_own, status["history_id"], at),
+        )
+        if not epoch and fetched.epoch.cluster != status["cluster_name"]:
+            raise ConfigError(f"{fetched} is of another cluster; pass --epoch {fetched.epoch.id[:8]} if you mean it")
+        file = Path(folder, "backup").open("rb")  # noqa: SIM115 - it outlives its name
+    with file:
+        typer.echo(f"Fetched {fetched}", err=True)
+        for key, record in read_records(iter(partial(file.read, 1 << 20), b""), prefix):
+            name, content_type = (
+                key.decode(errors="surrogateescape"),
+                (record.attributes or {}).get("content_type", ""),
+            )
+            yield Entry(name, record.value, record.mod_revision, content_type, lease=str(record.lease or "") or None)

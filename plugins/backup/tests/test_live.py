@@ -1,0 +1,97 @@
+"""The commands that use both the backups and their running cluster."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any
+
+import pytest
+from raftkv_backup import api
+
+from plugins.backup.tests.rig import EPOCH, Site
+from plugins.backup.tests.test_real_nodes import table, wait_saved
+from raftkv_client import Client
+from raftkv_client.cli.keyspace import revert
+from raftkv_testing.deployment import Deployment, wait_for
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb]
+
+Live = tuple[Site, Deployment, Client]
+
+
+@pytest.fixture
+def live(tmp_path: Path) -> Iterator[Live]:
+    site = Site(tmp_path)
+    node = Deployment(tmp_path / "node", storage="lmdb", extra=table(site, site.target))
+    site.environ["RAFTKV_URL"] = url = f"http://127.0.0.1:{node.port}"
+    with node.started(), Client(url) as db:
+        yield site, node, db
+
+
+def saved_moment(node: Deployment) -> str:
+    wait_saved(node)
+    return datetime.now(timezone.utc).isoformat()
+
+
+def test_one_folder_or_key_comes_back(live: Live, monkeypatch: Any) -> None:
+    """Its neighbours and leased keys stay as they are, and no decrypted file is left."""
+    site, node, db = live
+    (temporary := site.folder / "tmp").mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(temporary))
+    db.put_many(dict.fromkeys([b"shop/\xff", "shop/10", "shop/held", "shopping"], "old"))
+    db.put("shop/1", "old", content_type="text/plain")
+    moment = saved_moment(node)
+    db.put_many(dict.fromkeys([b"shop/\xff", "shop/10", "shop/new", "shopping"], "new"))
+    db.put("shop/held", "new", ttl=600)
+    db.delete("shop/1")
+
+    assert "--to '1 h ago' --from-backups`" in site.command("revert", "shop/", "--to", "1 h ago")[1]
+    said = site.command("revert", "shop/1", "--exact", "--to", moment, "--from-backups", "--yes")[1]
+    assert ("1 added, 0 changed, 0 removed" in said, db.get("shop/1").content_type) == (True, "text/plain"), said
+    [line] = re.findall(r"\$ raftkv (revert .*)", (Path(__file__).parents[3] / "docs/backups.md").read_text())
+    words = shlex.split(line.replace("yesterday 18:00", moment))
+    assert "~ shop/10: new -> old" in site.command(*words, "--dry-run")[1]
+    with monkeypatch.context() as patch:
+        patch.setattr(revert, "confirm", lambda *_given, **_options: db.put("shop/10", "newer"))
+        assert "nothing was changed" in site.command(*words)[1]
+    assert "0 added, 2 changed, 1 removed" in site.command(*words, "--yes")[1]
+    old = dict.fromkeys(["shop/1", "shop/10", "shop/\udcff"], "old")
+    assert {each.key: each.text for each in db.range()} == {**old, "shop/held": "new", "shopping": "new"}
+    assert [*temporary.iterdir()] == []
+    assert "0 added, 0 changed, 1 removed" in site.command("revert", "shop/1", "--exact", "--to", "0", "--yes")[1]
+
+
+@pytest.mark.long
+def test_a_large_folder_comes_back_in_parts(live: Live) -> None:
+    """The preview says so."""
+    site, node, db = live
+    db.put_many(values := {f"a/{number}": b"%d" % number * 1_000 for number in range(2_500)})
+    moment = saved_moment(node)
+    assert site.command("delete", "--prefix", "a/")[0] == 0
+    assert "several transactions" in site.command("revert", "a/", "--to", moment, "--from-backups", "--yes")[1]
+    assert {each.key: each.value for each in db.range()} == values
+
+
+@pytest.mark.long
+def test_verify_and_the_doctor_compare_with_the_cluster(live: Live) -> None:
+    """An idle cluster's old backup is good. One that lacks a change is not, nor is a key that no member knows."""
+    site, node, db = live
+    db.put("a", "1")
+    wait_saved(node)
+    shutil.copytree(site.target, stale := site.folder / "stale")
+    shutil.copytree(site.target / (epoch := node.status()["history_id"]), site.target / EPOCH)
+    assert site.answer("verify", "--max-age", "0s")["epoch"] == epoch
+    db.put("b", "1")
+    words = ("backups", "verify", "--target", str(stale))
+    assert site.command(*words, "--max-age", "1h")[0] == 0
+    wait_for(lambda: "lacks the changes up to revision 2" in site.command(*words, "--max-age", "0s")[1], "its age")
+
+    assert "backup_key" not in site.command("doctor", "--json")[1]
+    site.key_file.write_text(api.make_key()[0])
+    code, said = site.command("doctor")
+    assert (code, "cannot read the backups of node1" in said) == (1, True), said
