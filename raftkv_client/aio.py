@@ -76,10 +76,12 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Close the idle connections of this event loop. The client remains usable."""
+        """Close the idle connections of this event loop. See `Client.close`."""
         for pool in (self._pool, self._renewing, self._waiting):
             pool.close()
         await asyncio.sleep(0)  # the loop closes them in its next iteration
+        if local := self._operations.nodes.local:
+            await asyncio.to_thread(local.release)
 
     async def get(
         self,

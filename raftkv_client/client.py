@@ -76,6 +76,7 @@ class Client:
 
         urls: node URLs, as a list or separated by commas. Default: RAFTKV_URL, then http://127.0.0.1:8080.
             `host:port` means http, or https if there is a `ca_file` or a client certificate.
+            `file:FOLDER` and `memory:` run a store inside this process; they need the package `raftkv`.
         token, token_file: the access token, or a file that holds it. Default: the file named by RAFTKV_TOKEN_FILE.
         ca_file: CA certificates to trust instead of the system's. Default: the file named by RAFTKV_CA_FILE.
         timeout: seconds for each call, including its retries.
@@ -101,8 +102,10 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Close idle connections. The client remains usable."""
+        """Close idle connections, and a `file:` store that no other client uses. The client remains usable."""
         self._pool.close()
+        if local := self._operations.nodes.local:
+            local.release()
 
     def get(
         self,

@@ -16,10 +16,14 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from importlib import import_module
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftkv_core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 __all__ = [
     "IS_LINUX",
@@ -101,10 +105,11 @@ else:
     import msvcrt
 
     _READ, _WRITE, _SHARE_ALL, _OPEN_EXISTING, _ALSO_FOLDERS = 1 << 31, 1 << 30, 7, 3, 1 << 25
+    _LOCK_VIOLATION: Final = 33
     _LOCKED_OFFSET: Final = 1 << 30
     """Beyond the content, because others cannot read locked bytes."""
-    _create_file = ctypes.WinDLL("kernel32", use_last_error=True).CreateFileW
-    _create_file.restype = ctypes.c_ssize_t
+    _kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
+    _kernel.CreateFileW.restype = ctypes.c_ssize_t
     _seeking: Final = threading.Lock()
 
     def open_file(path: Path, flags: int) -> int:
@@ -112,7 +117,7 @@ else:
             with suppress(FileExistsError):
                 path.touch(exist_ok=False)
         access = ctypes.c_uint32(_READ | (_WRITE if flags & (os.O_WRONLY | os.O_RDWR) else 0))
-        handle = _create_file(str(path), access, _SHARE_ALL, None, _OPEN_EXISTING, _ALSO_FOLDERS, None)
+        handle = _kernel.CreateFileW(str(path), access, _SHARE_ALL, None, _OPEN_EXISTING, _ALSO_FOLDERS, None)
         if handle == -1:
             raise OSError(0, ctypes.FormatError(code := ctypes.get_last_error()), str(path), code)
         descriptor = msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
@@ -141,11 +146,9 @@ else:
     def lock(descriptor: int, *, shared: bool = False) -> None:
         if shared or stat.S_ISDIR(os.fstat(descriptor).st_mode):
             return  # Windows itself refuses to rename a folder with open files
-        try:
-            with _at(descriptor, _LOCKED_OFFSET):
-                msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
-        except PermissionError as error:
-            raise BlockingIOError(*error.args) from error
+        if not _kernel.LockFile(ctypes.c_ssize_t(msvcrt.get_osfhandle(descriptor)), _LOCKED_OFFSET, 0, 1, 0):
+            code = ctypes.get_last_error()
+            raise BlockingIOError if code == _LOCK_VIOLATION else ctypes.WinError(code)
 
     def allocated_bytes(status: os.stat_result) -> int:
         return status.st_size
@@ -204,6 +207,11 @@ def first_hole(descriptor: int) -> int:
         with suppress(OSError):  # the file is empty, or the file system does not support this
             return os.lseek(descriptor, 0, os.SEEK_HOLE)
     return 0
+
+
+def new_event_loop() -> AbstractEventLoop:
+    loop: AbstractEventLoop = import_module("uvloop" if IS_LINUX else "asyncio").new_event_loop()
+    return loop
 
 
 def usable_cores() -> int:

@@ -22,7 +22,8 @@ from http.client import HTTPConnection
 from typing import Any, Final
 
 from raftkv_client import Client
-from raftkv_testing.deployment import wait_for
+from raftkv_core.system import IS_LINUX
+from raftkv_testing.waiting import wait_for
 
 __all__ = ["LocalCluster", "Node"]
 
@@ -133,7 +134,12 @@ class _SupervisorProcess:
         self._unread = 1
         """Answers that are still expected; more than one if a test was interrupted while it waited."""
         self._process = subprocess.Popen(  # noqa: S603 - our own command
-            [sys.executable, "-m", "raftkv_testing.supervisor", str(count)],
+            [
+                sys.executable,
+                "-m",
+                "raftkv_testing.supervisor" if IS_LINUX else "raftkv_testing.single_process",
+                str(count),
+            ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**environ, **FAST_SETTINGS},

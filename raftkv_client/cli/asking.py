@@ -24,6 +24,7 @@ from raftkv_client import system
 from raftkv_client.cli.failures import reported
 from raftkv_client.client import Client
 from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
+from raftkv_client.connections.local import SERVE_IT, CannotOpen
 from raftkv_client.connections.nodes import CERTIFICATE_FILE, DEFAULT_URL
 from raftkv_client.connections.wire import NotSent, Request, Response, document
 from raftkv_client.steps.bulk import in_parts
@@ -83,7 +84,11 @@ def _option(name: str, kind: Any, default: Any, variable: str | list[str], text:
 
 
 _URL: Final = _option(
-    "url", str, DEFAULT_URL, "RAFTKV_URL", "HTTP address of a node, or of several, separated by commas."
+    "url",
+    str,
+    DEFAULT_URL,
+    "RAFTKV_URL",
+    "HTTP address of a node, or of several, separated by commas; or file:FOLDER.",
 )
 _MANAGEMENT_URL: Final = _option(
     "url", str, MANAGEMENT_URL, "RAFTKV_MANAGEMENT_URL", "Management address of a node, or of several."
@@ -152,6 +157,8 @@ class CliClient(Client):
             super().__init__(url, token_file=tokens, ca_file=authorities, timeout=timeout)
         except (OSError, ValueError) as error:
             raise client.InvalidRequest(str(error)) from error
+        if (local := self._operations.nodes.local) and local.is_memory:
+            raise client.InvalidRequest(f"{url} would be private to this command; use file:FOLDER, or {SERVE_IT}")
         self._operations.nodes.is_patient = timeout == TIMEOUT_S
         self._example, self._token_file = example, tokens
         given = {"url": url, "token_file": tokens, "ca_file": authorities}
@@ -172,6 +179,8 @@ class CliClient(Client):
         nodes = self._operations.nodes
         try:
             self._pool.reach(nodes, self._operations.timeout)
+        except CannotOpen as error:
+            raise client.Unavailable(str(error)) from error
         except NotSent as error:
             from raftkv_client.connections.diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
 

@@ -191,6 +191,10 @@ async def _connect(node: Node, timeout: float, rivals: Rivals) -> AsyncConnectio
 
 async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals: Rivals) -> None:
     """Connect to the first of the node's addresses that accepts. Raises OSError."""
+    loop = asyncio.get_running_loop()
+    if node.local:
+        await loop.create_connection(lambda: connection, sock=await asyncio.to_thread(node.local.connect))
+        return
     with Race(node, await _look_up(node), timeout, rivals) as race:
         while (sock := race.winner()) is None:
             for rival in race.due_rivals():
@@ -199,7 +203,6 @@ async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals:
             wait = race.advance()
             await _writable(list(race.pending), wait)
     context, name = (node.tls.context(), node.host) if node.tls else (None, None)
-    loop = asyncio.get_running_loop()
     await loop.create_connection(lambda: connection, sock=sock, ssl=context, server_hostname=name)
 
 

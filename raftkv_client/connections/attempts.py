@@ -21,6 +21,7 @@ from collections.abc import Callable, Generator, Mapping
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from raftkv_client.connections.idempotency import SequenceNumber
+from raftkv_client.connections.local import CannotOpen
 from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
 from raftkv_client.connections.wire import NotSent, Request, Response, document
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
@@ -237,6 +238,8 @@ def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestErro
     """Return the error for a request without an answer."""
     from raftkv_client.connections.diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
 
+    if isinstance(raised, CannotOpen):
+        return Unavailable(str(raised), code="cannot_open")
     if why := diagnose(node, raised):
         return Unavailable(why, code="wrong_address")
     reason = str(raised) or type(raised).__name__

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from raftkv_client.connections.idempotency import SequenceNumbers
+from raftkv_client.connections.local import LocalStore, is_local
 from raftkv_client.connections.tls import CERTIFICATE_FILE, TlsFiles
 from raftkv_client.connections.wire import NotSent, Response
 
@@ -20,20 +21,22 @@ DEFAULT_URL: Final = "http://127.0.0.1:8080"
 class Node:
     """One node of a cluster."""
 
-    __slots__ = ("has_answered", "head", "host", "port", "tls", "url")
+    __slots__ = ("has_answered", "head", "host", "local", "port", "tls", "url")
 
-    def __init__(self, url: str, host: str, port: int, tls: TlsFiles | None) -> None:
+    def __init__(self, url: str, host: str, port: int, tls: TlsFiles | None, local: LocalStore | None = None) -> None:
         self.url = url
         self.host = host
         self.port = port
         self.tls = tls
+        self.local = local
+        """Set for a store inside this process, whose `host` is its address."""
         self.head = ""
         """Header lines for every request to this node."""
         self.has_answered = False
 
     def may_want_tls(self, answer: Response) -> bool:
         """Whether a broken connection may mean that the node expects TLS; `diagnosis.speaks_tls` finds out."""
-        return not (answer.status or self.tls or self.has_answered)
+        return not (answer.status or self.tls or self.local or self.has_answered)
 
 
 class Rivals(NamedTuple):
@@ -75,7 +78,10 @@ class Nodes:
         self.all = [self._node(url.strip().rstrip("/")) for url in given if url.strip()]
         if not self.all:
             raise ValueError(f"no node URL given; expected one like {DEFAULT_URL}")
+        if len(self.all) > 1 and any(node.local for node in self.all):
+            raise ValueError(f"file: and memory: are whole stores, so give only one address, not {self}")
         self.current = self.all[0]
+        self.local = self.current.local
         self.rivals = Rivals(self.all)
         self.sequence_numbers = SequenceNumbers()
         self.is_patient = False
@@ -118,9 +124,12 @@ class Nodes:
             self._token = _in_head(tokens[0])
         authorization = f"authorization: Bearer {self._token}\r\n" if self._token else ""
         for node in self.all:
-            node.head = f"host: {node.url.partition('://')[2]}\r\n{authorization}"
+            node.head = f"host: {'localhost' if node.local else node.url.partition('://')[2]}\r\n{authorization}"
 
     def _node(self, given: str) -> Node:
+        if is_local(given):
+            local = LocalStore(given)
+            return Node(given, local.address, 0, None, local)
         url = given
         if "://" not in given and given.rpartition(":")[2].isdigit():
             # A client that is set up for TLS must not send its token in the clear.

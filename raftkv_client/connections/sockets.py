@@ -28,6 +28,8 @@ PART_BYTES: Final = 64 << 10
 
 def set_socket_options(sock: socket.socket) -> None:
     """Make a dead peer break the connection within half a minute, even during a long wait for an answer."""
+    if sock.family not in (socket.AF_INET, socket.AF_INET6):
+        return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, number in (("TCP_KEEPIDLE", 15), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3)):
@@ -37,6 +39,10 @@ def set_socket_options(sock: socket.socket) -> None:
 
 def connect(node: Node, timeout: float, rivals: Rivals) -> BlockingConnection:
     """Connect to a node. Raises NotSent."""
+    if node.local:
+        pair = node.local.connect()
+        set_socket_options(pair)
+        return BlockingConnection(pair)
     try:
         with Race(node, _look_up(node), timeout, rivals) as race:
             while (sock := race.winner(race.advance())) is None:

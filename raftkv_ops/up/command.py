@@ -22,6 +22,7 @@ from raftkv_core import __version__
 from raftkv_core.config.checks import check_machine
 from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry
+from raftkv_core.system import IS_LINUX
 from raftkv_ops.backup_source import At, BackupSource, CredentialsFile, Epoch, KeyFile
 from raftkv_ops.up import ports
 from raftkv_ops.up.layout import (
@@ -29,15 +30,17 @@ from raftkv_ops.up.layout import (
     ClusterOptions,
     Node,
     check_conflict,
-    consensus_engines,
     lay_out,
     wipe,
 )
 from raftkv_ops.up.member import LocalMember
 from raftkv_ops.up.metrics import compare
+from raftkv_ops.up.single_process import one_node, serve
 from raftkv_ops.up.view import Plain, Row, Table, open_view
+from raftkv_server.cli.config_text import consensus_engines
 from raftkv_server.cli.errors import report
 from raftkv_server.cli.lazy import installed_plugins, names_of
+from raftkv_server.process.addresses import bound
 from raftkv_server.process.datadir import DirectoryLock, Layout
 from raftkv_server.process.forks import holds_more, preload
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
@@ -63,6 +66,12 @@ def up(
         int | None,
         typer.Option(min=1, help="Number of nodes. Default: 3 if an installed consensus engine replicates, else 1."),
     ] = None,
+    single_process: Annotated[
+        bool,
+        typer.Option(
+            "--single-process", help="Run one node, all in this process. The only way on macOS and Windows."
+        ),
+    ] = False,
     storage: Annotated[
         str | None,
         typer.Option(
@@ -139,6 +148,8 @@ def up(
     wanted = ClusterOptions(
         nodes, storage, consensus, http_port, management_port, restored=restore is not None, etcd_port=etcd_port
     )
+    if single_process := single_process or not IS_LINUX:
+        wanted = one_node(wanted, restart=restart)
     if restore is None and (at, epoch, key_file, credentials_file) != (None,) * 4:
         raise ConfigError("--at, --epoch, --key-file and --credentials-file go with --restore")
     source = None if restore is None else BackupSource.parse(restore, at, epoch, key_file, credentials_file)
@@ -160,6 +171,11 @@ def up(
             if fresh:
                 wipe(data_dir)
             laid_out = lay_out(data_dir, wanted, registry, os.environ)
+        console = registry.find("plugin", "console")
+        has_console = console is not None and console.status == "ok"
+        if single_process:
+            _run_here(laid_out[0], registry, data_dir, has_console=has_console)
+            return
         again = len(laid_out) > 1 if restart is None else restart
         members = [held.enter_context(closing(LocalMember(node, registry, restart=again))) for node in laid_out]
         ports.check(laid_out, registry)
@@ -167,10 +183,22 @@ def up(
         if all(preload(node.config, own_fds) for node in laid_out) and not holds_more(own_fds):
             for member in members:
                 member.use_forks()
-        console = registry.find("plugin", "console")
-        has_console = console is not None and console.status == "ok"
         status = _run(members, introduction(members, wanted, data_dir, registry), has_console=has_console)
     raise typer.Exit(status)
+
+
+def _run_here(node: Node, registry: Registry, data_dir: Path, *, has_console: bool) -> None:
+    config = node.config
+    ports.check([node], registry)
+    typer.echo(f"raftkv {__version__}: 1 node in one process, storage {config.storage.name}, data in {data_dir}")
+    if not IS_LINUX:
+        typer.echo("This is --single-process, for development: clusters and production need Linux.")
+    urls = [(each.what, ports.url(config, each)) for each in bound(config, registry) if each.transport]
+    serve(
+        config,
+        registry,
+        [*node.warnings, *example_commands([Row(node.name, "ready", urls=urls)], has_console=has_console)],
+    )
 
 
 def _restore(

@@ -1,11 +1,17 @@
-"""Keeps a busy thread from delaying the event loop, and the event loop from delaying the log's thread."""
+"""The threads beside an event loop: how they share the processor with it, and how long they last."""
 
 from __future__ import annotations
 
 import sys
-from typing import Final
+import threading
+import weakref
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Final
 
-__all__ = ["switch_threads_often"]
+__all__ = ["switch_threads_often", "thread_pool"]
 
 SWITCH_INTERVAL_S: Final = 0.0005
 """How long a thread may keep the GIL that another one wants. By default, each step of a request would wait 5 ms for a
@@ -13,4 +19,53 @@ storage commit, a snapshot or another client's list."""
 
 
 def switch_threads_often() -> None:
+    """Keep a busy thread from delaying the event loop, and the event loop from delaying the log's thread."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+
+
+def thread_pool(count: int, name: str) -> ThreadPoolExecutor:
+    """Make a pool that works for as long as the calling thread does."""
+    return (_DaemonPool if threading.current_thread().daemon else ThreadPoolExecutor)(count, name)
+
+
+class _DaemonPool(ThreadPoolExecutor):
+    """Python's pools refuse work once the main thread has ended, but a program's other threads and its exit handlers
+    still need their store. This is a subclass only because asyncio demands one."""
+
+    def __init__(self, count: int, name: str) -> None:
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._is_shut_down = False
+        self._daemons = [
+            threading.Thread(target=_work, args=[self._jobs], name=name, daemon=True) for _ in range(count)
+        ]
+        for thread in self._daemons:
+            thread.start()
+        weakref.finalize(self, self._jobs.put, None).atexit = False
+
+    def submit(self, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
+        if self._is_shut_down:
+            raise RuntimeError("the pool was shut down")
+        future: Future[Any] = Future()
+        self._jobs.put(partial(_complete, future, partial(function, *arguments, **options)))
+        return future
+
+    def shutdown(self, wait: bool = True, **_options: bool) -> None:
+        self._is_shut_down = True
+        self._jobs.put(None)
+        for thread in self._daemons if wait else ():
+            thread.join()
+
+
+def _work(jobs: SimpleQueue[Callable[[], None] | None]) -> None:
+    while job := jobs.get():
+        job()
+        del job  # its result may be large
+    jobs.put(None)  # for the next thread
+
+
+def _complete(future: Future[Any], function: Callable[[], Any]) -> None:
+    if future.set_running_or_notify_cancel():
+        try:
+            future.set_result(function())
+        except BaseException as error:  # noqa: BLE001 - raised where the future is awaited
+            future.set_exception(error)

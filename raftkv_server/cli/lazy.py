@@ -44,6 +44,8 @@ _SYNONYMS = {"set": "put", "rm": "delete", "del": "delete", "remove": "delete", 
 _HEADINGS: Final = ("Keys", "History and files", "Locks and leases", "Nodes", "Cluster", "Backup and repair")
 """The order of groups in the help, everyday ones first. Those that plugins add come after them."""
 
+_LINUX_ONLY: Final = ("init", "deploy", "serve", "restore", "salvage", "shrink", "recover", "seal", "migrate")
+
 _COMPLETION_OPTIONS = {"install_completion", "show_completion"}
 
 
@@ -106,7 +108,10 @@ class LazyCommand(TyperCommand):
 
     def make_context(self, info_name: str | None, args: list[str], parent: Any = None, **extra: Any) -> Any:
         from raftkv_core.registry.loading import CORE, load_object  # noqa: PLC0415
+        from raftkv_core.system import require_linux  # noqa: PLC0415
 
+        if self.name in _LINUX_ONLY:
+            require_linux(f"`raftkv {self.name}`")
         command = as_command(load_object(self._plugin, self._distribution))
         command.name = self.name
         if self._distribution == CORE:  # the help of other plugins may have rich's markup

@@ -94,7 +94,7 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     config = resolved_config(resolved_path)
     registry = node_registry(config.disabled)
     store = _open(config, registry)
-    _add_checks(store, config, registry)
+    store.checks = add_checks(store, config, registry)
     await store.start()
     return store
 
@@ -107,7 +107,7 @@ async def local_store(config: Config) -> AsyncIterator[Store]:
     if "write_check" in config.extensions:
         registry = Registry.discover(config.disabled)
         registry.add_files(config.plugin_files)
-        _add_checks(store, config, registry)
+        store.checks = add_checks(store, config, registry)
     await store.start()
     try:
         yield store
@@ -122,12 +122,14 @@ async def administration(config: Config) -> AsyncIterator[Administration]:
         yield Administration(store)
 
 
-def _add_checks(store: SharedStore | SocketStore, config: Config, registry: Registry) -> None:
-    """Make the store run the selected write checks. Without any, its `propose` stays as it is."""
+def add_checks(store: Any, config: Config, registry: Registry) -> WriteChecks | None:
+    """Make a worker's or a node's store run the selected write checks, and return them, to be closed."""
     if selected := config.extensions_of("write_check", registry):
         checks = {plugin.name: registry.load(plugin)(store, settings) for plugin, settings in selected}
-        store.checks = WriteChecks(store, checks, store.recall, timeout_s=config.limits.request_timeout_s)
-        store.propose = store.checks.propose
+        running = WriteChecks(store, checks, store.recall, timeout_s=config.limits.request_timeout_s)
+        store.propose = running.propose
+        return running
+    return None
 
 
 def _open(config: Config, registry: Registry) -> SharedStore | SocketStore:

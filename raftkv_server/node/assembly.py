@@ -12,6 +12,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence, Set
 from concurrent.futures import Executor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -21,7 +22,7 @@ from raftkv_core._util.files import free_bytes, used_bytes
 from raftkv_core.config import Config
 from raftkv_core.config.checks import capabilities, config_warnings, insecure_listeners
 from raftkv_core.config.cluster_secret import read_secret
-from raftkv_core.errors import DataDirectoryError, IdentityMismatch, InvalidRequest, damaged_store
+from raftkv_core.errors import DataDirectoryError, IdentityMismatch, InvalidRequest, StorageError, damaged_store
 from raftkv_core.interfaces.consensus import (
     Clock,
     Consensus,
@@ -73,7 +74,7 @@ from raftkv_server.node.storage.checks import (
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.incoming_copy import IncomingCopy
-from raftkv_server.node.storage.log_retention import log_budget, tail
+from raftkv_server.node.storage.log_retention import growing_segment_bytes, log_budget, tail
 from raftkv_server.node.storage.notes_file import NotesFile
 from raftkv_server.node.storage.snapshot_file import SnapshotFile, make_storage
 from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
@@ -98,6 +99,7 @@ from raftkv_server.reads.leader import LeaderTimer
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.tls.monitor import TlsMonitor
 from raftkv_server.wal import Disk, DurableLog, RealDisk, SyncExecutor, ThreadExecutor
+from raftkv_server.wal.format import FRAME_ALIGN
 
 __all__ = ["Assembly", "NodeEnvironment"]
 
@@ -133,6 +135,9 @@ class NodeEnvironment:
         default_factory=lambda: lambda: ThreadExecutor(asyncio.get_running_loop())
     )
     log_reserve_bytes: int = LOG_RESERVE_BYTES
+    is_guest: bool = False
+    """Whether the node runs inside another program. It then changes nothing in its process, starts no other, and has
+    no node socket; its log starts small, and grows with the data directory."""
     notes: Callable[[Path], Notes] = NotesFile
     begin_snapshot: SpoolSnapshot = SnapshotSender.begin
     free_bytes: Callable[[Path], int] = free_bytes
@@ -164,7 +169,8 @@ class Assembly:
         self._begins_log = begins_log
         self._log: DurableLog | None = None
         self._has_replayed = False
-        self._trimmed_index = 0
+        self._segment_bytes, self._log_reserve_bytes = env.config.log.segment_bytes, env.log_reserve_bytes
+        self._trimmed_index = self._shortened_index = 0
         self._trimmed_at_bytes = 0
         """`committer.logged_bytes` at the last trim."""
         self._leader_timer = LeaderTimer(self._publish_leader_state)
@@ -517,7 +523,7 @@ class Assembly:
                 logger=logger,
             )
         )
-        self.node_machine.on_acknowledged = self.server.acknowledged
+        self.node_machine.on_acknowledged = self._on_acknowledged if self.env.is_guest else self.server.acknowledged
         self.server.show(*machine.visible, self.storage.generation)
         self._publish_standing()
 
@@ -572,14 +578,15 @@ class Assembly:
         config, data = self.env.config, self.env.data
         if not self._begins_log:
             check_log_exists(self.env.log_disk, data.log, self.machine.visible)
+        self._size_log()
         self._log = self._reserves.log = log = DurableLog(
             data.log,
             executor=self.env.log_executor(),
             disk=self.env.log_disk,
             on_failed=self._fail,
             sync=config.log.sync,
-            segment_bytes=config.log.segment_bytes,
-            reserve_bytes=self.env.log_reserve_bytes,
+            segment_bytes=self._segment_bytes,
+            reserve_bytes=self._log_reserve_bytes,
             stall_s=config.log.stall_s,
             random_bytes=self.env.random_bytes,
         )
@@ -595,6 +602,25 @@ class Assembly:
         if not goes_on:
             log.reset(store, history_id)  # becomes durable before any later append, which is enough
         return log
+
+    def _size_log(self) -> None:
+        if (env := self.env).is_guest:
+            self._segment_bytes = growing_segment_bytes(env.config.log, env.used_bytes(env.data.path))
+            self._log_reserve_bytes = min(env.log_reserve_bytes, self._segment_bytes // 2)
+            if self._log is not None:
+                self._log.resize(self._segment_bytes, self._log_reserve_bytes)
+
+    def _on_acknowledged(self, index: int) -> None:
+        """Tell a guest's readers, and let its log be trimmed every few segments: an entry may take a whole frame."""
+        self.store.acknowledged(index)
+        segments = 2 if self.storage_durable else 8  # a snapshot file costs more
+        if (index - self._shortened_index) * FRAME_ALIGN >= segments * self._segment_bytes:
+            self._shortened_index = index
+            self._spawn(self._make_durable(index), "shortening the log")
+
+    async def _make_durable(self, index: int) -> None:
+        with suppress(StorageError):  # the committer reports it
+            await self.committer.make_durable(index)
 
     def _check_identity(self) -> None:
         known, stored = self.env.data.identity.cluster_id, self.machine.cluster_id.hex()
@@ -700,10 +726,8 @@ class Assembly:
         """
         index = self._droppable(durable.index)
         logged = self.committer.logged_bytes
-        due = (
-            index - self._trimmed_index >= TRIM_EVERY_ENTRIES
-            or logged - self._trimmed_at_bytes >= self.env.config.log.segment_bytes
-        )
+        entries_max = self._segment_bytes // FRAME_ALIGN if self.env.is_guest else TRIM_EVERY_ENTRIES
+        due = index - self._trimmed_index >= entries_max or logged - self._trimmed_at_bytes >= self._segment_bytes
         if due and index > self._trimmed_index and self.started and not (self.stopping or self.triage.is_repairing):
             self._trimmed_index, self._trimmed_at_bytes = index, logged
             self.engine.trim(index)
@@ -764,6 +788,7 @@ class Assembly:
 
     def note_space(self) -> None:
         """Measure free space and adjust the reserves and the log's budget."""
+        self._size_log()
         self.space.poll()
         self._reserves.follow(low=self.space.low)
         if self._replicated and self.started and not self.stopping:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor
 
 from raftkv_core.addresses import Address
 from raftkv_core.errors import ConfigError
 from raftkv_server._util.pause_detector import boottime
+from raftkv_server._util.threads import thread_pool
 
 __all__ = ["SystemClock", "SystemNetwork", "one_thread"]
 
@@ -56,4 +57,4 @@ def _parse(address: str) -> Address:
 
 def one_thread(name: str) -> Executor:
     """Make an executor with one thread of that name, for jobs that must run in the same thread, one after another."""
-    return ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
+    return thread_pool(1, name)

@@ -135,7 +135,8 @@ class NodeRuntime:
 
         Raises ConfigError, PluginError, DataDirectoryError, StorageError or NodeFailed, with nothing left open.
         """
-        switch_threads_often()
+        if not self._env.is_guest:
+            switch_threads_often()
         self._on_waiting = on_waiting
         while True:
             self._triage.before_start()
@@ -190,15 +191,16 @@ class NodeRuntime:
                 await self._start_read_only(self._failure)
 
     async def _start(self, make_engine: EngineFactory | None) -> None:
-        socket = self._env.data.prepare_socket()
+        socket = None if self._env.is_guest else self._env.data.prepare_socket()
         parts = self._parts = Assembly(
             self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine, triage=self._triage
         )
         parts.status.tls.poll(self._logger)  # now, as a bootstrap waits for members that may refuse the certificate
         parts.admission.on_unlabelled = parts.audit.note_unlabelled
-        await self._listen(parts, socket)
         parts.status.findings.watch(parts.audit.findings, parts.quota_monitor.findings)
-        self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")
+        if socket is not None:
+            await self._listen(parts, socket)
+            self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")
         if self._triage.is_repairing:
             await self._start_for_repair(parts)
             return

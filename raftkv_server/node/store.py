@@ -82,8 +82,15 @@ class LocalStore(ReadingStore):
         timeout_s: float,
     ) -> None:
         self._feed = Feed(lambda *subscription: watched.subscribe(self._feed, *subscription), notifier.hurry)
+        self._acknowledged = 0
         super().__init__(
-            ReadScheduler(StorageViews(storage), barrier.reach, notifier, floor=lambda: watched.floor),
+            ReadScheduler(
+                StorageViews(storage),
+                barrier.reach,
+                notifier,
+                lambda: self._acknowledged,
+                floor=lambda: watched.floor,
+            ),
             self._feed,
             node_id=status.config.node.id,
             timeout_s=timeout_s,
@@ -105,6 +112,10 @@ class LocalStore(ReadingStore):
         self._pause_detector = pause_detector
         self._now_s = now_s
         self._leader_monitor = Monitor()
+
+    def acknowledged(self, index: int) -> None:
+        """Like `NodeServer.acknowledged`, for a node without workers."""
+        self._acknowledged = index
 
     def _shows_data(self) -> bool:
         """Storage that is not durable begins empty at each start."""

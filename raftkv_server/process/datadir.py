@@ -395,8 +395,14 @@ class DataDirectory(Layout):
                 socketdir.remove(self._socket)
                 self.socket_file.unlink(missing_ok=True)
             self.pid_file.unlink(missing_ok=True)
-        self._lock.close()
-        self._lock = None
+        lock, self._lock = self._lock, None  # first, as another thread may fork
+        lock.close()
+
+    def leave_to_parent(self) -> None:
+        """Call this in a forked child, whose copy of the lock would keep the directory locked after `close`."""
+        if self._lock is not None:
+            os.close(self._lock.descriptor)
+            self._lock = None
 
     def __enter__(self) -> DataDirectory:
         return self

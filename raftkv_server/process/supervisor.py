@@ -40,7 +40,9 @@ EXIT_FAILED: Final = 1
 REFUSALS: Final = frozenset({2, 3, 6})
 """Exit statuses of a node that would fail again after a restart: configuration, data directory, state machine
 (`raftkv_core.errors`)."""
-CRASHES: Final = frozenset({-signal.SIGBUS, -signal.SIGSEGV, -signal.SIGABRT, -signal.SIGFPE})
+CRASHES: Final = frozenset(
+    -each for each in signal.Signals if each.name in ("SIGBUS", "SIGSEGV", "SIGABRT", "SIGFPE")
+)
 START_CRASHES_MAX: Final = 2
 """A damaged store can crash a node while it starts. After this many crashes the node knows that, and says so."""
 

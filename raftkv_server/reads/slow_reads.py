@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar
 
 from raftkv_core.errors import Overloaded, Unavailable, node_stopping
 from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server._util.threads import thread_pool
 from raftkv_server.fsm.storage.meta import State, read_state
 
 __all__ = ["SlowReads", "behind"]
@@ -40,8 +41,8 @@ class SlowReads:
         """`hold` is that of `ReadViews`."""
         self._loop = asyncio.get_running_loop()
         self._hold = hold
-        self._pages = ThreadPoolExecutor(PAGE_THREADS, thread_name_prefix="raftkv-read")
-        self._ranges = ThreadPoolExecutor(RANGE_THREADS, thread_name_prefix="raftkv-range")
+        self._pages = thread_pool(PAGE_THREADS, "raftkv-read")
+        self._ranges = thread_pool(RANGE_THREADS, "raftkv-range")
         self._range_reads = 0
         """Reads that run in the thread for ranges, or wait for it."""
         self._in_flight: dict[asyncio.Task[Any], _Work] = {}

@@ -78,7 +78,6 @@ class DurableLog(Contents):
         self._on_failed = on_failed
         self._executor = executor
         self._pointer = pointer
-        self._segment_bytes = segment_bytes
         super().__init__(recovered.frames, recovered.terms, recovered.last_index, cache_bytes)
         self.term, self.vote = recovered.at.state
         self._files = recovered.files
@@ -221,6 +220,11 @@ class DurableLog(Contents):
 
     # Disk space, metrics and closing.
 
+    def resize(self, segment_bytes: int, reserve_bytes: int) -> None:
+        """Set the size of later segments, and let the next `restore_reserve` enlarge the reserve."""
+        self._files.segment_bytes = segment_bytes
+        self._reserve.size = max(self._reserve.size, reserve_bytes)
+
     def release_reserve(self) -> None:
         """Free the reserved disk space, so that replay and trimming can finish. Blocks while the file is removed."""
         self._reserve.release()
@@ -229,7 +233,7 @@ class DurableLog(Contents):
     def wanted_bytes(self) -> int:
         """The free space that the log needs to continue. 0 while it has a spare segment, because the log is trimmed
         before that one is full."""
-        return 0 if self._files.has_spare else self._segment_bytes
+        return 0 if self._files.has_spare else self._files.segment_bytes
 
     @property
     def reserve_missing_bytes(self) -> int:

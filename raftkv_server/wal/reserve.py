@@ -20,18 +20,18 @@ class Reserve:
         self.held_bytes = 0
         self._disk = disk
         self._path = directory / RESERVE_NAME
-        self._size = size
+        self.size = size
 
     @property
     def missing_bytes(self) -> int:
-        return self._size - self.held_bytes
+        return self.size - self.held_bytes
 
     def hold(self) -> bool:
         """Reserve the space, or keep it reserved. Returns whether that succeeded. With a size of 0, nothing is
         reserved."""
-        if self._size == 0:
+        if self.size == 0:
             self.release()
-        if self.held_bytes == self._size:
+        if self.held_bytes == self.size:
             return True
         try:
             self._take()
@@ -40,14 +40,14 @@ class Reserve:
             if not is_full(error):
                 raise
             return False
-        self.held_bytes = self._size
+        self.held_bytes = self.size
         return True
 
     def _take(self) -> None:
         there = self._path.name in self._disk.names(self._path.parent)
         file = self._disk.open(self._path, create=not there)
         try:
-            file.allocate(self._size)
+            file.allocate(self.size)
         finally:
             file.close()
 

@@ -64,7 +64,7 @@ class SegmentFiles:
     def __init__(self, disk: Disk, directory: Path, segment_bytes: int, retired: list[Segment]) -> None:
         self._disk = disk
         self._directory = directory
-        self._segment_bytes = segment_bytes
+        self.segment_bytes = segment_bytes
         self.next: Segment | None = None
         """The next segment, empty, created ahead of time."""
         self.prepared = False
@@ -116,16 +116,17 @@ class SegmentFiles:
             self._disk.rename(old.path, path)
             self._disk.sync_directory(self._directory)
             return Segment(number, path, old.file, old.size, old.size)
+        size = self.segment_bytes  # read once, as the event loop may change it
         file = self._disk.open(path, create=True)
         try:
-            file.allocate(self._segment_bytes)
+            file.allocate(size)
             file.sync()
             self._disk.sync_directory(self._directory)
         except OSError:
             file.close()
             self._disk.remove(path)
             raise
-        return Segment(number, path, file, self._segment_bytes, 0)
+        return Segment(number, path, file, size, 0)
 
     def fill(self, segment: Segment, above: int) -> bool:
         """Fill one step with zeros, at or above `above`. Returns False if nothing was left to fill."""
@@ -144,7 +145,7 @@ class SegmentFiles:
     def retire(self, segment: Segment) -> None:
         """Keep a segment that was trimmed from the log for reuse, or remove it."""
         self._starved = False
-        fits = self._segment_bytes <= segment.size <= 2 * self._segment_bytes
+        fits = self.segment_bytes <= segment.size <= 2 * self.segment_bytes
         if fits and len(self._retired) < RETIRED_MAX:
             self._retired.append(segment)
         else:

@@ -14,9 +14,23 @@ from raftkv_client import Client
 from raftkv_testing.deployment import DEADLINE_S
 
 
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """A test that needs nothing of its server also runs on a `file:` store."""
+    if "store_url" in metafunc.fixturenames and not {"serve", "served"} & {*metafunc.fixturenames}:
+        local = pytest.param("file", marks=[pytest.mark.long, pytest.mark.lmdb, pytest.mark.solo])
+        metafunc.parametrize("store_url", ["served", local], indirect=True)
+
+
 @pytest.fixture
-def db(served: Any) -> Iterator[Client]:  # noqa: F811
-    with Client(f"http://127.0.0.1:{served.port}", timeout=DEADLINE_S) as client:
+def store_url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> str:
+    if getattr(request, "param", "") == "file":
+        return f"file:{tmp_path_factory.mktemp('store')}"
+    return f"http://127.0.0.1:{request.getfixturevalue('served').port}"
+
+
+@pytest.fixture
+def db(store_url: str) -> Iterator[Client]:
+    with Client(store_url, timeout=DEADLINE_S) as client:
         yield client
 
 

@@ -24,9 +24,9 @@ pytestmark = pytest.mark.http
 RunLoop = Callable[..., Any]
 
 
-def run(served: Any, run_loop: RunLoop, program: Callable[[AsyncClient], Awaitable[None]]) -> None:
+def run(store_url: str, run_loop: RunLoop, program: Callable[[AsyncClient], Awaitable[None]]) -> None:
     async def main() -> None:
-        async with AsyncClient(f"http://127.0.0.1:{served.port}", timeout=DEADLINE_S) as db:
+        async with AsyncClient(store_url, timeout=DEADLINE_S) as db:
             await program(db)
 
     run_loop(main())
@@ -98,7 +98,7 @@ def test_a_mock_is_used_like_the_client() -> None:
         assert lock.token == 7
 
 
-def test_calls_ranges_and_watches(served: Any, run_loop: RunLoop) -> None:
+def test_calls_ranges_and_watches(store_url: str, run_loop: RunLoop) -> None:
     """Many concurrent calls each get their own answer."""
 
     async def program(db: AsyncClient) -> None:
@@ -110,10 +110,10 @@ def test_calls_ranges_and_watches(served: Any, run_loop: RunLoop) -> None:
         assert [entry.key async for entry in db.range()] == ["a/1", "n"]
         assert await db.delete("a/1")
 
-    run(served, run_loop, program)
+    run(store_url, run_loop, program)
 
 
-def test_a_watch_or_a_range_can_begin_before_it_is_iterated(served: Any, run_loop: RunLoop) -> None:
+def test_a_watch_or_a_range_can_begin_before_it_is_iterated(store_url: str, run_loop: RunLoop) -> None:
     """Without `begin()`, it starts with the first awaited entry, and has no revision before that."""
 
     async def program(db: AsyncClient) -> None:
@@ -126,7 +126,7 @@ def test_a_watch_or_a_range_can_begin_before_it_is_iterated(served: Any, run_loo
             _ = listing.revision
         assert (await listing.begin()).revision == 2
 
-    run(served, run_loop, program)
+    run(store_url, run_loop, program)
 
 
 def test_connections_are_bounded(served: Any, run_loop: RunLoop) -> None:
@@ -188,7 +188,7 @@ def test_a_cancelled_write_does_not_come_after_the_next(served: Any, run_loop: R
         assert entry is not None
         assert entry.text == "next"
 
-    run(served, run_loop, program)
+    run(f"http://127.0.0.1:{served.port}", run_loop, program)
 
 
 def test_time_counts_while_a_call_waits_in_line(run_loop: RunLoop) -> None:
@@ -208,7 +208,7 @@ def test_time_counts_while_a_call_waits_in_line(run_loop: RunLoop) -> None:
         run_loop(main(f"http://127.0.0.1:{still.getsockname()[1]}"))
 
 
-def test_locks(served: Any, run_loop: RunLoop) -> None:
+def test_locks(store_url: str, run_loop: RunLoop) -> None:
     """A lock has one holder at a time. A holder learns when it has lost it, and a cancelled waiter leaves no
     claim."""
 
@@ -237,10 +237,10 @@ def test_locks(served: Any, run_loop: RunLoop) -> None:
                 await lock.lost.wait()
         assert [entry.key async for entry in db.range()] == ["b"]
 
-    run(served, run_loop, program)
+    run(store_url, run_loop, program)
 
 
-def test_who_keeps_a_lock_may_be_cancelled_too(served: Any, run_loop: RunLoop) -> None:
+def test_who_keeps_a_lock_may_be_cancelled_too(store_url: str, run_loop: RunLoop) -> None:
     """If the renewing task is cancelled, for example with all tasks, the holder learns at once that it may lose the
     lock."""
 
@@ -252,10 +252,10 @@ def test_who_keeps_a_lock_may_be_cancelled_too(served: Any, run_loop: RunLoop) -
                 keeper.cancel()
                 await lock.lost.wait()
 
-    run(served, run_loop, program)
+    run(store_url, run_loop, program)
 
 
-def test_a_lock_is_given_back_by_who_is_cancelled_just_then(served: Any, run_loop: RunLoop) -> None:
+def test_a_lock_is_given_back_by_who_is_cancelled_just_then(store_url: str, run_loop: RunLoop) -> None:
     """The next holder need not wait until the lock expires."""
 
     async def program(db: AsyncClient) -> None:
@@ -270,4 +270,4 @@ def test_a_lock_is_given_back_by_who_is_cancelled_just_then(served: Any, run_loo
         async with db.lock("a", wait=DEADLINE_S):
             pass
 
-    run(served, run_loop, program)
+    run(store_url, run_loop, program)

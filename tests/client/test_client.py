@@ -68,9 +68,9 @@ def test_a_key_stays_that_key(db: Client, key: str | bytes) -> None:
     assert db.get(key) is None
 
 
-def test_a_client_that_nobody_has_any_more_is_gone_at_once(db: Client, served: Any) -> None:
+def test_a_client_that_nobody_has_any_more_is_gone_at_once(db: Client, store_url: str) -> None:
     """Its connections close, too, even if it was not closed and held a lock."""
-    client = Client(f"http://127.0.0.1:{served.port}", timeout=DEADLINE_S)
+    client = Client(store_url, timeout=DEADLINE_S)
     with client.lock("a", ttl=60):
         assert client.get("a") is None
     (connection, *_others) = [each for idle in client._pool._idle.values() for each in idle]
@@ -133,9 +133,9 @@ def test_transactions_and_counters(db: Client) -> None:
         db.add("word")
 
 
-def test_a_call_may_take_for_ever(served: Any) -> None:
+def test_a_call_may_take_for_ever(store_url: str) -> None:
     """An infinite timeout works with a single node, too."""
-    with Client(f"http://127.0.0.1:{served.port}", timeout=math.inf) as db, db.lock("a"):
+    with Client(store_url, timeout=math.inf) as db, db.lock("a"):
         assert db.put("a", "x", timeout=1e12) == db.get("a", timeout=math.inf).revision
 
 
@@ -148,6 +148,7 @@ def test_a_retry_is_applied_once(db: Client, served: Any) -> None:
     assert [(entry.key, entry.version) for entry in db.range()] == [("a", 1), ("visits", 1)]
 
 
+@pytest.mark.usefixtures("served")
 def test_one_client_serves_threads_and_children(db: Client) -> None:
     """A child process does not use its parent's connections."""
     db.put("a", "parent")
@@ -347,9 +348,9 @@ def test_what_is_no_text_is_told(db: Client) -> None:
         db.add("a", "1")  # type: ignore[arg-type]
 
 
-def test_a_forgotten_client_closes_its_connections_without_a_warning(served: Any) -> None:
+def test_a_forgotten_client_closes_its_connections_without_a_warning(store_url: str) -> None:
     """Also as part of a cycle of references, whose objects Python finalizes in any order."""
-    cycle: list[Any] = [Client(f"http://127.0.0.1:{served.port}", timeout=DEADLINE_S)]
+    cycle: list[Any] = [Client(store_url, timeout=DEADLINE_S)]
     cycle.append(cycle)
     cycle[0].get("a")
     (sock,) = (weakref.ref(each.sock) for idle in cycle[0]._pool._idle.values() for each in idle)

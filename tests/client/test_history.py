@@ -114,7 +114,7 @@ def test_the_history_of_a_folder_has_the_changes_of_its_keys(served: Any, db: Cl
     assert (gone.returncode, b"only in backups" in gone.stderr) == (1, True)
 
 
-def test_revert_restores_values_and_content_types_in_one_revision(served: Any, db: Client) -> None:
+def test_revert_restores_values_and_content_types_in_one_revision(store_url: str, db: Client) -> None:
     """Equal keys are not written, and keys with leases, now or then, are left alone."""
     db.put_many({"app/changed": "1", "app/same": "1", b"app/\xff": b"\xfe", "app/leased-now": "1", "apq": "1"})
     db.put("app/leased-then", "1", ttl=600)

@@ -111,7 +111,7 @@ def test_a_lock_is_for_one_block_at_a_time(db: Client, served: Any) -> None:
         db.put("a", "x", lease=lock)
 
 
-def test_what_is_no_number_is_told_before_a_claim(db: Client, served: Any) -> None:
+def test_what_is_no_number_is_told_before_a_claim(db: Client, store_url: str) -> None:
     """Otherwise a claim would remain that nobody releases."""
     wrong: Any = "soon"
     for ask in (lambda: db.lock("a", ttl=wrong), lambda: db.lock("a", wait=wrong), lambda: db.lease(ttl=wrong)):
@@ -126,7 +126,7 @@ def test_who_does_not_wait_is_told_who_has_it(db: Client, served: Any) -> None:
     assert claims(served) == (0, 0)
 
 
-def test_who_holds_and_who_waits_can_be_seen(db: Client, served: Any) -> None:
+def test_who_holds_and_who_waits_can_be_seen(db: Client, store_url: str) -> None:
     """By default, processes on one machine have different names."""
     assert db.line("a") == Line([], [])
     waiting = threading.Thread(target=lambda: db.lock("a", holder="bert").acquire().release())
@@ -149,7 +149,7 @@ def test_a_lock_without_a_block(db: Client) -> None:
     db.lock("a", wait=0).acquire().release()
 
 
-def test_a_lost_lock_is_left_at_once(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lost_lock_is_left_at_once(db: Client, store_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """This works even if no node answers, because there is nothing to release."""
 
     def unanswered(*_step: Any) -> Any:
@@ -172,7 +172,7 @@ def test_a_lease_can_be_renewed_by_its_id(db: Client) -> None:
     assert not db.keep_alive(gone)
 
 
-def test_it_can_be_left_taken(db: Client, served: Any) -> None:
+def test_it_can_be_left_taken(db: Client, store_url: str) -> None:
     """Latecomers then skip a job that should run once."""
     with db.lock("a", ttl=TTL_S) as lock:
         lock.keep_taken()
@@ -233,7 +233,7 @@ def test_a_claim_that_was_won_unheard_is_given_back(db: Client, served: Any, mon
     assert claims(served) == (0, 0)
 
 
-def test_a_lost_lock_is_noticed(db: Client, served: Any) -> None:
+def test_a_lost_lock_is_noticed(db: Client, store_url: str) -> None:
     """The flag, its waiters and the end of the block report the loss, without hiding another exception."""
     with pytest.raises(Lost), db.lock("a", ttl=1) as lock:  # noqa: PT012 - what is in the block matters
         db.delete(f"locks/a/{lock.lease}")
@@ -247,7 +247,9 @@ def test_a_lost_lock_is_noticed(db: Client, served: Any) -> None:
         db.delete(f"locks/a/{lock.lease}")
 
 
-def test_time_counts_from_when_a_renewal_was_sent(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_time_counts_from_when_a_renewal_was_sent(
+    db: Client, store_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """After a suspend, the flag is set before any thread has run."""
     with pytest.raises(Lost), db.lock("a", ttl=TTL_S) as lock:  # noqa: PT012 - what is in the block matters
         assert (bool(lock.lost), repr(lock.lost), repr(lock)) == (False, "False", f"<Lock {lock.lease}>")

@@ -21,7 +21,7 @@ ELSEWHERE = {
 LONG = (
     "recipes.md",
     "clustering.md",
-    *("import-export.md", "console.md", "health.md", "limits.md"),
+    *("import-export.md", "console.md", "health.md", "limits.md", "local.md"),
     *("tutorial.md", "operations.md", "http-api.md"),
     *("coordination.md", "command-line.md", "history.md", "client.md", "etcd.md", "security.md"),
 )

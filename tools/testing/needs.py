@@ -98,6 +98,7 @@ MACHINE: Mapping[str, Need] = {
     "user_namespaces": Need("needs user namespaces", lambda: _runs("unshare", "--user", "--map-user=65534", "true")),
     "chromium": Need("needs Chromium", lambda: shutil.which("chromium") is not None),
     "conda": Need("needs micromamba, mamba or conda", lambda: find_conda(os.environ) is not None),
+    "wine": Need("needs Wine", lambda: all(map(shutil.which, ("wine", "wineserver")))),
     "npm": Need("needs Node.js and npm", lambda: shutil.which("npm") is not None),
     "zsh": Need("needs zsh", lambda: shutil.which("zsh") is not None),
     "fish": Need("needs fish", lambda: shutil.which("fish") is not None),

@@ -11,13 +11,14 @@ from typing import Final
 from raftkv_core.config import LogSettings
 from raftkv_core.interfaces.consensus import LogBudget
 
-__all__ = ["log_budget", "tail"]
+__all__ = ["growing_segment_bytes", "log_budget", "tail"]
 
 TAIL_ENTRIES: Final = 10_000
 TAIL_BYTES: Final = 256 << 20
 ENTRY_COST_BYTES: Final = 1 << 10
 """Replaying a small entry costs about as much as copying this many bytes."""
 COPY_BYTES_MIN: Final = 1 << 30
+SEGMENT_BYTES_MIN: Final = 512 << 10
 
 
 def tail(settings: LogSettings) -> tuple[int, int]:
@@ -39,6 +40,12 @@ def log_budget(settings: LogSettings, *, store_bytes: int, spare_bytes: int) -> 
         away_bytes=_or(settings.keep_bytes, away_bytes),
         copy_bytes=min(max(COPY_BYTES_MIN, 2 * store_bytes), room_bytes),
     )
+
+
+def growing_segment_bytes(settings: LogSettings, directory_bytes: int) -> int:
+    """Return the size of segments that start small: a power of two, at most a sixteenth of the data
+    directory. They are part of that directory, and with a larger share would grow by themselves."""
+    return min(settings.segment_bytes, max(SEGMENT_BYTES_MIN, 1 << (directory_bytes // 32).bit_length()))
 
 
 def _or(setting: int, automatic: int) -> int:

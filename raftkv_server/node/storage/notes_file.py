@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import zlib
+from concurrent.futures import Executor
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +22,10 @@ class NotesFile:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "notes"
-        self._thread = one_thread("raftkv-notes")
+
+    @cached_property
+    def _thread(self) -> Executor:
+        return one_thread("raftkv-notes")
 
     def load(self) -> bytes:
         try:

@@ -1,0 +1,92 @@
+"""Serves the routes on the node's own event loop, without gunicorn, for a node in one process."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from raftkv_core.config import Config
+from raftkv_core.interfaces.transport import InProcessTransport, Store
+from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.connections.connection import ServerConnection
+from raftkv_transport_http_falcon.connections.manager import ConnectionManager
+from raftkv_transport_http_falcon.metrics import Counters
+from raftkv_transport_http_falcon.plugin import HttpSettings
+from raftkv_transport_http_falcon.serving.app import Site
+from raftkv_transport_http_falcon.serving.plugin_routes import add_routes
+from raftkv_transport_http_falcon.serving.routes import ROUTES, route_labels
+from raftkv_transport_http_falcon.serving.sockets import listen
+
+__all__ = ["InProcessHttp"]
+
+
+class InProcessHttp(InProcessTransport):
+    """With `listens`, it serves the configured ports, without TLS. Otherwise it serves the sockets that it adopts,
+    with the routes of both listeners and without a token: their program can open the data directory anyway."""
+
+    def __init__(self, store: Store, config: Config, *, listens: bool = False) -> None:
+        table = next((each.settings for each in config.transports if each.name == "http"), {})
+        settings = replace(msgspec.convert(table, HttpSettings), workers=1)
+        if not listens:
+            settings = HttpSettings(workers=1, management_bind="", body_bytes_max=settings.body_bytes_max)
+
+        async def connect() -> Store:
+            return store
+
+        self._site = Site(Service(config, settings, Counters(route_labels(), 1)), connect)
+        self._listens = listens
+        self._loop = asyncio.get_running_loop()
+        self._servers: list[asyncio.AbstractServer] = []
+        self._opening: set[asyncio.Task[None]] = set()
+        self._is_serving = False
+
+    async def start(self) -> None:
+        site, service = self._site, self._site.service
+        await site.open()
+        if self._listens:
+            add_routes(site.data.router, service)
+        else:
+            for route in ROUTES:
+                if route.path not in service.paths["http"]:
+                    site.data.router.add(route, route.resource(service), route.methods)
+        sockets = listen(service.settings) if self._listens else []
+        management = None if site.management is None else (site.management, sockets[-1].getsockname()[:2])
+        self._manager = ConnectionManager(
+            site.data, management, service.settings, service.counters.of(0), node_id=service.config.node.id
+        )
+        self._manager.start(())  # its own way to accept needs Linux
+        self._connection = partial(ServerConnection, self._manager, self._loop)
+        for each in sockets:
+            each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # its connections inherit the option
+            self._servers.append(await self._loop.create_server(self._connection, sock=each))
+        self._is_serving = True
+
+    def adopt(self, sock: socket.socket) -> None:
+        """Serve a connected socket, and close it in the end."""
+        if not self._is_serving:
+            sock.close()
+            return
+        self._opening.add(task := self._loop.create_task(self._open(sock)))
+        task.add_done_callback(self._opening.discard)
+
+    async def _open(self, sock: socket.socket) -> None:
+        try:
+            if sock.getsockname():  # on Windows, a pair of sockets is a TCP connection
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await self._loop.connect_accepted_socket(self._connection, sock)
+        except OSError:  # its client has left
+            sock.close()
+
+    async def stop(self, deadline_s: float) -> None:
+        self._is_serving = False
+        for server in self._servers:
+            server.close()
+        await asyncio.gather(*self._opening)
+        await self._manager.stop(deadline_s)
+        for connection in list(self._manager.connections):
+            connection.transport.abort()
+        await self._site.close()

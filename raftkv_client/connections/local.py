@@ -1,0 +1,154 @@
+"""The addresses `file:FOLDER` and `memory:NAME`: stores inside this process, which all its clients share.
+
+The distribution `raftkv` provides them. They speak HTTP over a pair of sockets, so all calls work as with any node.
+"""
+
+from __future__ import annotations
+
+import _thread
+import atexit
+import os
+import socket
+import sys
+import threading
+import weakref
+from contextlib import suppress
+from typing import Final, Protocol
+
+from raftkv_client import system
+from raftkv_client.connections.wire import NotSent
+
+__all__ = ["SERVE_IT", "CannotOpen", "LocalStore", "is_local"]
+
+ENTRY_POINTS: Final = "raftkv_client.schemes"
+SERVE_IT: Final = "run `raftkv up`, and use the URL that it prints"
+_IMPORTED_BY: Final = os.getpid()
+
+
+class Store(Protocol):
+    """What an entry point makes from an absolute path or a name. One thread at a time connects or releases."""
+
+    def connect(self) -> socket.socket:
+        """Open the store unless it is open, and return a new connection. Raises OSError with the remedy."""
+
+    def release(self) -> None:
+        """Called when its last client has closed."""
+
+    def leave_to_parent(self) -> None:
+        """Called in a forked child, which never uses the store."""
+
+    def at_exit(self) -> None:
+        """Called when the program ends."""
+
+
+class CannotOpen(NotSent):
+    """This process cannot have the store. The message has the remedy."""
+
+
+class _Shared:
+    """A store, and the clients that use it now."""
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+        self.process = os.getpid()
+        self.lock = threading.Lock()
+        self.users: set[object] = set()
+
+    def release(self, user: object) -> None:
+        if self.process == os.getpid():
+            with self.lock:
+                self.users.discard(user)
+                if not self.users:
+                    self.store.release()
+
+    def release_soon(self, user: object) -> None:
+        """For the garbage collector, which may run on the store's own thread, or while any lock is held."""
+        if user in self.users:
+            with suppress(RuntimeError):  # the program is ending
+                _thread.start_new_thread(self.release, (user,))
+
+
+_STORES: Final[dict[str, _Shared]] = {}
+
+
+def is_local(url: str) -> bool:
+    """Return whether a URL names such a store. `file:8080` is a host and a port."""
+    return url.startswith(("file:", "memory:")) and not url.partition(":")[2].isdigit()
+
+
+class LocalStore:
+    """One client's use of a store, from its first connection until `release` or its end."""
+
+    def __init__(self, url: str) -> None:
+        """Raises ValueError for an invalid address, or if `raftkv` is not installed."""
+        scheme, _, name = url.partition(":")
+        self.is_memory = scheme == "memory"
+        name = name if self.is_memory else _folder_of(url)
+        self.address = f"{scheme}:{name}"
+        """The same for all spellings of a path."""
+        self._shared = _STORES.get(self.address) or _STORES.setdefault(self.address, _Shared(_load(scheme, name)))
+        self._user = object()
+        weakref.finalize(self, self._shared.release_soon, self._user).atexit = False
+
+    def connect(self) -> socket.socket:
+        """Return a new connection. Blocks while the store opens. Raises CannotOpen."""
+        shared = self._shared
+        if shared.process != os.getpid() or (self.is_memory and _is_child()):
+            raise CannotOpen(f"{self.address} belongs to the parent process; to share a store, {SERVE_IT}")
+        with shared.lock:
+            shared.users.add(self._user)
+            try:
+                return shared.store.connect()
+            except OSError as error:
+                shared.users.discard(self._user)
+                raise CannotOpen(f"{self.address} cannot be opened: {error}") from error
+
+    def release(self) -> None:
+        """Blocks while the store closes, if this was its last client."""
+        self._shared.release(self._user)
+
+
+def _folder_of(url: str) -> str:
+    from pathlib import Path  # noqa: PLC0415 - slow to import
+
+    path = url.removeprefix("file:")
+    if path.startswith("///"):
+        from urllib.request import url2pathname  # noqa: PLC0415 - slow to import
+
+        path = url2pathname(path[2:])
+    elif not path or path.startswith("//"):
+        raise ValueError(f"expected a folder, as in file:./store or file:///var/store, not {url!r}")
+    return os.path.normcase(Path(path).expanduser().resolve())
+
+
+def _load(scheme: str, name: str) -> Store:
+    from importlib.metadata import entry_points  # noqa: PLC0415 - slow to import
+
+    for patched in (socket.socket, _thread.start_new_thread):
+        if (library := patched.__module__.partition(".")[0]) in ("gevent", "eventlet"):
+            raise ValueError(f"{scheme}: needs real threads and sockets, which {library} has replaced; {SERVE_IT}")
+    for entry in entry_points(group=ENTRY_POINTS, name=scheme):
+        store: Store = entry.load()(name)
+        return store
+    raise ValueError(f"{scheme}: runs a store in this process; install the package `raftkv`, 0.1.5 or newer")
+
+
+def _is_child() -> bool:
+    """Whether this is one of several processes of a program, each of which would get its own locks from `memory:`."""
+    spawning = sys.modules.get("multiprocessing")
+    return os.getpid() != _IMPORTED_BY or (spawning is not None and spawning.current_process().name != "MainProcess")
+
+
+def _leave_to_parent() -> None:
+    for shared in _STORES.values():
+        shared.store.leave_to_parent()
+
+
+def _at_exit() -> None:
+    for shared in list(_STORES.values()):
+        if shared.process == os.getpid():
+            shared.store.at_exit()
+
+
+system.at_fork(_leave_to_parent)
+atexit.register(_at_exit)  # now, so that it runs after the program's own handlers, which may use a store

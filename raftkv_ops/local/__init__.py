@@ -1,0 +1,1 @@
+"""A node in one process: for the client's `file:` and `memory:`, and for `raftkv up --single-process`."""

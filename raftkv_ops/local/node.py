@@ -1,0 +1,152 @@
+"""Runs a node and its HTTP routes on a thread of this process.
+
+node = NodeThread(config, registry)     # returns when it serves
+sock = node.connect()                   # speaks HTTP
+node.stop()
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import threading
+from collections.abc import Callable
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import closing
+from dataclasses import replace
+from functools import partialmethod
+from typing import Any, Final
+
+from raftkv_transport_http_falcon.serving.in_process import InProcessHttp
+
+from raftkv_core import system
+from raftkv_core.config import Config
+from raftkv_core.config.checks import load_selected
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_server._util.threads import thread_pool
+from raftkv_server.frontend.worker import add_checks
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.node.storage.log_retention import growing_segment_bytes
+from raftkv_server.process.datadir import DataDirectory
+
+__all__ = ["NodeThread"]
+
+_HELPER_THREADS: Final = 2
+
+
+class _Logger:
+    """Takes structlog's place, whose configuration belongs to the program."""
+
+    def _log(self, level: int, event: str, exc_info: Any = None, **fields: object) -> None:
+        details = "".join(f" {name}={value!r}" for name, value in fields.items())
+        logging.getLogger("raftkv.node").log(level, "%s%s", event, details, exc_info=exc_info)
+
+    debug = info = partialmethod(_log, logging.DEBUG)
+    warning = partialmethod(_log, logging.WARNING)
+    error = partialmethod(_log, logging.ERROR)
+    exception = partialmethod(_log, logging.ERROR, exc_info=True)
+
+    def bind(self, **_fields: object) -> _Logger:
+        return self
+
+
+class _Runtime(NodeRuntime):
+    """A node that is its own worker."""
+
+    def __init__(self, config: Config, registry: Registry, data: DataDirectory, *, listens: bool) -> None:
+        super().__init__(config, registry, data, logger=_Logger())
+        self._env = replace(self._env, is_guest=True)
+        self._listens = listens
+        if reserve_bytes := config.storage.settings.get("reserve_bytes"):
+            fitting = growing_segment_bytes(config.log, self._env.used_bytes(data.path))
+            config.storage.settings["reserve_bytes"] = min(reserve_bytes, fitting // 2)
+
+    async def _start_transports(self) -> None:
+        self._checks = add_checks(self.parts.store, self._env.config, self._env.registry)
+        self.http = InProcessHttp(self.store, self._env.config, listens=self._listens)
+        await self.http.start()
+        self._transports.append(self.http)
+
+    async def _stop_transports(self, deadline_s: float) -> None:
+        has_started = bool(self._transports)
+        await super()._stop_transports(deadline_s)
+        if has_started and self._checks is not None:
+            await self._checks.close()
+
+
+class NodeThread:
+    """One run of a node. Its threads are daemons: the end of the program is a crash to it, which loses nothing."""
+
+    def __init__(self, config: Config, registry: Registry, *, listens: bool = False) -> None:
+        """Start the node, and with `listens` open its HTTP ports. Raises RaftkvError or OSError."""
+        if config.consensus.name != "solo":
+            raise ConfigError(
+                f"{config.node.data_dir} belongs to a cluster with consensus {config.consensus.name}, which cannot "
+                "run in one process; serve it with `raftkv up` on Linux, or choose another folder"
+            )
+        self.ended: Final[Future[None]] = Future()
+        """Done when the data directory is free again; it has the exception if the node failed."""
+        self._started: Future[None] = Future()
+        self._stopping: Future[None] = Future()
+        load_selected(config, registry)
+        threading.Thread(target=self._run, args=(config, registry, listens), name="raftkv-node", daemon=True).start()
+        try:
+            wait((self._started, self.ended), return_when=FIRST_COMPLETED)
+        except BaseException:
+            self.stop()
+            raise
+        if self.ended.done():
+            self.ended.result()
+
+    def connect(self) -> socket.socket:
+        """Return a new connection to the node. If that has ended, so has the connection. Any thread may call this."""
+        ours, theirs = socket.socketpair()
+        if not self._call_soon(lambda: self._runtime.http.adopt(ours)):
+            ours.close()
+        return theirs
+
+    def stop(self) -> None:
+        """Stop in order, and wait for that."""
+        self._stopping.cancel()
+        wait((self.ended,))
+
+    def _call_soon(self, callback: Callable[[], None]) -> bool:
+        """Return False if the loop is closed."""
+        try:
+            self._loop.call_soon_threadsafe(callback)
+        except RuntimeError:
+            return False
+        return True
+
+    def _run(self, config: Config, registry: Registry, listens: bool) -> None:
+        try:
+            self._loop = system.new_event_loop()  # on Windows' main thread, this would take over signals
+            with (
+                closing(self._loop),
+                DataDirectory.open(config, environ={}) as data,
+                thread_pool(_HELPER_THREADS, "raftkv-helper") as helpers,
+            ):
+                self.data = data
+                self._runtime = _Runtime(config, registry, data, listens=listens)
+                self._loop.set_default_executor(helpers)
+                self._loop.run_until_complete(self._serve())
+        except BaseException as error:  # noqa: BLE001 - handed to the thread that waits
+            self.ended.set_exception(error)
+        else:
+            self.ended.set_result(None)
+
+    async def _serve(self) -> None:
+        stop = asyncio.Event()
+        self._stopping.add_done_callback(lambda _future: self._call_soon(stop.set))
+        try:
+            await self._runtime.start()
+            self._started.set_result(None)
+            await self._runtime.serve_until_stopped(stop)
+        finally:
+            left = asyncio.all_tasks() - {asyncio.current_task()}
+            for task in left:
+                task.cancel()
+            await asyncio.gather(*left, return_exceptions=True)
+            await self._loop.shutdown_asyncgens()

@@ -1,0 +1,65 @@
+"""`raftkv up --single-process`: one node with its HTTP ports and the console, on any system."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Sequence
+from concurrent.futures import wait
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+import typer
+
+from raftkv_core.config import Config
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_core.system import require_linux
+from raftkv_ops.up.layout import ClusterOptions
+from raftkv_server.process.observability import configure_logging
+
+__all__ = ["one_node", "serve"]
+
+_WAKE_INTERVAL_S: Final = 0.2
+"""On Windows, Ctrl-C does not interrupt a wait."""
+
+
+def one_node(wanted: ClusterOptions, *, restart: bool | None) -> ClusterOptions:
+    """Return the options for one process. Raises ConfigError for those that need more."""
+    for option, is_given in {
+        f"--nodes {wanted.nodes}": wanted.nodes not in (None, 1),
+        f"--consensus {wanted.consensus}": wanted.consensus not in (None, "solo"),
+        "--etcd-port": wanted.etcd_port is not None,
+        "--restore": wanted.restored,
+        "--restart": restart,
+    }.items():
+        if is_given:
+            _refuse(option)
+    return replace(wanted, nodes=1)
+
+
+def serve(config: Config, registry: Registry, ready_lines: Sequence[str]) -> None:
+    """Run the node until Ctrl-C or SIGTERM. Raises RaftkvError if it fails."""
+    registry.transport("http")  # raises PluginError with a remedy
+    from raftkv_ops.local.node import NodeThread  # noqa: PLC0415 - `raftkv up` also runs without that plugin
+
+    if [each.name for each in config.transports] != ["http"]:
+        _refuse("a transport.use other than http")
+    if config.transports[0].settings["tls_cert_file"]:
+        _refuse("transport.http.tls_cert_file")
+    for kind in config.extensions.keys() - {"write_check"}:
+        _refuse(f"{kind}.use")
+    configure_logging(config.logging, node=config.node.id)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    node = NodeThread(config, registry, listens=True)
+    with suppress(KeyboardInterrupt):
+        typer.echo("\n".join(ready_lines))
+        while not node.ended.done():
+            wait((node.ended,), _WAKE_INTERVAL_S)
+    node.stop()
+    node.ended.result()
+
+
+def _refuse(what: str) -> None:
+    require_linux(what)
+    raise ConfigError(f"{what} needs several processes; run without it, or without --single-process")

@@ -1,0 +1,49 @@
+"""Takes the place of `supervisor.py` off Linux, with the same input and output. The node runs in this process, where
+a test's frozen clock cannot reach it, so `kill` can only stop it."""
+
+from __future__ import annotations
+
+import json
+import socket
+import sys
+from tempfile import TemporaryDirectory
+
+from raftkv_core.errors import RaftkvError
+from raftkv_core.registry import Registry
+from raftkv_core.system import require_linux
+from raftkv_ops.local.node import NodeThread
+from raftkv_ops.local.stores import memory_config
+
+__all__ = ["main"]
+
+
+def main(count: int) -> None:
+    if count > 1:
+        require_linux("a cluster")
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    registry = Registry.discover()
+    with TemporaryDirectory(prefix="raftkv-test-") as folder:
+        config = memory_config(folder, registry, port)
+        node = NodeThread(config, registry, listens=True)
+        try:
+            _reply([f"http://127.0.0.1:{port}"])
+            while words := sys.stdin.readline().split():
+                if words[0] in ("stop", "kill"):
+                    node.stop()
+                elif node.ended.done():
+                    node = NodeThread(config, registry, listens=True)
+                _reply(None)
+        finally:
+            node.stop()
+
+
+def _reply(answer: object) -> None:
+    print(json.dumps(answer), flush=True)  # noqa: T201 - the parent process reads it
+
+
+if __name__ == "__main__":
+    try:
+        main(int(sys.argv[1]))
+    except RaftkvError as error:
+        _reply(str(error))

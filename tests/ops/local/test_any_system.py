@@ -1,0 +1,196 @@
+"""What works on every system. `test_other_systems.py` runs this file there, without any `conftest.py`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv_client import AsyncClient, Client, Held, Unavailable
+from raftkv_core.system import IS_LINUX
+from raftkv_testing.waiting import DEADLINE_S, wait_for
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]
+RAFTKV = ("-m", "raftkv_server.cli")
+
+
+@contextmanager
+def started(*words: object) -> Iterator[Any]:
+    command, pipe = [sys.executable, "-u", *map(str, words)], subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, encoding="utf-8") as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def python(*words: object) -> tuple[int, str, str]:
+    with started(*words) as process:
+        output, errors = process.communicate(timeout=DEADLINE_S)
+        return process.returncode, output, errors
+
+
+def free_port() -> int:
+    if IS_LINUX:
+        from raftkv_testing.ports import free_http_port
+
+        return free_http_port(1)
+    return int(os.environ["TEST_HTTP_PORT"])
+
+
+def size_of(folder: Path) -> int:
+    return sum(each.stat().st_size for each in folder.rglob("*"))
+
+
+@pytest.mark.parametrize("scheme", ["file", "memory"])
+def test_clients_share_one_store(scheme: str, tmp_path: Path) -> None:
+    """Both kinds of clients see each other's keys and locks, also after all of them were closed."""
+    url, value = f"{scheme}:{tmp_path / 'grüß 漢'}", bytes(range(256))
+
+    async def contend() -> int:
+        async with AsyncClient(url, timeout=DEADLINE_S) as other:
+            with pytest.raises(Held):
+                await other.lock("job", ttl=600, wait=0).__aenter__()
+            return await other.put("a/b", value)
+
+    with Client(url, timeout=DEADLINE_S) as db, db.view("a/", decode=bytes) as view, db.lock("job", ttl=600):
+        view.wait_for(asyncio.run(contend()))
+        assert dict(view) == {"b": value}
+    with Client(url, timeout=DEADLINE_S) as db, Client(f"{url}2", timeout=DEADLINE_S) as another:
+        assert [each.value for each in db.range("a/")] == [value]
+        assert another.get("a/b") is None
+
+
+@pytest.mark.long
+def test_a_kill_loses_nothing(tmp_path: Path) -> None:
+    """A second process is refused while the first one writes, and finds every acknowledged write after its kill."""
+    url = f"file:{tmp_path}"
+    code = "import sys, raftkv_client\ndb = raftkv_client.Client(sys.argv[1])\nwhile True: print(db.add('count'))"
+    with Client(url, timeout=DEADLINE_S) as db, started("-c", code, url) as writer:
+        assert [writer.stdout.readline() for _ in range(300)][-1] == "300\n", writer.stderr.read()
+        with pytest.raises(Unavailable, match=f"process {writer.pid};.*raftkv up --data-dir") as refused:
+            db.put("count", "0")
+        assert (refused.value.outcome, refused.value.retryable) == ("not_applied", False)
+        writer.kill()
+        acknowledged = 300 + len(writer.stdout.readlines())
+        writer.wait()
+        assert db.add("count") - acknowledged in (1, 2)
+
+
+@pytest.mark.long
+def test_a_store_starts_small_and_grows(tmp_path: Path) -> None:
+    """Neither writes nor restarts enlarge a small store much, and the log's reserve follows a large one."""
+    db = Client(f"file:{tmp_path}", timeout=DEADLINE_S)
+    for _ in range(4):
+        with db:
+            for number in range(400):
+                db.put(f"key{number % 50}", "value")
+        assert size_of(tmp_path) < 5_000_000
+    with db:
+        for number in range(40):
+            db.put(f"large/{number:02}", bytes([number]) * 1_000_000)
+        wait_for(lambda: (tmp_path / "node1/data/log/reserve").stat().st_size >= 1 << 20, "a larger reserve")
+    with db:
+        assert [each.value.count(number) for number, each in enumerate(db.range("large/"))] == [1_000_000] * 40
+
+
+@pytest.mark.parametrize("scheme", ["file", pytest.param("memory", marks=pytest.mark.long)])
+def test_a_program_need_not_close(scheme: str, tmp_path: Path) -> None:
+    """The store outlasts the main thread, serves exit handlers, and ends without a word or a temporary file."""
+    code = """if True:
+        import atexit, sys, tempfile, threading, raftkv_client
+        tempfile.tempdir = sys.argv[2]
+        def use():
+            db.add("count")
+            print(*[each.text for each in db.range(limit=1000)])
+        atexit.register(use)
+        db = raftkv_client.Client(sys.argv[1])
+        view = db.view("other/")
+        threading.Thread(target=lambda: (threading.main_thread().join(), use())).start()
+    """
+    assert python("-c", code, f"{scheme}:{tmp_path / 'store'}", tmp_path) == (0, "1\n2\n", "")
+    assert {each.name for each in tmp_path.iterdir()} <= {"store"}
+
+
+@pytest.mark.long
+def test_commands_take_a_folder(tmp_path: Path) -> None:
+    """Those of both listeners do. Off Linux, `lock` says what it cannot promise."""
+    url = f"--url=file:{tmp_path / 'store'}"
+    assert python(*RAFTKV, "put", "漢*", "b", url) == (0, "revision 1\n", "")
+    assert "漢*" in python(*RAFTKV, "ls", url)[1]
+    assert python(*RAFTKV, "backup", tmp_path / "backup", url)[0] == 0
+    status, _output, errors = python(*RAFTKV, "lock", "job", url, "--", sys.executable, "-c", "exit(42)")
+    assert (status, "goes on if raftkv is killed" in errors) == (42, not IS_LINUX)
+
+
+@pytest.mark.long
+@pytest.mark.console
+def test_up_serves_the_folder(tmp_path: Path) -> None:
+    """It has the keys and the console, and ends on SIGTERM. Off Linux it needs no option."""
+    port, options = free_port(), ["--single-process"] * IS_LINUX
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        db.add("count")
+    with started(*RAFTKV, "up", "--data-dir", tmp_path, "--http-port", port, *options) as up:
+        assert "in one process" in up.stdout.readline(), up.stderr.read()
+        assert any("/console/" in line for line in up.stdout), up.stderr.read()
+        with Client(f"127.0.0.1:{port}", timeout=DEADLINE_S) as remote:
+            assert remote.add("count") == 2
+        for at, path in ((port, "/console/"), (port, "/metrics"), (port - 2080, "/v1/settings")):
+            connection = HTTPConnection("127.0.0.1", at)
+            connection.request("GET", path)
+            with connection.getresponse() as answer:
+                assert answer.status == 200, answer.read()
+            connection.close()
+        assert "node1" in python(*RAFTKV, "status", f"--url=127.0.0.1:{port}")[1]
+        up.terminate()
+        assert up.wait(DEADLINE_S) == (1 if os.name == "nt" else 0)  # Windows kills it
+    with db:
+        assert db.add("count") == 3
+
+
+@pytest.mark.long
+def test_clusters_are_refused_in_one_line(tmp_path: Path) -> None:
+    """Nothing is created."""
+    commands = [["up", "--single-process", "--nodes=3", "--data-dir"], *([] if IS_LINUX else [["serve"], ["init"]])]
+    for words in commands:
+        status, _output, errors = python(*RAFTKV, *words, tmp_path / "new")
+        assert (status, errors.count("\n")) == (2, 1)
+        assert ("needs several processes" if IS_LINUX else "needs Linux") in errors
+    assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.long
+def test_the_fixture_runs_a_node(raftkv: Any) -> None:
+    """It keeps its keys over a restart, and clients find it behind an address that refuses."""
+    raftkv.client.add("count")
+    raftkv.nodes[0].kill()
+    raftkv.start()
+    urls = [f"127.0.0.1:{free_port()}", raftkv.url]
+
+    async def add() -> int:
+        async with AsyncClient(urls, timeout=DEADLINE_S) as db:
+            return await db.add("count")
+
+    with Client(urls, timeout=DEADLINE_S) as db:
+        assert (db.add("count"), asyncio.run(add())) == (2, 3)
+    with pytest.raises(Unavailable, match="nothing answers"):
+        Client(urls[0]).get("count")
+
+
+@pytest.mark.long
+def test_a_lost_lock_ends_its_command(raftkv: Any) -> None:
+    """Otherwise the command would keep its output open."""
+    job = [sys.executable, "-uc", "import time; print('runs'); time.sleep(600)"]
+    with started(*RAFTKV, "lock", "job", "--ttl=6", f"--url={raftkv.url}", "--", *job) as holder:
+        assert holder.stdout.readline() == "runs\n"
+        raftkv.reset()
+        assert "was lost" in holder.communicate(timeout=DEADLINE_S)[1]
+        assert holder.returncode == 1

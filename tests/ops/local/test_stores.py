@@ -1,0 +1,177 @@
+"""`file:` and `memory:` as guests of a program, and the way from a folder to a cluster."""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from raftkv_client import Client, RequestError, Unavailable
+from raftkv_core.registry import Registry
+from raftkv_ops.up.layout import ClusterOptions, lay_out
+from raftkv_testing.ports import free_http_port
+from raftkv_testing.waiting import DEADLINE_S, wait_for
+from tests.ops.local.test_any_system import RAFTKV, python, started
+from tests.support.commands import run_here
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]
+
+
+def test_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A number is still a port, and the errors say what to give or to install."""
+    assert repr(Client("memory:8080,file:8080/")) == "Client('http://memory:8080,http://file:8080')"
+    for url, remedy in (("file:", "a folder"), ("file://host/a", "a folder"), ("memory:,host:1", "only one")):
+        with pytest.raises(ValueError, match=remedy):
+            Client(url)
+    assert b"private to this command" in run_here("lock", "job", "--url", "memory:", environ={}).stderr
+    monkeypatch.setattr(metadata, "entry_points", lambda **_options: ())
+    with pytest.raises(ValueError, match="install the package `raftkv`"):
+        Client("memory:without the server")
+
+
+def test_a_folder_closes_with_its_last_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All spellings of its path share it, a forgotten client counts as closed, and no thread stays."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAFTKV_URL", "file:./a b")
+    threads, running = set(threading.enumerate()), tmp_path / "a b/node1/data/run/node.pid"
+    one, other = Client(timeout=DEADLINE_S), Client((tmp_path / "a b").as_uri(), timeout=DEADLINE_S)
+    assert (one.add("count"), other.add("count")) == (1, 2)
+    one.close()
+    assert running.exists()
+    other.close()
+    assert not running.exists()
+    assert one.add("count") == 3
+    del one
+    wait_for(lambda: set(threading.enumerate()) <= threads, "the end of the store's threads")
+    assert not running.exists()
+
+
+def test_a_failed_node_starts_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write is not acknowledged while syncs fail, and the store works again once they do not."""
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        db.add("count")
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "fdatasync", Mock(side_effect=OSError(errno.EIO, "the disk is gone")))
+            with pytest.raises(RequestError, match="the disk is gone"):
+                db.put("other", "1")
+        assert db.add("count") == 2
+
+
+@pytest.mark.pysyncobj
+def test_other_folders_are_refused(tmp_path: Path) -> None:
+    """A member of a cluster does not start alone, and no store is made inside a node's own directory."""
+    lay_out(tmp_path / "cluster", ClusterOptions(nodes=3, http_port=free_http_port(3)), Registry.discover(), {})
+    (tmp_path / "identity.json").touch()
+    for name, why in (("cluster", "raftkv up"), ("", "data directory of a node"), ("identity.json", "unusable")):
+        with pytest.raises(Unavailable, match=why):
+            Client(f"file:{tmp_path / name}").get("a")
+
+
+@pytest.mark.long
+@pytest.mark.schema
+def test_write_checks_apply(tmp_path: Path) -> None:
+    """A folder's rules hold inside a program, as they do when it is served."""
+    url = f"file:{tmp_path / 'store'}"
+    [node] = lay_out(tmp_path / "store", ClusterOptions(nodes=1), Registry.discover(), {})
+    node.config_file.write_text(node.config_file.read_text() + '[write_check]\nuse = ["schema"]\n')
+    (tmp_path / "schema.json").write_text('{"type": "integer"}')
+    assert python(*RAFTKV, "schema", "set", "ports/", tmp_path / "schema.json", "--url", url)[0] == 0
+    with Client(url, timeout=DEADLINE_S) as db:
+        db.put("ports/a", json=1)
+        with pytest.raises(RequestError, match="integer"):
+            db.put("ports/a", json="one")
+
+
+def test_it_is_a_good_guest(tmp_path: Path) -> None:
+    """It changes nothing in the process, and a forked child gets an error and keeps no lock."""
+    code = """if True:
+        import gc, logging, os, psutil, resource, signal, sys
+        from raftkv_client import Client, Unavailable
+        logging.basicConfig(level="INFO")
+        resource.setrlimit(resource.RLIMIT_NOFILE, (256, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+        def state():
+            return (
+                [signal.getsignal(each) for each in signal.valid_signals()], signal.set_wakeup_fd(-1),
+                gc.get_threshold(), gc.get_freeze_count(), gc.isenabled(), sys.getswitchinterval(), dict(os.environ),
+                logging.root.level, logging.root.handlers[:], "structlog" in sys.modules, sys.stdout, sys.stderr,
+                resource.getrlimit(resource.RLIMIT_NOFILE), psutil.Process().children(),
+                [each for each in psutil.Process().net_connections("all") if each.laddr],
+            )
+        before, clients = state(), [Client(sys.argv[1]), Client("memory:")]
+        assert [db.add("count") for db in clients] == [1, 1]
+        assert state() == before
+        (has_tried, tried), (is_over, over) = os.pipe(), os.pipe()
+        if not os.fork():
+            for db in [*clients, Client(sys.argv[1]), Client("memory:new")]:
+                try:
+                    db.add("count")
+                except Unavailable as error:
+                    print("raftkv up" in str(error))
+                db.close()
+            os.close(tried), os.close(over), os.read(is_over, 1), sys.exit()
+        os.close(tried), os.read(has_tried, 1)
+        clients[0].close()
+        assert [db.add("count") for db in clients] == [2, 2]
+        os.close(over)
+        assert os.wait()[1] == 0
+        assert [db.add("count") for db in clients] == [3, 3]
+    """
+    assert python("-W", "ignore:This process", "-c", code, f"file:{tmp_path}") == (0, "True\n" * 4, "")
+
+
+@pytest.mark.long
+def test_a_spawned_worker_gets_no_private_store() -> None:
+    """Its locks would exclude nobody."""
+    code = """if True:
+        import multiprocessing, raftkv_client
+        with multiprocessing.get_context("spawn").Pool(1) as pool:
+            pool.apply(raftkv_client.Client("memory:").add, ["count"])
+    """
+    assert "memory: belongs to the parent process; to share a store, run `raftkv up`" in python("-c", code)[2]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "patching", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
+)
+def test_green_threads(patching: str, raftkv: Any) -> None:
+    """The client works with a node, and says that it cannot run one."""
+    code = f"""if True:
+        {patching}
+        from raftkv_client import Client
+        with Client({raftkv.url!r}) as db, db.view("a/") as view, db.lock("job", ttl=600):
+            view.wait_for(db.put("a/b", "1"))
+        Client("memory:")
+    """
+    assert "ValueError: memory: needs real threads" in python("-c", code)[2]
+
+
+@pytest.mark.long
+@pytest.mark.pysyncobj
+def test_a_folder_becomes_a_cluster(tmp_path: Path) -> None:
+    """`raftkv up` serves it with workers, and its backup starts three nodes."""
+    url, backup = f"file:{tmp_path / 'store'}", tmp_path / "backup"
+
+    def add_through_up(*options: object) -> int:
+        port = free_http_port(3)
+        with started(*RAFTKV, "up", "--http-port", port, *options) as up:
+            assert "Try it:\n" in up.stdout, up.stderr.read()
+            with Client(f"127.0.0.1:{port}", timeout=DEADLINE_S) as remote:
+                count = remote.add("count")
+            up.terminate()
+            assert up.wait(DEADLINE_S) == 0
+        return count
+
+    with Client(url, timeout=DEADLINE_S) as db:
+        db.add("count")
+    assert add_through_up("--data-dir", tmp_path / "store") == 2
+    with db:
+        assert db.add("count") == 3
+    assert python(*RAFTKV, "backup", backup, "--url", url)[0] == 0
+    assert add_through_up("--data-dir", tmp_path / "cluster", "--nodes=3", "--restore", backup) == 4
