@@ -48,7 +48,7 @@ class Postgres:
             "etcd3": {"hosts": hosts},
             "bootstrap": {
                 "dcs": {"ttl": 20, "loop_wait": 1, "retry_timeout": 9, "postgresql": {"use_pg_rewind": True}},
-                "initdb": [{"auth": "trust"}, "no-sync"],
+                "initdb": [{"auth": "trust"}, {"encoding": "UTF8"}, "no-sync"],
             },
             "postgresql": {
                 "listen": address,
