@@ -7,6 +7,9 @@ wait for `Retry-After`: small puts, large values, lists, watches, claims and kee
 take turns, so that other load on the machine meets both alike. The flood without limits comes last, as its backlog
 would spoil later rounds. The exit status is 1 if the limited flood more than doubles blue's 99th percentile.
 Every flooded put counts, but only the median quiet round: one stall of the disk there would excuse any flood.
+
+Then `red` crowds the node, with its limits and without: more watches than the node has connections, puts and gets of
+1 MiB, counts, and the status. `blue` holds a lock of five seconds throughout; the run fails if it loses that.
 """
 
 from __future__ import annotations
@@ -14,13 +17,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
+import os
 import secrets
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -29,12 +33,14 @@ from benchmarks.peers import HERE, need
 from benchmarks.users import cpu_us
 from raftkv_client import AsyncClient, Client
 from raftkv_client.cli.asking import CliClient, document
+from raftkv_server.frontend.connections import allow_files
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.deployment import Deployment
 
 LIMITS: Final = ("--writes=200/s", "--write-bytes=100KiB/s", "--reads=2000/s", "--watches=100", "--leases=100")
 FLOODS: Final = {"puts": 32, "large": 4, "lists": 8, "watches": 150, "claims": 8, "keep-alives": 8}
 """The connections of each."""
+CROWD: Final = {"streams": 1_100 * min(8, os.cpu_count() or 1), "huge": 100, "huge gets": 8, "counts": 8, "status": 8}
 LISTED_KEYS: Final = 5_000
 PUTS_PER_S: Final = 200
 WARM_S: Final = 1.5
@@ -43,9 +49,9 @@ RATIO_MAX: Final = 2.0
 
 
 @contextmanager
-def flood(url: str, token: str, lease: str) -> Iterator[None]:
+def flood(url: str, token: str, lease: str, kinds: Mapping[str, int] = FLOODS) -> Iterator[None]:
     with ExitStack() as stack:
-        for kind, connections in FLOODS.items():
+        for kind, connections in kinds.items():
             argv = ["wrk", "-t1", f"-c{connections}", "-d1h", "-s", str(HERE / "wrk" / "flood.lua"), url]
             wrk = stack.enter_context(subprocess.Popen([*argv, "--", kind, token, lease], stdout=subprocess.DEVNULL))
             stack.callback(wrk.terminate)
@@ -82,6 +88,7 @@ def main() -> None:
     arguments = parser.parse_args()
     print(this_python(), flush=True)
     need("wrk")
+    allow_files(CROWD["streams"])
     gc.disable()  # a collection in this process would count as 30 ms of the node's
     times: dict[str, list[list[float]]] = {"quiet": [], "flood with limits": [], "flood without limits": []}
     got: dict[str, Any] = {}
@@ -98,7 +105,7 @@ def main() -> None:
 
         def measure(what: str) -> None:
             began, before_us = time.monotonic(), cpu_us(node)
-            times[what].append(asyncio.run(put_steadily(url, blue, arguments.seconds)))
+            times.setdefault(what, []).append(asyncio.run(put_steadily(url, blue, arguments.seconds)))
             cores[what] = (cpu_us(node) - before_us) / 1e6 / (time.monotonic() - began)
             with CliClient(url, admin, None) as db:
                 callers = db.ask("GET", "/v1/top", read=document)["callers"]
@@ -108,14 +115,20 @@ def main() -> None:
         db = stack.enter_context(Client(url, token=red))
         db.put_many({f"red/listed/{number}": bytes(100) for number in range(LISTED_KEYS)})
         lease = stack.enter_context(db.lease(600)).lease
+        stack.enter_context(stack.enter_context(Client(url, token=blue)).lock("blue/nightly", ttl=5))
         token("limit", "red", *LIMITS)
         for _ in range(arguments.rounds):
             measure("quiet")
             with flood(url, red, lease):
                 measure("flood with limits")
+        with flood(url, red, lease, CROWD):
+            measure("crowd with limits")
         token("limit", "red", *(f"{each.partition('=')[0]}=none" for each in LIMITS))
         with flood(url, red, lease):
             measure("flood without limits")
+        with flood(url, red, lease, CROWD):
+            measure("crowd without limits")
+    print("blue has kept its lock")
     quiet = statistics.median(percentile([one], 0.99) for one in times["quiet"])
     for what, each in times.items():
         p99 = percentile(each, 0.99)

@@ -1,8 +1,8 @@
 """Measure what a scrub costs puts: `python -m benchmarks.scrub --help`.
 
-Three nodes run as shipped, and are filled with values of 1 KiB. wrk puts 256-byte values at the leader in four turns:
-without a scrub, twice while all three members scrub, and without one again. Memory is what the nodes have allocated,
-without the pages of their data files.
+Three nodes run as shipped, and are filled with values of 1 KiB. wrk puts 256-byte values at the leader, first
+without a scrub and then while all three members scrub. Memory is what the nodes have allocated, without the pages of
+their data files.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import re
 import statistics
 import sys
 import tempfile
-import time
 from pathlib import Path
 from typing import Final
 from urllib.request import Request, urlopen
@@ -40,25 +39,10 @@ def measure_rates(urls: list[str], seconds: float) -> dict[int, float]:
     return {each: wrk(leader, "raftkv.lua", "put", seconds=seconds, connections=each).rate for each in (1, 64)}
 
 
-def measure_round(urls: list[str], seconds: float, delay_s: float) -> tuple[dict[int, float], float]:
-    """Return the ratio of the rates by connections, and how long the scrub took without the puts' time."""
-    before, began = measure_rates(urls, seconds), time.monotonic()
-    urlopen(Request(f"{urls[0]}/v1/scrub", method="POST")).close()
-    time.sleep(delay_s)
-    first, second = measure_rates(urls, seconds), measure_rates(urls, seconds)
-    if count_scrubs(urls) < len(urls):
-        sys.exit("a scrub ended before the puts did; give more --megabytes or fewer --seconds")
-    during_mib = memory_mib(urls)
-    wait_for(lambda: not count_scrubs(urls), "the end of the scrubs")
-    took_s, after = time.monotonic() - began - 4 * seconds, measure_rates(urls, seconds)
-    print(f"scrub: {took_s:.0f} s; {during_mib:.0f} MiB during it, {memory_mib(urls):.0f} afterwards", flush=True)
-    return {each: (first[each] + second[each]) / (before[each] + after[each]) for each in before}, took_s
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--megabytes", type=int, default=1_000)
-    parser.add_argument("--rounds", type=int, default=3, help="each measures a later part of the scrub")
+    parser.add_argument("--rounds", type=int, default=5, help="measurements before the scrub, and as many during it")
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each measurement")
     parser.add_argument("--engine", default="", help="consensus engine (default: the cluster's own)")
     arguments = parser.parse_args()
@@ -74,14 +58,18 @@ def main() -> None:
                 db.put_many({f"data/{batch:05}/{number:04}": "x" * 1_024 for number in range(BATCH_KEYS)})
         progress("")
         measure_rates(urls, arguments.seconds)
-        rounds, took_s = [], 0.0
-        for number in range(arguments.rounds):
-            ratios, took_s = measure_round(urls, arguments.seconds, took_s * number / (arguments.rounds + 1))
-            rounds.append(ratios)
-    for connections in rounds[0]:
-        found = [each[connections] for each in rounds]
-        listed = " ".join(f"{ratio:.2f}" for ratio in found)
-        print(f"{connections} connections: puts keep {statistics.median(found):.2f} of their rate ({listed})")
+        wait_for(lambda: not count_scrubs(urls), "the end of the scrubs that follow a start")
+        before = [measure_rates(urls, arguments.seconds) for _ in range(arguments.rounds)]
+        before_mib = memory_mib(urls)
+        urlopen(Request(f"{urls[0]}/v1/scrub", method="POST")).close()
+        during = [measure_rates(urls, arguments.seconds) for _ in range(arguments.rounds)]
+        if count_scrubs(urls) < len(urls):
+            sys.exit("a scrub ended before the puts did; give more --megabytes or fewer --seconds")
+        print(f"{before_mib:.0f} MiB before the scrub, {memory_mib(urls):.0f} during it")
+    for connections in before[0]:
+        plain, slowed = ([round(each[connections]) for each in rounds] for rounds in (before, during))
+        ratio = statistics.median(slowed) / statistics.median(plain)
+        print(f"{connections} connections: puts keep {ratio:.2f} of their rate ({plain} before, {slowed} during it)")
 
 
 if __name__ == "__main__":

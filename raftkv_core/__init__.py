@@ -16,7 +16,16 @@ from raftkv_core._moved import Finder
 
 TYPE_CHECKING = False  # importing `typing` would slow down the start of every command
 if TYPE_CHECKING:
-    from raftkv_core.errors import ConfigError, InvalidRequest, RequestError, StorageError, StorageFull
+    from raftkv_core.errors import (
+        Compacted,
+        ConfigError,
+        InvalidRequest,
+        RequestError,
+        StorageError,
+        StorageFull,
+        Unavailable,
+    )
+    from raftkv_core.following import follow
     from raftkv_core.generations import Generations, HeldGeneration
     from raftkv_core.hookspecs import (
         CommandPlugin,
@@ -41,7 +50,7 @@ if TYPE_CHECKING:
         StorageReader,
         WriteTransaction,
     )
-    from raftkv_core.interfaces.transport import DataStore, InProcessTransport, Store
+    from raftkv_core.interfaces.transport import Change, DataStore, Finding, InProcessTransport, Store
     from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
 
 __version__ = "0.1.5"
@@ -50,12 +59,15 @@ __all__ = [
     "ROW_BYTES_MAX",
     "TABLES",
     "TABLE_KEY_BYTES_MAX",
+    "Change",
     "CommandPlugin",
+    "Compacted",
     "ConfigError",
     "Consensus",
     "ConsensusContext",
     "ConsensusPlugin",
     "DataStore",
+    "Finding",
     "Generations",
     "HeldGeneration",
     "InProcessTransport",
@@ -77,10 +89,12 @@ __all__ = [
     "StorageReader",
     "Store",
     "TransportPlugin",
+    "Unavailable",
     "WriteCheck",
     "WriteCheckPlugin",
     "WriteTransaction",
     "__version__",
+    "follow",
     "hookimpl",
 ]
 
@@ -93,6 +107,7 @@ _HOMES = (
     "interfaces.transport",
     "interfaces.extensions",
     "generations",
+    "following",
 )
 
 sys.meta_path.insert(0, Finder())

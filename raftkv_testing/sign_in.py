@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from inspect import isawaitable
 from typing import Any, ClassVar, Final
 from unittest.mock import patch
 
@@ -81,6 +82,24 @@ class SignInContract(ExtensionKit):
 
         self.run(scenario())
 
+    def test_a_question_that_was_too_slow_harms_no_other(self) -> None:
+        """Questions overlap, and a worker cancels one that takes too long."""
+
+        async def scenario() -> None:
+            credential = self.credential(int(time.time()) + 3_600)
+            async with self._running() as sign_in:
+                await self._identify(sign_in, credential)
+                answers = [sign_in.identify(credential) for _each in range(4)]
+                tasks = [asyncio.ensure_future(each) for each in answers if isawaitable(each)]
+                await asyncio.sleep(0)
+                for task in tasks[:1]:
+                    task.cancel()
+                await self.until(lambda: all(task.done() for task in tasks), "the other answers")
+                assert all(not task.cancelled() and task.result() for task in tasks[1:]), "other questions fail too"
+                assert await self._identify(sign_in, credential), "it refuses the credential afterwards"
+
+        self.run(scenario())
+
     @asynccontextmanager
     async def _running(self) -> AsyncIterator[SignIn]:
         make, settings = self.load()
@@ -91,20 +110,18 @@ class SignInContract(ExtensionKit):
 
     async def _identify(self, sign_in: SignIn, credential: bytes) -> SignedIn | None:
         """Ask until the answer is not Unavailable; None for a refusal, whose text goes to the audit log."""
-        answers: list[SignedIn | None] = []
-
-        def ask() -> object:
+        end = time.monotonic() + self.deadline_s
+        while True:
             with _without_blocking(), suppress(Unavailable):
                 try:
-                    answers.append(sign_in.identify(credential))
+                    answer = sign_in.identify(credential)
+                    return await asyncio.wait_for(answer, self.deadline_s) if isawaitable(answer) else answer
                 except InvalidRequest as error:
                     is_quoted = len(credential) > 16 and credential in str(error).encode()
                     assert not is_quoted, "its refusal quotes the credential"
-                    answers.append(None)
-            return answers
-
-        await self.until(ask, "an answer other than Unavailable")
-        return answers[0]
+                    return None
+            assert time.monotonic() < end, f"waited {self.deadline_s:g} s for an answer other than Unavailable"
+            await asyncio.sleep(0.002)
 
 
 @contextmanager
@@ -115,7 +132,7 @@ def _without_blocking() -> Iterator[None]:
 
     def watched(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any, **options: Any) -> Any:
-            if threading.get_ident() == thread:
+            if threading.get_ident() == thread and (name != "connect" or arguments[0].getblocking()):
                 calls.append(name)
             return real(*arguments, **options)
 
@@ -125,4 +142,4 @@ def _without_blocking() -> Iterator[None]:
         for owner, name in _BLOCKING:
             stack.enter_context(patch.object(owner, name, watched(name, getattr(owner, name))))
         yield
-    assert not calls, f"identify blocks the worker: it calls {calls[0]}; do that in `run`"
+    assert not calls, f"identify blocks the worker: it calls {calls[0]}; do that in a thread"

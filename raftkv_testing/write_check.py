@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import ClassVar, Final
 
 from raftkv_core import commands
@@ -39,6 +39,8 @@ class WriteCheckContract(ExtensionKit):
     refused: Sequence[tuple[bytes, bytes]]
     rules: Mapping[bytes, bytes] = {}
     """What the store holds after the check's `rules_prefix`."""
+    refused_deletes: Sequence[bytes] = ()
+    """Keys whose delete `check_delete` refuses."""
 
     def test_each_put_gets_its_own_verdict(self) -> None:
         """The examples are accepted and refused, also if they come together and repeatedly."""
@@ -55,6 +57,30 @@ class WriteCheckContract(ExtensionKit):
         puts = [(key, value) for key in keys for value in _ODD_VALUES]
         for (key, value), code in zip(puts, self._codes([commands.put(*put) for put in puts]), strict=True):
             assert code in ("", "check_refused"), f"it fails for {key!r} with the value {value[:20]!r}"
+
+    def test_a_range_does_not_get_past_a_refused_delete(self) -> None:
+        """The range may begin before the key, and have no end."""
+        for key in self.refused_deletes:
+            deletes = [commands.delete(key), commands.delete(key, key + b"\xff"), commands.delete(b"\0", b"")]
+            assert self._codes(deletes) == ["check_refused"] * 3, f"a delete of {key!r} passes"
+
+    def test_a_bad_rule_leaves_no_trace(self) -> None:
+        """Once an admin has corrected the rules, the check gives the same verdicts as before."""
+
+        async def scenario() -> None:
+            make, settings = self.load()
+            check = make(MachineStore(), settings)
+            for value in _ODD_VALUES if check.rules_prefix else ():
+                with suppress(Exception):  # the worker then refuses the check's keys
+                    check.use_rules(dict.fromkeys((*self.rules, b"\xff odd"), value))
+                check.use_rules(dict(self.rules))
+                for put in (*self.accepted, *self.refused):
+                    is_seen = put[0].startswith((*check.prefixes, check.rules_prefix))
+                    is_refused = is_seen and bool(await check.check("", *put))
+                    assert is_refused == (put in self.refused), f"after a bad rule, {put!r} gets another verdict"
+            await check.close()
+
+        self.run(scenario())
 
     @asynccontextmanager
     async def checked_store(self) -> AsyncIterator[Store]:

@@ -8,6 +8,11 @@ end
 local kinds = {
   puts = function(number) return wrk.format("PUT", "/v1/kv/red/small/" .. number, nil, small) end,
   large = function(number) return wrk.format("PUT", "/v1/kv/red/large/" .. number % 16, nil, large) end,
+  huge = function() return wrk.format("PUT", "/v1/kv/red/huge", nil, string.rep(large, 4)) end,
+  ["huge gets"] = function() return wrk.format("GET", "/v1/kv/red/huge") end,
+  counts = function() return wrk.format("GET", "/v1/kv?prefix=red/&limit=0&count=true") end,
+  status = function() return wrk.format("GET", "/v1/status") end,
+  streams = function() return wrk.format("GET", "/v1/watch?prefix=red/quiet/") end,
   lists = function() return wrk.format("GET", "/v1/kv?prefix=red/listed/&limit=1000") end,
   watches = function() return wrk.format("GET", "/v1/changes?prefix=red/small/&wait_s=10") end,
   claims = function(number) return wrk.format("POST", "/v1/locks/red/" .. number .. "?ttl_s=2") end,

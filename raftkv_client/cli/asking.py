@@ -22,12 +22,14 @@ import typer
 from raftkv_client import errors as client
 from raftkv_client import system
 from raftkv_client.cli.failures import reported
+from raftkv_client.cli.printing import printable
 from raftkv_client.client import Client
 from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
 from raftkv_client.connections.local import SERVE_IT, CannotOpen
 from raftkv_client.connections.nodes import CERTIFICATE_FILE, DEFAULT_URL
 from raftkv_client.connections.wire import NotSent, Request, Response, document
 from raftkv_client.steps.bulk import in_parts
+from raftkv_client.steps.quotas import Quota, known_quotas
 from raftkv_client.transactions import Operation
 
 if TYPE_CHECKING:
@@ -210,6 +212,17 @@ class CliClient(Client):
         ):
             raise better from error
 
+    def exchange_token(self) -> None:
+        """Go on with a token that outlives a sign-in's, where that is allowed."""
+        nodes = self._operations.nodes
+        if not self._token_file or "Bearer rkv_" in nodes.current.head:
+            return
+        try:
+            nodes.send_token(self.ask("POST", "/v1/exchange", read=document)["token"])
+        except client.RequestError as error:
+            if error.code not in ("no_exchange", "not_found", "unauthorized"):
+                typer.echo(printable(f"raftkv: the token was not exchanged, so it may end early: {error}"), err=True)
+
     def ask(
         self,
         method: str,
@@ -245,6 +258,9 @@ class CliClient(Client):
             only_reads=only_reads,
         )
         return self._pool.run(attempts(self._operations.nodes, call, self._operations.timeout))
+
+    def known_quotas(self) -> list[Quota]:
+        return self._pool.run(known_quotas(self._operations, timeout=None))
 
     def execute(self, changes: Iterable[Operation], results: list[Any]) -> int:
         """Like `Client.batch`, but add results to a list while it runs. Returns the last revision, 0 without

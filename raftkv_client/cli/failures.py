@@ -57,6 +57,8 @@ def report(error: ClientError | OSError) -> int:
 
 
 def exit_code_of(error: BaseException) -> int:
+    if isinstance(error, RequestError) and error.outcome == "unknown":  # also a refusal after earlier parts
+        return dict(_EXIT_CODES)[OutcomeUnknown]
     return next((code for kind, code in _EXIT_CODES if isinstance(error, kind)), 1)
 
 

@@ -122,7 +122,11 @@ class Nodes:
             if not tokens:
                 raise ValueError(f"token file {self._token_file} contains no token")
             self._token = _in_head(tokens[0])
-        authorization = f"authorization: Bearer {self._token}\r\n" if self._token else ""
+        self.send_token(self._token or "")
+
+    def send_token(self, token: str) -> None:
+        """Send this token until a node refuses it."""
+        authorization = f"authorization: Bearer {token}\r\n" if token else ""
         for node in self.all:
             node.head = f"host: {'localhost' if node.local else node.url.partition('://')[2]}\r\n{authorization}"
 

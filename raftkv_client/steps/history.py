@@ -13,6 +13,7 @@ from raftkv_client.connections.wire import Request, document
 from raftkv_client.errors import Compacted, RequestError
 from raftkv_client.steps.batches import PAGE
 from raftkv_client.steps.operations import Operations, query, quoted
+from raftkv_client.steps.quotas import Quota, known_quotas, require_room
 from raftkv_client.values import Data, field_of, octets
 
 __all__ = [
@@ -20,6 +21,7 @@ __all__ = [
     "RevertPlan",
     "Time",
     "Version",
+    "check_quotas",
     "check_room",
     "history",
     "plan_revert",
@@ -127,10 +129,19 @@ def check_room(plan: RevertPlan) -> None:
         )
 
 
+def check_quotas(plan: RevertPlan, quotas: list[Quota]) -> None:
+    """Raise QuotaExceeded if the result does not fit, or a state on the way: parts go in the order of their keys."""
+    require_room(quotas, [plan.changes])
+    if plan.transactions > 1:
+        require_room(quotas, zip(plan.changes), "the result would fit, so first revert the folders that shrink")
+
+
 def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout: float | None) -> Steps[int]:
     if plan.transactions > 1 and not in_parts:
         raise ValueError(f"this revert takes {plan.transactions} transactions; pass in_parts=True to allow that")
     check_room(plan)
+    if plan.transactions > 1:
+        check_quotas(plan, (yield from known_quotas(operations, timeout=timeout)))
     revision, written = plan.revision, 0
     target = f"/v1/revert{query(prefix=octets(plan.prefix), to=plan.to, revision=plan.revision)}"
     while target and written < len(plan.changes):
@@ -141,6 +152,7 @@ def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout:
         except RequestError as error:
             if written:
                 error.args = (f"the first {written:,} of {len(plan.changes):,} keys were reverted, then: {error}",)
+                error.outcome = "unknown"  # "not applied" is true only of the last part
             raise
         revision, written, target = done["revision"], written + done["changed"], done.get("next")
     return revision

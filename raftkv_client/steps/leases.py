@@ -21,7 +21,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 from raftkv_client.connections.attempts import Call, Pause, Steps, attempts, clock
 from raftkv_client.connections.wire import Request, Response, document
-from raftkv_client.errors import Held, Lost, RequestError, Unavailable
+from raftkv_client.errors import Held, Lost, RequestError, Unauthorized, Unavailable
 from raftkv_client.forks import shared_float
 from raftkv_client.steps.operations import Operations, query, quoted
 from raftkv_client.transactions import Compare, compare
@@ -50,6 +50,8 @@ class Hold:
         self.what = "the lease"
         self.in_use = threading.Lock()
         self.is_taken = False
+        self.refusal = ""
+        """Why a node refused the token of the last renewal."""
 
     @property
     def until(self) -> float:
@@ -117,8 +119,14 @@ def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
     body = json.dumps({"leases": list(leases)}).encode()
     request = Request("POST", "/v1/leases/keepalive", {"content-type": "application/json"}, body)
     call = Call(request, _renewed, timeout=min(hold.until for hold in leases.values()) - clock())
-    renewed = yield from attempts(operations.nodes, call, 0.0, clock)
+    try:
+        renewed = yield from attempts(operations.nodes, call, 0.0, clock)
+    except Unauthorized as error:
+        for hold in leases.values():
+            hold.refusal = str(error)
+        raise
     for lease, hold in leases.items():
+        hold.refusal = ""
         if hold.lease == lease and not hold.has_ended():  # once reported as lost, it stays lost
             hold.until = call.sent + hold.ttl if lease in renewed else -math.inf
 
@@ -283,7 +291,8 @@ class Handle:
 
     def _lost_error(self) -> Lost:
         """Return the error for a block that lost its lease or lock before the end."""
-        return Lost(f"{self._hold.what} was lost while the block ran: others may have held it since")
+        why = self._hold.refusal and f". Its renewal was refused: {self._hold.refusal}"
+        return Lost(f"{self._hold.what} was lost while the block ran: others may have held it since{why}")
 
 
 class FencedHandle(Handle):

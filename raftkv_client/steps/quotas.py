@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from json import dumps
 from types import EllipsisType
 from typing import Any, NamedTuple
 
 from raftkv_client.connections.attempts import Call, Steps, attempts
 from raftkv_client.connections.wire import Request, document
+from raftkv_client.errors import QuotaExceeded, RequestError
 from raftkv_client.steps.operations import Operations, query
 from raftkv_client.values import Data, field_of, octets
 
-__all__ = ["Limit", "Quota", "Usage", "quotas", "remove_quota", "set_quota", "usage"]
+__all__ = ["Limit", "Quota", "Usage", "known_quotas", "quotas", "remove_quota", "require_room", "set_quota", "usage"]
 
 Limit = int | EllipsisType | None
 """None for no limit, or `...` to keep the one that is set."""
@@ -44,6 +46,16 @@ def quotas(operations: Operations, *, timeout: float | None) -> Steps[list[Quota
     return [Quota(_prefix_of(row), *(row[name] for name in Quota._fields[1:])) for row in rows]
 
 
+def known_quotas(operations: Operations, *, timeout: float | None) -> Steps[list[Quota]]:
+    """Like `quotas`, also at a node before 0.1.4."""
+    try:
+        return (yield from quotas(operations, timeout=timeout))
+    except RequestError as error:
+        if error.code != "not_found":
+            raise
+        return []
+
+
 def set_quota(
     operations: Operations, prefix: Data, *, keys_max: Limit, bytes_max: Limit, timeout: float | None
 ) -> Steps[None]:
@@ -69,6 +81,34 @@ def usage(operations: Operations, prefix: Data, *, timeout: float | None) -> Ste
             folders[name] = Usage(name, keys + row["keys"], size + row["bytes"])
         target = page.get("next")
     return sorted(folders.values())
+
+
+def require_room(
+    known: Sequence[Quota], parts: Iterable[Iterable[tuple[Data, bytes | None, bytes | None]]], remedy: str = ""
+) -> None:
+    """Raise QuotaExceeded if one of these transactions would. Each has keys, with their values before and after."""
+    by_prefix = {octets(each.prefix): each for each in known if not each.counting}
+    lengths = {len(prefix) for prefix in by_prefix}
+    growth: Counter[tuple[bytes, str]] = Counter()
+    lacking: Counter[tuple[bytes, str]] = Counter()
+    for part in parts if by_prefix else ():
+        its: Counter[tuple[bytes, str]] = Counter()
+        for name, before, after in part:
+            key, keys = octets(name), (after is not None) - (before is not None)
+            for prefix in by_prefix.keys() & {key[:length] for length in lengths}:
+                its[prefix, "keys"] += keys
+                its[prefix, "bytes"] += keys * len(key) + len(after or b"") - len(before or b"")
+        growth.update(its)
+        for prefix, unit in +its:  # what does not grow always passes
+            used, most = getattr(by_prefix[prefix], unit), getattr(by_prefix[prefix], f"{unit}_max")
+            if most is not None and (over := used + growth[prefix, unit] - most) > lacking[prefix, unit]:
+                lacking[prefix, unit] = over
+    for (prefix, unit), amount in lacking.items():
+        raise QuotaExceeded(
+            f"the quota on {by_prefix[prefix].prefix!r} lacks room for {amount:,} {unit}, so nothing was changed; "
+            f"{remedy or 'delete some keys'}, or ask an admin to raise it with `raftkv quota set`",
+            code="quota_exceeded",
+        )
 
 
 def _target(prefix: Data) -> str:

@@ -136,8 +136,18 @@ def convert_value(field: Field, value: Any, *, text: bool = False, base: Path | 
     except msgspec.ValidationError as error:
         place = re.search(r"`\$(.+)`$", str(error))
         raise ValueError(f"expected {expected(field)}" + (f" (see {place[1]})" if place else "")) from None
-    if field.is_path and value and base is not None:
-        value = os.path.normpath(base.absolute() / Path(value).expanduser())
+    return value if base is None else _with_absolute_paths(field, value, base)
+
+
+def _with_absolute_paths(field: Field, value: Any, base: Path) -> Any:
+    """Resolve a path, or the paths in a list of tables."""
+    if field.is_path and value:
+        return os.path.normpath(base.absolute() / Path(value).expanduser())
+    kind = field.type
+    if isinstance(kind, inspect.CollectionType) and isinstance(item := _plain(kind.item_type), inspect.StructType):
+        for table in () if item.array_like else value:
+            inner = (each for each in fields(item.cls).values() if each.key in table)
+            table.update({each.key: _with_absolute_paths(each, table[each.key], base) for each in inner})
     return value
 
 

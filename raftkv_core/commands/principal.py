@@ -7,6 +7,8 @@ need not check keys again.
 
 From format 6 on, a principal with version 0 is a label: it names the admin of a token file for the audit log, and the
 command is otherwise one without a user.
+
+From format 7 on, a zero byte and the person behind a shared name may follow the principal, for the audit log.
 """
 
 from __future__ import annotations
@@ -17,15 +19,18 @@ from raftkv_core.commands.operations import Op
 
 __all__ = [
     "LABELS_FORMAT",
+    "PERSONS_FORMAT",
     "PRINCIPAL_HEAD",
     "PRINCIPAL_OFFSET",
     "as_principal",
     "encode_principal",
     "is_label",
+    "person_of",
     "principal_head",
     "split_principal",
     "split_user",
     "user_of",
+    "without_person",
 ]
 
 PRINCIPAL_HEAD: Final = bytes((0x93, Op.BY, 0xC4))
@@ -35,6 +40,8 @@ PRINCIPAL_OFFSET: Final = len(PRINCIPAL_HEAD) + 1
 _VERSION_BYTES: Final = 8
 _NO_VERSION: Final = bytes(_VERSION_BYTES)
 LABELS_FORMAT: Final = 6
+PERSONS_FORMAT: Final = 7
+_NAME_OFFSET: Final = PRINCIPAL_OFFSET + _VERSION_BYTES
 
 
 def encode_principal(name: str, rights_version: int) -> bytes:
@@ -46,8 +53,10 @@ def user_of(principal: bytes) -> str:
     return principal[_VERSION_BYTES:].decode(errors="replace")
 
 
-def principal_head(principal: bytes) -> bytes:
-    """Return the bytes that precede each command of a principal."""
+def principal_head(principal: bytes, person: str = "") -> bytes:
+    """Return the bytes that precede each command of a principal. A long person is cut."""
+    if person:
+        principal = (principal + b"\0" + person.encode())[:255]
     return PRINCIPAL_HEAD + bytes((len(principal),)) + principal
 
 
@@ -61,7 +70,19 @@ def split_principal(data: bytes) -> tuple[bytes, bytes]:
     if data[:3] != PRINCIPAL_HEAD or len(data) < PRINCIPAL_OFFSET or not data[3]:
         return b"", data
     inner = PRINCIPAL_OFFSET + data[3]
-    return data[PRINCIPAL_OFFSET:inner], data[inner:]
+    end = data.find(0, _NAME_OFFSET, inner)
+    return data[PRINCIPAL_OFFSET : inner if end < 0 else end], data[inner:]
+
+
+def person_of(data: bytes) -> str:
+    """Return the person who sent a command; "" if it names none."""
+    if data[:3] != PRINCIPAL_HEAD or len(data) < _NAME_OFFSET:
+        return ""
+    return data[_NAME_OFFSET : PRINCIPAL_OFFSET + data[3]].partition(b"\0")[2].decode(errors="replace")
+
+
+def without_person(data: bytes) -> bytes:
+    return as_principal(*split_principal(data)) if person_of(data) else data
 
 
 def is_label(principal: bytes) -> bool:

@@ -4,7 +4,7 @@ except inside a transport that does."""
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from raftkv_core.interfaces.transport import Store
@@ -19,16 +19,31 @@ class Service(Protocol):
     leading; two nodes may both run it for a moment then. It has five seconds to end, so it must not block its loop.
     If it raises or returns, it runs again in a new process, after a delay that doubles up to ten seconds.
     It publishes with `store.tell_figures` and `store.tell_findings`, under its own name.
+    `raftkv_core.follow` gives it the changes of a prefix.
     """
 
     async def __call__(self, store: Store, settings: Any, /) -> None: ...
 
 
-class SignedIn(NamedTuple):
-    """The user that a credential proves, until `expires_s` (seconds since 1970). The user's rules give the rights."""
-
+class _NameAndEnd(NamedTuple):
     name: str
     expires_s: float
+
+
+class SignedIn(_NameAndEnd):
+    """The user that a credential proves, until `expires_s` (seconds since 1970). The user's rules give the rights."""
+
+    person: str = ""
+    """Who is behind a name that several share, for the audit log."""
+    exchange_s: float = 0
+    """If set, the credential can be exchanged for a token that lasts this much longer. Return the user of an expired
+    credential too, as etcd's clients log in with it again; RaftKV refuses it for everything else."""
+
+    def __new__(cls, name: str, expires_s: float, *, person: str = "", exchange_s: float = 0) -> SignedIn:
+        """As a tuple it has only the first two, which plugins unpack and compare."""
+        made = super().__new__(cls, name, expires_s)
+        made.person, made.exchange_s = person, exchange_s
+        return made
 
 
 class SignIn(ABC):
@@ -42,26 +57,31 @@ class SignIn(ABC):
         """Do background work, such as fetching keys, until cancelled. It is called again after an exception."""
 
     @abstractmethod
-    def identify(self, credential: bytes) -> SignedIn | None:
+    def identify(self, credential: bytes) -> SignedIn | Awaitable[SignedIn | None] | None:
         """Return the user; None for a credential of another kind, which the next sign-in gets. Never block.
 
         Anybody can send any 16 KiB. A worker asks again after ten seconds. Raises InvalidRequest to refuse with a
         reason for the client, and Unavailable if `run` must fetch something first. Any other exception refuses too.
+
+        To ask a server, write it as `async def`. The first request with a credential then waits for it, up to five
+        seconds, and later ones use its answer for up to 40. After any other exception, the client is told to retry.
         """
 
 
 class WriteCheck(ABC):
-    """Sees puts before they are proposed, and may refuse them. Each worker has one, on its event loop.
+    """Sees writes before they are proposed, and may refuse them. Each worker has one, on its event loop.
 
-    It sees both branches of a transaction, and no delete or claim of a lock, unless a client of etcd gave the claim a
-    value. `add` and etcd's `ignore_value` are refused on its keys.
+    It sees both branches of a transaction, and no claim of a lock or its release, unless a client of etcd gave the
+    claim a value. `add` and etcd's `ignore_value` are refused on its keys.
     """
 
     prefixes: tuple[bytes, ...] = (b"",)
     """It sees the keys that begin with one of these. Only `__init__` and `use_rules` may change them."""
     rules_prefix: bytes = b""
     """If set, the keys under it hold the check's rules; it ends with a slash. Only admins can change them, while
-    every member runs the check. `check` sees the put of a rule too, which returns once all workers use it."""
+    every member runs the check. `check` sees the put of a rule too. A change returns once all workers use it."""
+    shows_rules: bool = False
+    """Set it if each rule is named after the prefix that it governs. Whoever may read that may then read the rule."""
 
     def __init__(self, store: Store, settings: Any) -> None:
         """`settings` is an instance of the descriptor's schema. `store` has an admin's rights."""
@@ -70,10 +90,16 @@ class WriteCheck(ABC):
     @abstractmethod
     async def check(self, caller: str, key: bytes, value: bytes, /) -> str:
         """Return why the put is refused, or "". `caller` is the user's name; "" for an admin without one. Calls
-        overlap, and must not block. An exception refuses too, as does the end of the request's time."""
+        overlap, and must not block. An exception refuses too. After a late answer, the client may retry."""
+
+    async def check_delete(self, caller: str, start: bytes, end: bytes | None, /) -> str:  # noqa: ARG002 - optional
+        """Like `check`, for a delete of the keys with start <= key < end; None means no upper bound. The range meets
+        one of `prefixes`, and may be wider. It never sees the end of a lease, which removes the lease's keys."""
+        return ""
 
     def use_rules(self, rules: Mapping[bytes, bytes]) -> None:  # noqa: B027 - optional
-        """Take all rules, by their keys after `rules_prefix`: before the first `check`, and after each change."""
+        """Take all rules, by their keys after `rules_prefix`: before the first `check`, and after each change. If it
+        raises, writes under `prefixes` are refused until an admin has corrected the rules."""
 
     async def close(self) -> None:  # noqa: B027 - optional
         """End the check's own tasks and processes. The worker is stopping."""

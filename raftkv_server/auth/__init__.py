@@ -10,10 +10,11 @@ A user has a name, rights and credentials. Routes, settings and released methods
 
 from raftkv_server.auth.access import Access, Authenticator, subject_of
 from raftkv_server.auth.administration import Administration
-from raftkv_server.auth.callers import Forbidden, Unauthorized
+from raftkv_server.auth.callers import Forbidden, SignInPending, Unauthorized
 from raftkv_server.auth.limited import LimitedStore
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.rates.allowance import RateLimited
+from raftkv_server.rates.watch_count import OpenWatch
 
 __all__ = [
     "Access",
@@ -21,7 +22,9 @@ __all__ = [
     "Authenticator",
     "Forbidden",
     "LimitedStore",
+    "OpenWatch",
     "RateLimited",
+    "SignInPending",
     "TokenFile",
     "Unauthorized",
     "subject_of",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -16,8 +16,10 @@ from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.renamed import renamed_arguments
 from raftkv_server._util.resolved import own_config
 from raftkv_server.auth.callers import Caller, Unauthorized, Validity
+from raftkv_server.auth.checks import checks_of
+from raftkv_server.auth.exchange import Exchanged, exchange
 from raftkv_server.auth.limited import LimitedStore
-from raftkv_server.auth.sign_ins import SignIns, selected_sign_ins
+from raftkv_server.auth.sign_ins import SignIns, require_unexpired, selected_sign_ins
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.auth.tokens import TOKEN_PREFIX
 from raftkv_server.auth.user_cache import UserCache
@@ -28,6 +30,7 @@ __all__ = ["Access", "Authenticator", "subject_of"]
 
 START_TIMEOUT_S: Final = 1.0
 """How long `start` waits for the node's users."""
+SWEEP_INTERVAL_S: Final = 10.0
 CACHED_CALLERS_MAX: Final = 20_000
 """Limit on the callers that an authenticator caches. Only valid credentials are cached, so strangers cannot fill
 it."""
@@ -57,7 +60,7 @@ class Access:
         sign_ins = selected_sign_ins() if sign_ins is None else sign_ins
         self._sign_ins = SignIns(store, sign_ins)
         self._files = _token_files_of_node() if sign_ins else []
-        self._users = UserCache(store)
+        self._users = UserCache(store, checks_of(store).shown_rules)
         self._meter = Meter(store)
         self._claims: dict[bytes, Claims] = {}
         self._tasks: list[asyncio.Task[None]] = []
@@ -71,7 +74,7 @@ class Access:
 
     async def close(self) -> None:
         """Stop following. Call this before the store is closed."""
-        tasks, self._tasks = self._tasks, []
+        tasks, self._tasks = [*self._tasks, *self._sign_ins.questions()], []
         for task in tasks:
             task.cancel()
         for task in tasks:
@@ -87,7 +90,9 @@ class Access:
         file = TokenFile(Path(token_file), may_be_empty=names) if token_file else None
         self._files += [file] if file else []
         label = config.security.audit_admin_name if (config := own_config()) else ""
-        return Authenticator(self._users, limit, file, names=names, find=self._find, label=label)
+        return Authenticator(
+            self._users, limit, file, names=names, find=self._find, label=label, exchange=self._exchange
+        )
 
     def _find(self, token: bytes, subject: str) -> Caller:
         """Look up a credential that is not in its listener's file. No sign-in sees a token of ours, also if it is
@@ -96,7 +101,13 @@ class Access:
             return self._users.caller(token, subject)
         if any(file.allows(token) for file in self._files):
             raise self._sign_ins.unknown()
-        return self._users.signed_in(self._sign_ins.identify(token))
+        return self._users.signed_in(require_unexpired(self._sign_ins.identify(token)))
+
+    async def _exchange(self, credential: bytes) -> Exchanged | None:
+        if not credential or credential.startswith(TOKEN_PREFIX) or any(f.allows(credential) for f in self._files):
+            return None
+        identity = self._sign_ins.identify(credential)
+        return await exchange(self._store, self._users, credential, identity) if identity.exchange_s else None
 
 
 class Authenticator:
@@ -112,7 +123,10 @@ class Authenticator:
         names: bool,
         find: Callable[[bytes, str], Caller] | None = None,
         label: str = "",
+        exchange: Callable[[bytes], Awaitable[Exchanged | None]] | None = None,
     ) -> None:
+        self._exchange = exchange
+        self._sweep_at = 0.0
         self._label = label
         self._find = find or users.caller
         self._users = users
@@ -127,7 +141,8 @@ class Authenticator:
         """Return the caller's store. A token takes precedence over the certificate's `subject`. The audit log records
         the client's `address`, and `raftkv top` shows it for callers without a name.
 
-        Raises Unauthorized, or Unavailable while this node cannot confirm its users.
+        Raises Unauthorized, or Unavailable while this node cannot confirm its users. While a sign-in asks its
+        issuer, it raises SignInPending.
         """
         if self._everybody is not None:
             return self._everybody.at(address)
@@ -144,10 +159,22 @@ class Authenticator:
             self._callers.pop(credential, None)
             self._users.refused(error, "", address=address)
             raise
+        if (now := boottime()) >= self._sweep_at:  # tokens that were removed or have expired never come again
+            self._sweep_at = now + SWEEP_INTERVAL_S
+            self._callers = {each: its for each, its in self._callers.items() if now <= its.trust.until}
         if len(self._callers) >= CACHED_CALLERS_MAX:
             self._callers.clear()
         self._callers[credential] = store
         return store if store.name else store.at(address)
+
+    async def exchange(self, credential: bytes, address: str = "") -> Exchanged | None:
+        """Return a token that outlives a sign-in's credential; None if that is not allowed for this credential.
+        Raises like `enter`, and like a write."""
+        try:
+            return await self._exchange(credential) if self._exchange and not self.is_open else None
+        except Unauthorized as error:
+            self._users.refused(error, "", address=address)
+            raise
 
     def _caller(self, token: bytes, subject: str) -> Caller:
         file = self._file

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import inf
 from time import time
@@ -9,10 +11,10 @@ from typing import Any, Final, Literal
 
 from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.commands.rules import Rules, rule_for
-from raftkv_core.errors import InvalidRequest
-from raftkv_server.fsm.users import User
+from raftkv_core.errors import InvalidRequest, Unavailable
+from raftkv_server.fsm.users import Token, User
 
-__all__ = ["Caller", "Forbidden", "Right", "Unauthorized", "Validity"]
+__all__ = ["Caller", "Forbidden", "Right", "SignInPending", "Unauthorized", "Validity"]
 
 Right = Literal["read", "write", "admin", "metrics", "backup"]
 
@@ -23,6 +25,15 @@ class Unauthorized(InvalidRequest):
     """The request has no credential that the listener accepts."""
 
     code = "unauthorized"
+
+
+class SignInPending(Unavailable):
+    """A sign-in is asking its issuer. A transport can `wait`, and then admit the request again."""
+
+    answered: asyncio.Future[None]
+
+    async def wait(self) -> None:
+        await asyncio.wait([self.answered])
 
 
 class Forbidden(InvalidRequest):
@@ -68,6 +79,7 @@ class Caller:
         "limits",
         "may_back_up",
         "name",
+        "person",
         "readable",
         "sees_metrics",
         "trust",
@@ -83,9 +95,12 @@ class Caller:
         *,
         keep_s: float = inf,
         label: str = "",
+        person: str = "",
+        shown_rules: Sequence[str] = (),
     ) -> None:
         """A caller whose credential expires is looked up again after `keep_s` at the latest. `label` stands
-        in the audit log for an admin without a name."""
+        in the audit log for an admin without a name. `shown_rules` are the folders of `WriteCheck.shows_rules`."""
+        self.person = person
         self._known = known = known or User(0, admin=True)
         self._expires_s = int(expires_s)
         self.trust = _DatedValidity(trust, min(expires_s, time() + keep_s)) if expires_s else trust
@@ -97,9 +112,18 @@ class Caller:
         self.may_back_up = known.admin or known.backup
         write = ("*",) if known.admin else known.write
         self._rules = {"read": sorted({*known.read, *write}), "write": sorted(write)}
-        self.readable, self.writable = Rules(self._rules["read"]), Rules(write)
-        self.head = principal_head(encode_principal(sender, known.rights_version)) if sender else b""
+        shown = [folder + each for folder in shown_rules for rule in self._rules["read"] for each in _governing(rule)]
+        self.readable, self.writable = Rules([*self._rules["read"], *shown]), Rules(write)
+        self.head = principal_head(encode_principal(sender, known.rights_version), person) if sender else b""
         """The bytes that precede each of this caller's commands."""
+
+    @property
+    def tokens(self) -> list[Token]:
+        return self._known.tokens
+
+    @property
+    def audit_facts(self) -> dict[str, str]:
+        return {"name": self.audit_name, **({"person": self.person} if self.person else {})}
 
     def flags(self) -> dict[str, bool]:
         """Return the rights that concern no keys."""
@@ -132,6 +156,12 @@ class Caller:
         if Rules([rule]).bounds != ([start] if end is None else [start, end]):
             keys = f"all keys from {_quoted(start)} {'on' if end is None else 'to ' + _quoted(end)}"
         return self.lacks(right, f"{message}{keys}{place}; it may {right} {allowed or 'no key'}", rule)
+
+
+def _governing(rule: str) -> Iterator[str]:
+    """Yield a rule, and each folder above its keys."""
+    yield rule
+    yield from (rule[:end] for end in range(len(rule)) if not end or rule[end - 1] == "/")
 
 
 def _quoted(key: bytes) -> str:

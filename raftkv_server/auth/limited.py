@@ -10,6 +10,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Literal, TypeVar, cast
 
+from raftkv_core.commands.operations import Op
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus, Snapshot
@@ -31,15 +32,19 @@ from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.prefixes import above_prefix
 from raftkv_server._util.renamed import renamed_arguments
-from raftkv_server.auth.callers import Caller, Forbidden, Right
-from raftkv_server.auth.required_rights import check_command, key_of_put
+from raftkv_server.auth.callers import Caller, Forbidden, Right, SignInPending
+from raftkv_server.auth.checks import checks_of
+from raftkv_server.auth.required_rights import check_command, key_of_put, ranges_of
 from raftkv_server.auth.user_cache import UserCache
 from raftkv_server.fsm.keys.query import only_reads
+from raftkv_server.fsm.parts import Command
 from raftkv_server.locks import Claims
+from raftkv_server.rates.costs import BYTES_PER_READ, STATUS_READS, cost_of, reads_of_values
 from raftkv_server.rates.messages import Use
 from raftkv_server.rates.meter import Meter
 from raftkv_server.rates.metered_store import SKIPPED_PER_READ, begin_request
 from raftkv_server.rates.top import top_of
+from raftkv_server.rates.watch_count import OpenWatch
 
 __all__ = ["LimitedStore"]
 
@@ -53,7 +58,8 @@ ADDRESSES_KEEP_S: Final = 60.0
 ResultT = TypeVar("ResultT")
 
 _FORBIDDEN: Final = int(Status.FORBIDDEN)
-_UNCHECKED: Final = ("get", "get_many", "range", "query", "lease", "leases", "changes", "watch", "propose")
+_PUT_HEADS: Final = (bytes((0x97, Op.PUT)), SEQUENCED_HEAD + bytes((0x97, Op.PUT)))
+_UNCHECKED: Final = ("get", "get_many", "range", "lease", "leases", "changes", "watch")
 """The methods that an open listener does not check."""
 
 
@@ -101,6 +107,7 @@ class LimitedStore:
         self.common = self
         """The store of this credential, whatever the address. Callers with the same one may share a watch."""
         self._store = store
+        self._checks = checks_of(store)
         self._users = users
         self._claims = claims
         self._find = find
@@ -117,6 +124,8 @@ class LimitedStore:
         self._metered = self._meter.of(caller.name, self._address)
         self._metered.set_limits(caller.limits)
         self.is_limited = bool(caller.limits)
+        self.share = "" if caller.is_admin else caller.name
+        """The name under which the caller shares a full worker with others; "" for an admin."""
 
     look_up = refresh_caller
     """Its name in 0.1.2."""
@@ -143,7 +152,8 @@ class LimitedStore:
         return self._caller
 
     def _refusal(self, error: Forbidden) -> Forbidden:
-        self._users.refused(error, error.name, right=error.right)
+        self._metered.tally.count_refusal()
+        self._users.refused(error, **self._caller.audit_facts, right=error.right)
         return error
 
     # ---------------------------------------------------------------- rights
@@ -193,10 +203,15 @@ class LimitedStore:
         self._current()
         await self._metered.wait_for_rate(what, self._current)
 
-    async def open_watch(self) -> Callable[[], None]:
-        """Count a watch that `follow` serves, or raise Overloaded. Call the result once, when the watch has ended."""
+    async def open_watch(self) -> OpenWatch:
+        """Count a watch that `follow` serves, or raise Overloaded. Wait inside the result's `guard`, and call the
+        result when the watch has ended."""
         self._current()
         return await self._metered.open_watch()
+
+    def count_watches(self) -> int:
+        """Return how many watches the caller has in this worker."""
+        return self._metered.tally.watches
 
     async def top(self) -> dict[str, Any]:
         """Return what each caller uses on all members, as in `/v1/top`. Only an admin sees the others."""
@@ -210,6 +225,8 @@ class LimitedStore:
     async def get(self, key: bytes, **options: Any) -> tuple[Record | None, ReadInfo]:
         self.require("read", key)
         found = await self._metered.get(key, **options)
+        if found[0] is not None and (reads := len(found[0].value) // BYTES_PER_READ):
+            self._metered.charge(key, reads=reads)
         self.require("read", key)
         return found
 
@@ -217,6 +234,8 @@ class LimitedStore:
         for key in keys:
             self.require("read", key)
         found = await self._metered.get_many(keys, **options)
+        if reads := reads_of_values(found[0]):
+            self._metered.charge(keys[0], reads=reads)
         for key in keys:
             self.require("read", key)
         return found
@@ -226,15 +245,15 @@ class LimitedStore:
             return await self._metered.range(start, end, **options)
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        caller = self._current()
-        self._check_query(caller, command)
+        caller, decoded = self._current(), Command(command)
+        self._check_query(caller, decoded)
         try:
-            return await self._metered.query(command, timeout_s=timeout_s)
+            return await self._metered.query(decoded, timeout_s)
         finally:  # errors may reveal data too
             if (now := self._current()).head != caller.head:
-                self._check_query(now, command)
+                self._check_query(now, decoded)
 
-    def _check_query(self, caller: Caller, command: bytes) -> None:
+    def _check_query(self, caller: Caller, command: Command) -> None:
         try:
             if not caller.is_admin:
                 check_command(caller, command)
@@ -335,28 +354,69 @@ class LimitedStore:
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         while True:
             if boottime() > self.trust.until:
-                self.refresh_caller()
-            caller = self._caller
-            if not caller.is_admin and not (
-                (key := key_of_put(command)) and bisect_right(caller.writable.bounds, key) & 1
-            ):
-                if not caller.writable.bounds:  # it may only read, so it never reaches the log
-                    return await self._propose_as_reader(caller, command, timeout_s)
-                try:
-                    check_command(caller, command)
-                except Forbidden as error:
-                    raise self._refusal(error) from None
+                await self._await_caller()
+            caller, tally = self._caller, self._metered.tally
+            if not caller.writable.bounds:  # it may only read, so it never reaches the log
+                return await self._propose_as_reader(caller, command, timeout_s)
             try:
-                outcome = await self._metered.propose(command, timeout_s=timeout_s, head=caller.head)
-            except Forbidden as error:  # the rules of a write check
+                if not self.is_limited and (
+                    command.startswith(_PUT_HEADS)
+                    if caller.is_admin
+                    else (key := key_of_put(command)) and bisect_right(caller.writable.bounds, key) & 1
+                ):  # an allowed put without a rate is decoded only if a write check concerns it
+                    tally.puts += 1
+                    tally.put_bytes += len(command)
+                    if tally.puts >= tally.gap:
+                        tally.sample_puts(cost_of(Command(command)).key)
+                    outcome = await self._store.propose(caller.head + command, timeout_s=timeout_s)
+                else:
+                    outcome = await self._pass_chain(caller, Command(command, caller.head), timeout_s)
+            except Forbidden as error:
                 raise self._refusal(error) from None
+            except RequestError as error:
+                self._count_if_refused(error.code)
+                raise
             if outcome.status < _FORBIDDEN:
                 return outcome
             if outcome.status == Status.FORBIDDEN:
                 raise self._refusal(caller.lacks("lease", outcome.payload))
             if outcome.status != Status.RIGHTS_CHANGED:
+                self._count_if_refused(outcome.status)
                 return outcome
             await self._await_new_rights(caller)  # nothing was applied: check the command against the new rights
+
+    def _count_if_refused(self, why: str | int) -> None:
+        if why in ("check_refused", "check_failed", Status.QUOTA_EXCEEDED):
+            self._metered.tally.count_refusal()
+
+    async def _pass_chain(self, caller: Caller, command: Command, timeout_s: float | None) -> Outcome:
+        """Pass a command through rights, rates and write checks, in this order, and then to the node."""
+        if not caller.is_admin:
+            check_command(caller, command)
+        cost = cost_of(command)
+        if earlier := await self._metered.admit(command, cost):
+            return earlier
+        outcome = await self._checks.submit(command, timeout_s)
+        await self._metered.settle(cost, outcome)
+        return outcome
+
+    async def preview(self, command: bytes, *, timeout_s: float | None = None) -> list[str]:
+        """Raise what the write checks would for a command, and write nothing. It needs only the right to read the
+        command's keys. Returns the names of the selected checks."""
+        decoded = Command(command, self._current().head)
+        for start, end in ranges_of(decoded.decoded):
+            self.require_range("read", start, end)
+        cost = cost_of(decoded)
+        reads = cost.writes + len(command) // BYTES_PER_READ
+        return await self._metered.read_keys(cost.key, reads, partial(self._checks.preview, decoded, timeout_s))
+
+    async def _await_caller(self) -> None:
+        """A stream of renewals may have been idle for longer than a sign-in's answer serves."""
+        while True:
+            try:
+                return self.refresh_caller()
+            except SignInPending as pending:
+                await pending.wait()
 
     async def _propose_as_reader(self, caller: Caller, command: bytes, timeout_s: float | None) -> Outcome:
         """Answer the command as a query, but refuse to give up a write: success would say that it was never applied,
@@ -380,8 +440,9 @@ class LimitedStore:
     # ---------------------------------------------------------------- the node and the cluster
 
     async def status(self) -> dict[str, Any]:
-        self._current()
-        return self._visible(await self._store.status())
+        if self._current().sees_metrics:  # a refusal would make monitoring take the node for dead
+            return self._visible(await self._store.status())
+        return self._visible(await self._metered.read_keys(b"", STATUS_READS, self._store.status))
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
         """Needs the right `metrics`."""
@@ -465,7 +526,7 @@ class LimitedStore:
             outcome = "done"
             return result
         finally:
-            self._users.report({**event, "name": self._caller.audit_name, "outcome": outcome})
+            self._users.report({**event, **self._caller.audit_facts, "outcome": outcome})
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
         self.require("admin")
@@ -477,7 +538,7 @@ class LimitedStore:
 
     async def audit(self, event: Mapping[str, Any]) -> None:
         self.require("admin")
-        await self._store.audit({**event, "name": self._caller.audit_name})
+        await self._store.audit({**event, **self._caller.audit_facts})
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         self.require("admin")

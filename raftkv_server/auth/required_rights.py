@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-import msgpack
-
 from raftkv_core.commands.operations import Op
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET, SEQUENCED_HEAD
-from raftkv_core.errors import InvalidRequest
 from raftkv_server.auth.callers import Caller, Right
+from raftkv_server.fsm.parts import MALFORMED, Command, malformed
 
 __all__ = ["check_command", "key_of_put", "ranges_of"]
 
@@ -45,10 +43,10 @@ def key_of_put(command: bytes) -> bytes:
         return b""
 
 
-def check_command(caller: Caller, command: bytes) -> None:
+def check_command(caller: Caller, command: Command) -> None:
     """Raise Forbidden unless the caller may execute every part of the command, whichever branches it would take."""
     try:
-        op, _idempotency_key, *arguments = msgpack.unpackb(command.removeprefix(SEQUENCED_HEAD), use_list=False)
+        op, _idempotency_key, *arguments = command.decoded
         if op in _LEASES:
             if not caller.writable.bounds:  # leases take space
                 raise caller.lacks("write", f"{caller.name} may not write any key, so it cannot have leases")
@@ -59,8 +57,8 @@ def check_command(caller: Caller, command: bytes) -> None:
             rules = caller.readable if right == "read" else caller.writable
             if not rules.cover(start, end) or not (right == "read" or rules.bounds):  # even for an empty range
                 raise caller.lacks_keys(right, start, end, place and f" ({place.lstrip('.')} of the transaction)")
-    except (ValueError, TypeError, IndexError, RecursionError, msgpack.exceptions.UnpackException) as error:
-        raise InvalidRequest("malformed command", code="malformed") from error
+    except MALFORMED as error:
+        raise malformed() from error
 
 
 def ranges_of(command: Sequence[Any]) -> Iterator[tuple[bytes, bytes | None]]:

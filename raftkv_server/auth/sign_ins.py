@@ -6,7 +6,8 @@ import asyncio
 import logging
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
-from time import time
+from inspect import iscoroutinefunction
+from time import gmtime, strftime, time
 from typing import Any, Final
 
 from raftkv_core.errors import InvalidRequest, RaftkvError, RequestError, Unavailable
@@ -16,8 +17,9 @@ from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.resolved import node_registry, own_config
 from raftkv_server.auth.callers import Unauthorized
 from raftkv_server.auth.tokens import UNKNOWN_TOKEN
+from raftkv_server.auth.waiting_sign_in import WaitingSignIn
 
-__all__ = ["SignIns", "selected_sign_ins"]
+__all__ = ["EXPIRES_MAX_S", "SignIns", "require_unexpired", "selected_sign_ins"]
 
 RETRY_FIRST_S: Final = 1.0
 RETRY_MAX_S: Final = 60.0
@@ -27,6 +29,7 @@ FAULT_LOG_INTERVAL_S: Final = 10.0
 """Strangers can provoke a sign-in's exceptions, and must not flood the log with them."""
 CREDENTIAL_BYTES_MAX: Final = 16 << 10
 """No sign-in gets a longer one. Any user can send megabytes to etcd's login, and parsing those stalls the worker."""
+PERSON_CHARACTERS_MAX: Final = 180
 EXPIRES_MAX_S: Final = 253_402_300_799
 """The end of the year 9999, beyond which clients cannot show a date."""
 
@@ -43,6 +46,13 @@ def selected_sign_ins() -> dict[str, SignIn]:
     return {plugin.name: registry.load(plugin)(settings) for plugin, settings in selected}
 
 
+def require_unexpired(identity: SignedIn) -> SignedIn:
+    if not identity.expires_s > time():
+        end = strftime("%Y-%m-%d %H:%M:%S", gmtime(max(0, identity.expires_s)))
+        raise Unauthorized(f"the token has expired, at {end} UTC; get a new one from its issuer")
+    return identity
+
+
 class SignIns:
     """Asks each sign-in in order, and keeps their background work running."""
 
@@ -50,29 +60,41 @@ class SignIns:
         self._store = store
         self._sign_ins = sign_ins
         self._quiet_until = 0.0
+        self._waiting = {
+            name: WaitingSignIn(name, each.identify, self._log_fault)
+            for name, each in sign_ins.items()
+            if iscoroutinefunction(each.identify)
+        }
 
     def identify(self, credential: bytes) -> SignedIn:
-        """Return an identity that has not expired. Raises Unauthorized or Unavailable."""
+        """Return an identity, which may have expired. Raises Unauthorized or Unavailable."""
         if self._sign_ins and len(credential) > CREDENTIAL_BYTES_MAX:
             raise Unauthorized(f"the token has over {CREDENTIAL_BYTES_MAX} bytes; get a shorter one from its issuer")
         for name, sign_in in self._sign_ins.items():
             try:
-                identity = sign_in.identify(credential)
+                identity: Any = self._waiting.get(name, sign_in).identify(credential)
                 if identity is None:
                     continue
-                if not identity.expires_s > time():
-                    raise InvalidRequest("the token has expired; get a new one from its issuer")
-                return SignedIn(str(identity.name), min(identity.expires_s, EXPIRES_MAX_S))
+                person = str(identity.person)[:PERSON_CHARACTERS_MAX].encode(errors="replace").decode()
+                expires_s, exchange_s = min(identity.expires_s, EXPIRES_MAX_S), max(0, identity.exchange_s)
+                return SignedIn(str(identity.name), expires_s, person=person, exchange_s=exchange_s)
             except Unavailable:
                 raise
             except InvalidRequest as error:
                 raise Unauthorized(str(error)) from None
             except Exception as error:
-                if boottime() >= self._quiet_until:
-                    self._quiet_until = boottime() + FAULT_LOG_INTERVAL_S
-                    _logger.exception("the sign-in %s failed", name)
-                raise Unauthorized(f"the sign-in {name} failed; the node's log has the cause") from error
+                raise Unauthorized(self._log_fault(name)) from error
         raise self.unknown()
+
+    def _log_fault(self, name: str) -> str:
+        if boottime() >= self._quiet_until:
+            self._quiet_until = boottime() + FAULT_LOG_INTERVAL_S
+            _logger.exception("the sign-in %s failed", name)
+        return f"the sign-in {name} failed; the node's log has the cause"
+
+    def questions(self) -> list[asyncio.Task[None]]:
+        """Return the tasks that wait for an issuer."""
+        return [task for each in self._waiting.values() for task in each.asking.values()]
 
     def unknown(self) -> Unauthorized:
         """Make the error for a credential that nobody recognises."""

@@ -1,12 +1,14 @@
 """The text of a user's token: `rkv_`, 256 random bits, and its end if it has one, as in `rkv_…_20300131T140500Z`.
 
 The store's date decides when a token ends. The one in its text lets people see it, and lets a listener tell a token
-that has expired from a mistyped one after the store has forgotten it.
+that has expired from a mistyped one after the store has forgotten it. A token from an exchange ends with its
+person, in hexadecimal; the stored hash covers that too.
 """
 
 from __future__ import annotations
 
 import hashlib
+import hmac
 import re
 import secrets
 import time
@@ -14,18 +16,30 @@ from typing import Final
 
 from raftkv_server.auth.callers import Unauthorized
 
-__all__ = ["TOKEN_PREFIX", "UNKNOWN_TOKEN", "digest_of", "make_token", "refusal_of"]
+__all__ = ["TOKEN_PREFIX", "UNKNOWN_TOKEN", "derive_token", "digest_of", "make_token", "person_in", "refusal_of"]
 
 TOKEN_PREFIX: Final = b"rkv_"
 """Lets secret scanners recognise a leaked token."""
 TOKEN_BYTES: Final = 32
 UNKNOWN_TOKEN: Final = "unknown token"  # noqa: S105 - an error message
 
-_DATED: Final = re.compile(rb"rkv_[0-9a-f]{64}_((\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z)")
+_DATED: Final = re.compile(
+    rb"rkv_[0-9a-f]{64}_((\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z)(?:_(?P<person>(?:[0-9a-f]{2})*))?"
+)
 
 
 def make_token(expires_s: int = 0) -> bytes:
     return TOKEN_PREFIX + secrets.token_hex(TOKEN_BYTES).encode() + (b"_" + _stamp(expires_s) if expires_s else b"")
+
+
+def derive_token(credential: bytes, expires_s: int, person: str) -> bytes:
+    secret = hmac.digest(credential, b"raftkv exchange", "sha256").hex().encode()
+    return TOKEN_PREFIX + b"_".join((secret, _stamp(expires_s), person.encode().hex().encode()))
+
+
+def person_in(token: bytes) -> str:
+    dated = _DATED.fullmatch(token)
+    return bytes.fromhex(dated["person"].decode()).decode(errors="replace") if dated and dated["person"] else ""
 
 
 def digest_of(token: bytes) -> bytes:
@@ -38,8 +52,9 @@ def refusal_of(token: bytes, now_s: float) -> Unauthorized:
     dated = _DATED.fullmatch(token)
     if dated is None or dated[1] > _stamp(now_s):
         return Unauthorized(UNKNOWN_TOKEN)
-    end = (b"%s-%s-%s %s:%s:%s" % dated.groups()[1:]).decode()
-    return Unauthorized(f"the token expired at {end} UTC; an admin makes a new one with `raftkv token add`")
+    end = (b"%s-%s-%s %s:%s:%s" % dated.groups()[1:7]).decode()
+    remedy = "an admin makes a new one with `raftkv token add`" if dated["person"] is None else "sign in again"
+    return Unauthorized(f"the token expired at {end} UTC; {remedy}")
 
 
 def _stamp(time_s: float) -> bytes:

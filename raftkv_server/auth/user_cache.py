@@ -6,7 +6,8 @@ import asyncio
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from math import inf
 from time import time
 from typing import Any, Final
@@ -18,7 +19,7 @@ from raftkv_core.interfaces.transport import NamesNews, Store
 from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.callers import Caller, Unauthorized, Validity
-from raftkv_server.auth.tokens import digest_of, refusal_of
+from raftkv_server.auth.tokens import digest_of, person_in, refusal_of
 from raftkv_server.fsm.users import User, decode_users
 
 __all__ = ["UserCache"]
@@ -51,7 +52,8 @@ class UserCache:
     Each request to the node also confirms that this process enforces the previous answer.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, shown_rules: Sequence[str] = ()) -> None:
+        self._make_caller = partial(Caller, shown_rules=shown_rules)
         self._store = store
         self._id = secrets.randbits(63)
         self._number = 0
@@ -82,7 +84,7 @@ class UserCache:
             raise refusal_of(token, time())
         if not name:
             raise Unauthorized(f"no name has the certificate's subject {subject!r}")
-        return Caller(self._trust, name, self._users[name], expires_s)
+        return self._make_caller(self._trust, name, self._users[name], expires_s, person=person_in(token))
 
     def signed_in(self, identity: SignedIn) -> Caller:
         """Look up the user that a sign-in has named. Raises like `caller`."""
@@ -93,7 +95,9 @@ class UserCache:
                 f"the token stands for the name {safe_repr(name)}, which does not exist; an admin adds it with "
                 "`raftkv token add NAME --no-token`"
             )
-        return Caller(self._trust, name, self._users[name], identity.expires_s, keep_s=SIGN_IN_KEEP_S)
+        return self._make_caller(
+            self._trust, name, self._users[name], identity.expires_s, keep_s=SIGN_IN_KEEP_S, person=identity.person
+        )
 
     def _require_confirmed(self, name: str) -> None:
         if boottime() > self._trust.until and not (name in self._users and _only_monitors(self._users[name])):

@@ -54,13 +54,14 @@ class Acceptor:
         alpn: Sequence[str] = (),
         protocol_refuses: bool = False,
         raises_file_limit: bool = True,
+        make_room: Callable[[], bool] = lambda: False,
     ) -> None:
         """`connect(is_stale)` makes the protocol of a connection, which keeps itself in `connections`. A stale one
         has waited so long, as for a worker that was replaced, that its client may have given up: the protocol must
         refuse the writes that it finds there (`raftkv_server._util.pause_detector`).
 
         With `protocol_refuses`, the protocol refuses clients beyond `connections_max` itself, with a reason.
-        Raises ConfigError for unusable certificates."""
+        `make_room` is that of `Shares`. Raises ConfigError for unusable certificates."""
         self.connections_max = (
             allow_files(settings.connections_max) if raises_file_limit else settings.connections_max
         )
@@ -68,6 +69,7 @@ class Acceptor:
         """Connections that their protocol does not know yet."""
         self._loop: Any = asyncio.get_running_loop()
         self._connect = connect
+        self._make_room = make_room
         self._connections = connections
         self._count_refused = count_refused
         self._handshake_timeout_s = handshake_timeout_s
@@ -120,6 +122,8 @@ class Acceptor:
         return max(0, self._open_max - len(self._connections) - len(self.opening))
 
     def _admit(self, client: socket.socket) -> None:
+        while len(self._connections) + len(self.opening) >= self.connections_max and self._make_room():
+            self._count_refused()
         if not self._room():
             self._count_refused()
             client.close()

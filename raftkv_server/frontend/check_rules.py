@@ -1,8 +1,8 @@
 """Keeps the rules that write checks have in the store up to date in one worker.
 
-A worker trusts its copy for `TRUST_S` from the start of the linearizable read that made it, and a put of a rule is
-acknowledged only that long after it was applied. So every worker of every node judges by a rule once its put has
-returned, and no put has to read first. Puts renew the copy in time; an idle worker reads nothing.
+A worker trusts its copy for `TRUST_S` from the start of the linearizable read that made it, and a change of a rule is
+acknowledged only that long after it was applied. So every worker of every node judges by a rule once its change
+has returned, and no put has to read first. Puts renew the copy in time; an idle worker reads nothing.
 """
 
 from __future__ import annotations
@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from math import inf
 from typing import Final
 
-from raftkv_core.errors import PluginError, Refused
+from raftkv_core.errors import PluginError, RequestError
 from raftkv_core.interfaces.extensions import WriteCheck
-from raftkv_core.interfaces.transport import Record, Store
+from raftkv_core.interfaces.transport import Finding, Record, Store
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.reads.store import QUICK_ROWS
 
@@ -43,6 +44,11 @@ class CheckRules:
         self._checks = checks
         self._known: dict[str, list[tuple[bytes, int]]] = {}
         """Key and revision of each rule, by the name of its check."""
+        self.keys = {name: _prefixes_of(name, check) for name, check in checks.items()}
+        """The prefixes of each check's own keys."""
+        self.broken: set[str] = set()
+        """The checks that cannot use their rules."""
+        self._next_look: asyncio.TimerHandle | None = None
         self._reading: asyncio.Task[None] | None = None
         self._read_at = -inf if any(check.rules_prefix for check in checks.values()) else inf
         self.renew_at = self._read_at
@@ -51,31 +57,37 @@ class CheckRules:
         """Of all checked keys and rules: sorted, not empty, and none begins with another."""
 
     async def renew(self, now: float, timeout_s: float) -> None:
-        """Make the rules fit for a put that came at `now`. Waits only if they have run out."""
+        """Make the rules fit for a put that came at `now`. Waits only if they have run out. Raises RequestError
+        or asyncio.TimeoutError."""
         if now >= self.renew_at:
             self._begin_reading()
-            await self.read_since(now - TRUST_S, timeout_s)
-
-    async def read_since(self, moment: float, timeout_s: float) -> None:
-        """Wait for the rules as they were at a boot time, or later. Raises RequestError or asyncio.TimeoutError."""
-        deadline = boottime() + timeout_s
-        while self._read_at < moment:
-            await asyncio.wait_for(asyncio.shield(self._begin_reading()), deadline - boottime())
+            while self._read_at < now - TRUST_S:
+                await asyncio.wait_for(asyncio.shield(self._begin_reading()), now + timeout_s - boottime())
 
     async def spread(self) -> None:
         """Wait until no worker trusts a copy from before now."""
         await asyncio.sleep(TRUST_S * DRIFT)
 
     def close(self) -> None:
-        if self._reading is not None:
-            self._reading.cancel()
+        for work in (self._reading, self._next_look):
+            if work is not None:
+                work.cancel()
 
     def _begin_reading(self) -> asyncio.Task[None]:
         if self._reading is None or self._reading.done():
             self.renew_at = self._read_at + TRUST_S
             self._reading = asyncio.ensure_future(self._read())
-            self._reading.add_done_callback(lambda task: task.cancelled() or task.exception())  # a later put meets it
+            self._reading.add_done_callback(self._after_reading)
         return self._reading
+
+    def _after_reading(self, task: asyncio.Task[None]) -> None:
+        """While a check is broken, read without a put too, or its finding would outlast the correction."""
+        if self._next_look is not None:
+            self._next_look.cancel()
+        if not task.cancelled():
+            task.exception()  # a later put meets it
+            if self.broken:
+                self._next_look = task.get_loop().call_later(TRUST_S, self._begin_reading)
 
     async def _read(self) -> None:
         began = boottime()
@@ -84,15 +96,32 @@ class CheckRules:
             if not prefix or _versions(await self._rows(prefix, keys_only=True)) == self._known.get(name):
                 continue
             rows = await self._rows(prefix, keys_only=False)
-            try:
-                check.use_rules({key[len(prefix) :]: record.value for key, record in rows})
-                self.prefixes = self._shortest_prefixes()
-            except Exception:
-                _logger.exception("the check %r cannot use its rules", name)
-                message = f"the check {name!r} cannot use its rules, so nothing was written; see the node's log"
-                raise Refused(message, code="check_failed") from None
-            self._known[name] = _versions(rows)
+            self._use(name, check, {key[len(prefix) :]: record.value for key, record in rows})
+            self._known[name], self.prefixes = _versions(rows), self._shortest_prefixes()
+            await self._tell(name, prefix.decode(errors="backslashreplace"))
         self._read_at, self.renew_at = began, began + TRUST_S * RENEW_AFTER
+
+    def _use(self, name: str, check: WriteCheck, rules: Mapping[bytes, bytes]) -> None:
+        try:
+            check.use_rules(rules)
+            self.keys[name] = _prefixes_of(name, check)
+            self.broken.discard(name)
+        except Exception:
+            _logger.exception("the check %r cannot use its rules", name)
+            self.broken.add(name)
+            guarded = {*self.keys[name]}
+            for each in rules:  # a new worker has never seen whole rules, and must still know which keys to refuse
+                with suppress(Exception):  # logged above
+                    check.use_rules({each: rules[each]})
+                    guarded.update(_prefixes_of(name, check))
+            self.keys[name] = tuple(guarded)
+
+    async def _tell(self, name: str, folder: str) -> None:
+        summary = f"the write check {name} cannot use its rules, so it refuses all writes of its keys"
+        remedy = f"Correct or delete the wrong rule under {folder!r}; the node's log has the cause"
+        findings = [Finding("check_rules", "critical", summary, remedy)] * (name in self.broken)
+        with suppress(RequestError):  # the node is down, and forgets its findings anyway
+            await self._store.tell_findings(f"write_check.{name}", findings)
 
     async def _rows(self, prefix: bytes, *, keys_only: bool) -> list[tuple[bytes, Record]]:
         end = prefix[:-1] + b"0"  # the byte after the slash
@@ -105,18 +134,22 @@ class CheckRules:
         return rows
 
     def _shortest_prefixes(self) -> list[bytes]:
-        found = []
-        for name, check in self._checks.items():
-            if type(check.prefixes) is not tuple or not {bytes}.issuperset(map(type, check.prefixes)):
-                raise PluginError(f'write_check {name!r}: prefixes must be a tuple of bytes, such as (b"flags/",)')
-            if check.rules_prefix[-1:] not in (b"", b"/"):
-                raise PluginError(f"write_check {name!r}: rules_prefix must be bytes that end with a slash")
-            found += [*check.prefixes, check.rules_prefix or _NO_KEY]
+        found = [
+            each for name, check in self._checks.items() for each in (*self.keys[name], check.rules_prefix or _NO_KEY)
+        ]
         shortest: list[bytes] = []
         for prefix in sorted(found):
             if not (shortest and prefix.startswith(shortest[-1])):
                 shortest.append(prefix)
         return shortest
+
+
+def _prefixes_of(name: str, check: WriteCheck) -> tuple[bytes, ...]:
+    if type(check.prefixes) is not tuple or not {bytes}.issuperset(map(type, check.prefixes)):
+        raise PluginError(f'write_check {name!r}: prefixes must be a tuple of bytes, such as (b"flags/",)')
+    if check.rules_prefix[-1:] not in (b"", b"/"):
+        raise PluginError(f"write_check {name!r}: rules_prefix must be bytes that end with a slash")
+    return check.prefixes
 
 
 def _versions(rows: list[tuple[bytes, Record]]) -> list[tuple[bytes, int]]:

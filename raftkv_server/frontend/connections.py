@@ -2,7 +2,7 @@
 
 `listen` binds the sockets and an `Acceptor` admits clients. Each connection has an `Input` and an `Output` for flow
 control; one `UnreadBudget` limits the memory of them all. `state_of` and a `PauseDetector` find requests whose client
-may have given up. The first process calls `hold_files` before it forks workers.
+may have given up. The first process calls `hold_files` before it forks workers. `Shares` keeps room for each name.
 `StreamTransport` is easier if the protocol answers one request after the other.
 """
 
@@ -11,12 +11,14 @@ from raftkv_server._util.pause_detector import DISTRUST_S, PAUSE_MIN_S, PauseDet
 from raftkv_server.frontend.accepting import DISCONNECT_DELAY_S, Acceptor
 from raftkv_server.frontend.flow import STEP_BYTES, TIME_SLICE_S, Input, Output
 from raftkv_server.frontend.held_files import hold_files
+from raftkv_server.frontend.shares import CROWDED, Activity, Shares
 from raftkv_server.frontend.sockets import allow_files, listen, listen_again
 from raftkv_server.frontend.tcp import ESTABLISHED, RESET, STATE_CACHE_S, state_of
 from raftkv_server.frontend.unread import Backlog, UnreadBudget
 from raftkv_server.frontend.upgrades import head_without_upgrade
 
 __all__ = [
+    "CROWDED",
     "DISCONNECT_DELAY_S",
     "DISTRUST_S",
     "ESTABLISHED",
@@ -26,10 +28,12 @@ __all__ = [
     "STEP_BYTES",
     "TIME_SLICE_S",
     "Acceptor",
+    "Activity",
     "Backlog",
     "Input",
     "Output",
     "PauseDetector",
+    "Shares",
     "UnreadBudget",
     "allow_files",
     "head_without_upgrade",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import abstractmethod
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
 from socket import socket
@@ -18,11 +18,12 @@ from typing import Any, ClassVar, Final
 from raftkv_core.errors import InvalidRequest, Overloaded, RequestError
 from raftkv_core.interfaces.transport import InProcessTransport, Store
 from raftkv_server._util.pause_detector import PauseDetector
-from raftkv_server.auth import Access, LimitedStore, subject_of
+from raftkv_server.auth import Access, LimitedStore, SignInPending, subject_of
 from raftkv_server.frontend.accepting import Acceptor
 from raftkv_server.frontend.failures import to_request_error
 from raftkv_server.frontend.settings import ServingSettings
 from raftkv_server.frontend.shared_metrics import SharedMetrics
+from raftkv_server.frontend.shares import Activity, Shares
 from raftkv_server.frontend.sockets import listen
 
 __all__ = ["Client", "StreamTransport"]
@@ -58,6 +59,7 @@ class Client(asyncio.StreamReader):
         self._time = loop.time
         self.task: asyncio.Task[None]
         self.writer: asyncio.StreamWriter
+        self.forget: Callable[[Client], None]
         self.busy = False
         """Whether a request is in progress; a stop waits for it."""
         self.watches = False
@@ -66,6 +68,14 @@ class Client(asyncio.StreamReader):
         self.deadline: float | None = None
         """The time at which the connection is closed."""
         self._idle = False
+
+    @property
+    def activity(self) -> Activity:
+        return Activity.WRITING if self.busy else Activity.READING if self.watches else Activity.IDLE
+
+    def abort(self) -> None:
+        self.writer.transport.abort()
+        self.forget(self)
 
     def wait(self) -> None:
         """Mark the connection as idle, until the next request."""
@@ -117,6 +127,7 @@ class StreamTransport(InProcessTransport):
         self._access = Access(store)
         self._authenticator = self._access.door(token_file=settings.token_file, names=settings.access == "names")
         self._clients: set[Client] = set()
+        self._shares: Shares[Client] = Shares(self._clients)
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = False
 
@@ -157,6 +168,7 @@ class StreamTransport(InProcessTransport):
             self.figures.count_refused,
             handshake_timeout_s=settings.request_timeout_s,
             protocol_refuses=True,
+            make_room=self._shares.make_room,
         )
         if self.listener is None:
             (self.listener,) = listen(f"transport.{settings.transport}.bind", settings.bind)
@@ -187,7 +199,7 @@ class StreamTransport(InProcessTransport):
 
     def _accept(self, client: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_stale: bool) -> None:
         assert isinstance(client, Client)
-        client.writer = writer
+        client.writer, client.forget = writer, self._forget
         if self._stopping:  # the kernel had accepted it before the listener was closed
             writer.transport.abort()
             return
@@ -229,9 +241,12 @@ class StreamTransport(InProcessTransport):
             with suppress(OSError):
                 await client.writer.wait_closed()
         finally:
-            client.writer.transport.abort()
-            self._clients.discard(client)
+            client.abort()
             self.figures["connections"] -= 1
+
+    def _forget(self, client: Client) -> None:
+        self._clients.discard(client)
+        self._shares.release(client)
 
     def _no_request(self, error: Exception) -> RequestError:
         if isinstance(error, RequestError):
@@ -244,7 +259,7 @@ class StreamTransport(InProcessTransport):
         try:
             if (shown := self.token(request)) is not None:
                 client.token = shown
-            self._admit(client)
+            await self._admit(client)
             client.store.begin_request()
             answer = await self.answer(request)
             if isinstance(answer, bytes):
@@ -254,7 +269,7 @@ class StreamTransport(InProcessTransport):
                 return
             client.busy, client.watches = False, True
             async for part in answer:
-                self._admit(client)
+                await self._admit(client)
                 await client.send(part)
         except Exception as error:
             if not isinstance(error, RequestError):
@@ -263,8 +278,15 @@ class StreamTransport(InProcessTransport):
         finally:
             client.watches = False
 
-    def _admit(self, client: Client) -> None:
-        client.store = self._authenticator.enter(client.token, client.subject, client.address)
+    async def _admit(self, client: Client) -> None:
+        while True:
+            try:
+                client.store = self._authenticator.enter(client.token, client.subject, client.address)
+                break
+            except SignInPending as pending:
+                await pending.wait()
+        if client in self._clients:
+            self._shares.assign(client, client.store.share)
         if not self.limits_callers:
             client.store.require("admin")
 

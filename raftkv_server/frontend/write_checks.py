@@ -3,23 +3,23 @@
     checks = WriteChecks(store, {"schema": SchemaCheck(store, settings)}, recall, timeout_s=5.0)
     store.propose = checks.propose
 
-This is below `LimitedStore`, which open listeners and plugins' routes pass by. DESIGN.md has the reasons.
+`LimitedStore` calls `submit` with a decoded command. Services and plugins' own stores come through `propose`.
+DESIGN.md has the reasons.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
-
-import msgpack
 
 from raftkv_core import commands
 from raftkv_core.commands import Op, Outcome, Status
 from raftkv_core.commands.principal import PRINCIPAL_HEAD, PRINCIPAL_OFFSET, as_principal, split_user, user_of
-from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.extensions import WriteCheck
 from raftkv_core.interfaces.transport import Store
@@ -27,7 +27,7 @@ from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth import Forbidden
 from raftkv_server.auth.required_rights import key_of_put
 from raftkv_server.frontend.check_rules import CheckRules
-from raftkv_server.fsm.parts import DELETES, PUTS, leaves_nothing, operations_of
+from raftkv_server.fsm.parts import DELETES, MALFORMED, PUTS, Command, leaves_nothing, malformed, operations_of
 from raftkv_server.fsm.users import decode_users
 from raftkv_server.locks.layout import end_of, is_bare_claim
 
@@ -42,6 +42,8 @@ _WITHOUT_VALUE: Final = {
     Op.PUT_KEEPING: "a put that keeps the value (ignore_value) cannot be checked; send the value too",
 }
 """The reasons to refuse operations whose value only apply knows."""
+
+_ENDS_WITH_LEASE: Final = re.compile(rb"/[0-9a-f]{1,16}\Z")
 
 _logger = logging.getLogger("raftkv.transport")
 
@@ -65,6 +67,10 @@ class WriteChecks:
         self._timeout_s = timeout_s
         self._rules = CheckRules(store, checks)
         self._rule_prefixes = {name: check.rules_prefix for name, check in checks.items() if check.rules_prefix}
+        self._seeing_deletes = [
+            name for name, each in checks.items() if type(each).check_delete is not WriteCheck.check_delete
+        ]
+        self.shown_rules = [each.rules_prefix.decode() for each in checks.values() if each.shows_rules]
 
     async def close(self) -> None:
         self._rules.close()
@@ -73,46 +79,54 @@ class WriteChecks:
 
     def propose(self, command: bytes, *, timeout_s: float | None = None) -> Coroutine[Any, Any, Outcome]:
         """Implement `Store.propose`. A plain put that no check concerns is not decoded, and gets no coroutine."""
-        key = key_of_put(command[PRINCIPAL_OFFSET + command[3] :] if command[:3] == PRINCIPAL_HEAD else command)
+        inner = PRINCIPAL_OFFSET + command[3] if command[:3] == PRINCIPAL_HEAD else 0
+        key = key_of_put(command[inner:])
         rules = self._rules
         prefixes = rules.prefixes
         if key and not key.startswith(prefixes[bisect_right(prefixes, key) - 1]) and boottime() < rules.renew_at:
             return self._propose(command, timeout_s=timeout_s)
-        return self._check_and_propose(command, self._timeout_s if timeout_s is None else timeout_s)
+        return self.submit(Command(command[inner:], command[:inner]), timeout_s)
 
-    async def _check_and_propose(self, command: bytes, timeout_s: float) -> Outcome:
-        began = boottime()
-        principal, inner = split_user(command)
+    async def submit(self, command: Command, timeout_s: float | None) -> Outcome:
+        """Check a command, and propose it."""
+        began, timeout_s = boottime(), self._timeout_s if timeout_s is None else timeout_s
+        user, sent = user_of(split_user(command.head)[0]), command.head + command.data
+        writes, rule_writes = self._writes_of(command)
+        refusal, changes_rules = None, False
+        for name, its_writes in rule_writes.items():
+            if user and refusal is None:
+                refusal = await self._refuse_user(name, user)
+            if refusal is None and await self._changes_rules(name, its_writes):
+                refusal, changes_rules = await self._refuse_rules(name, its_writes), True
+        if writes and refusal is None:
+            refusal = await self._refuse_writes(user, writes, began, timeout_s)
+        if refusal is not None and not (leaves_nothing(command.decoded) and await self._is_empty()):
+            return await self._refuse(refusal, sent, command.decoded[1], timeout_s)
+        spent_s = int((boottime() - began) * 10) / 10  # only commands with equal timeouts are sent together
+        outcome = await self._propose(sent, timeout_s=timeout_s - spent_s)
+        if outcome.status == Status.OK and changes_rules:
+            await self._rules.spread()
+        return outcome
+
+    async def preview(self, command: Command, timeout_s: float | None) -> list[str]:
+        """Implement `Checks.preview`."""
+        user, writes = user_of(split_user(command.head)[0]), self._writes_of(command)[0]
+        if refusal := await self._refuse_writes(user, writes, boottime(), timeout_s or self._timeout_s):
+            raise refusal
+        return [*self._checks]
+
+    def _writes_of(self, command: Command) -> tuple[list[Any], dict[str, list[Any]]]:
+        """Return the operations that checks may want to see, and those that may change each check's rules."""
+        seen = PUTS | DELETES if self._seeing_deletes else PUTS
         try:
-            decoded = msgpack.unpackb(inner.removeprefix(SEQUENCED_HEAD), use_list=False)
-            operations = operations_of(decoded)
-            puts = [each for each in operations if each[0] in PUTS]
-            rule_writes = {
+            operations = operations_of(command.decoded)
+            return [each for each in operations if each[0] in seen], {
                 name: found
                 for name, prefix in self._rule_prefixes.items()
                 if (found := [each for each in operations if _writes_below(prefix, each)])
             }
-        except (ValueError, TypeError, LookupError, AttributeError, RecursionError, msgpack.UnpackException) as error:
-            raise InvalidRequest("malformed command", code="malformed") from error
-        try:
-            refusal = None
-            for name, writes in rule_writes.items():
-                if principal and refusal is None:
-                    refusal = await self._refuse_user(name, user_of(principal))
-                refusal = refusal or await self._refuse_rules(name, writes)
-            if puts and refusal is None:
-                refusal = await self._refuse_puts(user_of(principal), puts, began, timeout_s)
-        except asyncio.TimeoutError:
-            raise Unavailable("the rules of the write checks could not be read in time; retry") from None
-        except Refused as error:  # a check has failed to use its rules
-            refusal = error
-        if refusal is not None and not (leaves_nothing(decoded) and await self._is_empty()):
-            return await self._refuse(refusal, command, decoded[1], timeout_s)
-        spent_s = int((boottime() - began) * 10) / 10  # only commands with equal timeouts are sent together
-        outcome = await self._propose(command, timeout_s=timeout_s - spent_s)
-        if outcome.status == Status.OK and any(each[0] in PUTS for found in rule_writes.values() for each in found):
-            await self._rules.spread()
-        return outcome
+        except MALFORMED as error:
+            raise malformed() from error
 
     async def _is_empty(self) -> bool:
         return not (await self._store.get_many([]))[1].revision
@@ -120,7 +134,7 @@ class WriteChecks:
     async def _refuse(self, refusal: RequestError, command: bytes, key: bytes | None, timeout_s: float) -> Outcome:
         """Raise the refusal once it is true of every attempt with this idempotency key, or answer for an attempt that
         was applied. An empty transaction uses the key up, so an attempt that is still under way is never applied."""
-        if key is None:
+        if key is None or refusal.retryable:
             raise refusal
         empty = as_principal(split_user(command)[0], commands.txn([], [], idempotency_key=key))
         outcome = await self._propose(empty, timeout_s=timeout_s)
@@ -150,6 +164,12 @@ class WriteChecks:
         error.name, error.right = user, "admin"
         return error
 
+    async def _changes_rules(self, name: str, writes: Sequence[Any]) -> bool:
+        prefix = self._rule_prefixes[name]
+        return any(each[0] in PUTS for each in writes) or bool(
+            (await self._store.range(prefix, end_of(prefix), limit=1, keys_only=True)).rows
+        )
+
     async def _refuse_rules(self, name: str, writes: Sequence[Any]) -> RequestError | None:
         """A rule has no lease, whose end would remove it, and changes only while every member runs the check. A
         member that is away does not prevent a delete, as a wrong rule must not outlast an outage."""
@@ -157,9 +177,6 @@ class WriteChecks:
         if leased := [each[1] for each in puts if each[0] != Op.ADD and each[3]]:
             message = f"{_quoted(leased[0])} holds a rule of a write check; put it without a lease or time to live"
             return InvalidRequest(message, code="check_refused")
-        prefix = self._rule_prefixes[name]
-        if not puts and not (await self._store.range(prefix, end_of(prefix), limit=1, keys_only=True)).rows:
-            return None
         statuses = await self._store.statuses()
         members = [member["node_id"] for member in next(iter(statuses.values()))["members"]]
         asked = [each for each in members if puts or statuses.get(each)]
@@ -171,59 +188,93 @@ class WriteChecks:
             )
         return None
 
-    # ---------------------------------------------------------------- puts
+    # ---------------------------------------------------------------- puts and deletes
 
-    async def _refuse_puts(
-        self, user: str, puts: Sequence[Any], began: float, timeout_s: float
+    async def _refuse_writes(
+        self, user: str, writes: Sequence[Any], began: float, timeout_s: float
     ) -> RequestError | None:
-        if began >= self._rules.renew_at:
-            await self._rules.renew(began, timeout_s)
-        prefixes = self._rules.prefixes
-        puts = [each for each in puts if each[1].startswith(prefixes[bisect_right(prefixes, each[1]) - 1])]
-        if not puts:
-            return None
-        deadline = began + timeout_s
-        refusal = await self._judge_all(user, puts, deadline)
-        if refusal is not None and refusal.code == "check_refused":  # perhaps by a rule that was just removed
-            await self._rules.read_since(began, deadline - boottime())
-            if self._rules.prefixes is not prefixes:
-                return await self._refuse_puts(user, puts, began, timeout_s)
-        return refusal
-
-    async def _judge_all(self, user: str, puts: Sequence[Any], deadline: float) -> RequestError | None:
         """Return the first refusal."""
-        if len(puts) == 1:
-            return await self._judge(user, puts[0], deadline)
-        for at in range(0, len(puts), CONCURRENT_PUTS_MAX):
-            some = [self._judge(user, each, deadline) for each in puts[at : at + CONCURRENT_PUTS_MAX]]
+        try:
+            await self._rules.renew(began, timeout_s)
+        except asyncio.TimeoutError:
+            raise Unavailable("the rules of the write checks could not be read in time; retry") from None
+        prefixes, deadline = self._rules.prefixes, began + timeout_s
+        judgements = [
+            partial(self._judge_delete if each[0] in DELETES else self._judge_put, user, each, deadline)
+            for each in writes
+            if each[0] in DELETES or each[1].startswith(prefixes[bisect_right(prefixes, each[1]) - 1])
+        ]
+        if len(judgements) == 1:
+            return await judgements[0]()
+        for at in range(0, len(judgements), CONCURRENT_PUTS_MAX):
+            some = [judge() for judge in judgements[at : at + CONCURRENT_PUTS_MAX]]
             if refusal := next(filter(None, await asyncio.gather(*some)), None):
                 return refusal
         return None
 
-    async def _judge(self, user: str, put: Sequence[Any], deadline: float) -> RequestError | None:
+    async def _judge_put(self, user: str, put: Sequence[Any], deadline: float) -> RequestError | None:
         op, key, value, *rest = put
         has_value = op != Op.ADD and value is not None
         if has_value and is_bare_claim(key, value, rest[0] or 0):
             return None
         for name, check in self._checks.items():
-            if not key.startswith(check.prefixes) and not (check.rules_prefix and key.startswith(check.rules_prefix)):
+            is_its_rule = check.rules_prefix and key.startswith(check.rules_prefix)
+            if not (is_its_rule or key.startswith(self._rules.keys[name])):
                 continue
-            try:
-                if has_value:
-                    reason = await asyncio.wait_for(check.check(user, key, value), deadline - boottime())
-                else:
-                    reason = _WITHOUT_VALUE[op]
-                if not isinstance(reason, str):
-                    raise TypeError(f'check() must return a reason or "", not {reason!r}')
-            except Exception as error:
-                is_late = isinstance(error, asyncio.TimeoutError)
-                what = f"the check {name!r} {'did not answer in time' if is_late else 'failed'} for {_quoted(key)}"
-                _logger.error("%s", what, exc_info=None if is_late else error)
-                return Refused(f"{what}, so nothing was written; see the node's log", code="check_failed")
-            if reason:
-                reason = reason[:REASON_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
-                return InvalidRequest(f"the check {name!r} refuses {_quoted(key)}: {reason}", code="check_refused")
+            if not has_value:
+                return _refusal(name, key, _WITHOUT_VALUE[op])
+            if name in self._rules.broken and self._holds_only_rules(key, key + b"\0"):
+                continue
+            if refusal := await self._ask(name, key, partial(check.check, user, key, value), deadline):
+                return refusal
         return None
+
+    async def _judge_delete(self, user: str, delete: Sequence[Any], deadline: float) -> RequestError | None:
+        start, end = delete[1], delete[1] + b"\0" if delete[2] is None else delete[2] or None
+        keys = self._rules.keys
+        names = [name for name in self._seeing_deletes if any(_writes_below(each, delete) for each in keys[name])]
+        if not names or self._holds_only_rules(start, end):
+            return None
+        if delete[2] is None and _ENDS_WITH_LEASE.search(start):  # it may be the release of a lock
+            record, _info = await self._store.get(start)
+            if record is not None and is_bare_claim(start, record.value, record.lease):
+                return None
+        for name in names:
+            judge = partial(self._checks[name].check_delete, user, start, end)
+            if refusal := await self._ask(name, start, judge, deadline):
+                return refusal
+        return None
+
+    def _holds_only_rules(self, start: bytes, end: bytes | None) -> bool:
+        return end is not None and any(each <= start and end <= end_of(each) for each in self._rule_prefixes.values())
+
+    async def _ask(
+        self, name: str, key: bytes, judge: Callable[[], Awaitable[str]], deadline: float
+    ) -> RequestError | None:
+        if name in self._rules.broken:
+            return Refused(
+                f"the check {name!r} cannot use its rules, so nothing was written; an admin must correct those under "
+                f"{_quoted(self._rule_prefixes[name])}",
+                code="check_failed",
+            )
+        try:
+            reason = await asyncio.wait_for(judge(), deadline - boottime())
+            if not isinstance(reason, str):
+                raise TypeError(f'a check must return a reason or "", not {reason!r}')
+        except asyncio.TimeoutError:  # perhaps because of other callers' values
+            what = f"the check {name!r} did not answer in time for {_quoted(key)}"
+            _logger.warning("%s", what)
+            return Unavailable(f"{what}, so nothing was written; retry", code="check_late")
+        except Exception:
+            what = f"the check {name!r} failed for {_quoted(key)}"
+            _logger.exception("%s", what)
+            return Refused(f"{what}, so nothing was written; see the node's log", code="check_failed")
+        return _refusal(name, key, reason) if reason else None
+
+
+def _refusal(name: str, key: bytes, reason: str) -> InvalidRequest:
+    reason = reason[:REASON_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
+    return InvalidRequest(f"the check {name!r} refuses {_quoted(key)}: {reason}", code="check_refused")
 
 
 def _writes_below(prefix: bytes, operation: Sequence[Any]) -> bool:

@@ -5,16 +5,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
+import msgpack
+
 from raftkv_core import commands
 from raftkv_core.commands.operations import WIDE, Op, transactions
+from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
+from raftkv_core.errors import InvalidRequest
 
 __all__ = [
     "CLAIM_BYTES_MAX",
     "DELETES",
+    "MALFORMED",
     "PUTS",
+    "Command",
     "first_revision_command",
     "is_claim",
     "leaves_nothing",
+    "malformed",
     "operations_of",
 ]
 
@@ -24,6 +31,26 @@ DELETES: Final = frozenset((Op.DELETE, Op.DELETE_RANGE))
 CLAIM_BYTES_MAX: Final = 1024
 """Size limit for a claim's value, which holds names and addresses."""
 _FLAT: Final = frozenset((Op.TXN, Op.TXN_LEASED))
+MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError, msgpack.UnpackException)
+"""What a look into a command may raise before the node has checked it."""
+
+
+class Command:
+    """A command in a worker, decoded once for rights, rates and write checks."""
+
+    __slots__ = ("data", "decoded", "head")
+
+    def __init__(self, data: bytes, head: bytes = b"") -> None:
+        """`head` names the caller, and precedes `data` when that is sent. Raises InvalidRequest."""
+        self.data, self.head = data, head
+        try:
+            self.decoded: Sequence[Any] = msgpack.unpackb(data.removeprefix(SEQUENCED_HEAD), use_list=False)
+        except MALFORMED as error:
+            raise malformed() from error
+
+
+def malformed() -> InvalidRequest:
+    return InvalidRequest("malformed command", code="malformed")
 
 
 def operations_of(decoded: Sequence[Any]) -> Sequence[Any]:

@@ -19,7 +19,7 @@ import msgpack
 
 from raftkv_core.commands.entries import DecodedEntry, operation_of
 from raftkv_core.commands.operations import Op, format_of
-from raftkv_core.commands.principal import split_principal, user_of
+from raftkv_core.commands.principal import person_of, split_principal, user_of
 from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules
 from raftkv_core.config import SecuritySettings
 from raftkv_core.errors import ConfigError
@@ -89,8 +89,8 @@ class AuditLog:
         self._node_id = node_id
         self._logger = logger
         self._admin_name = settings.audit_admin_name
-        self._unlabelled: dict[int, int] = {}
-        """How many of the admin's commands are on their way without their label, by their hash."""
+        self._unlabelled: dict[int, tuple[int, Event]] = {}
+        """The commands that are on their way without label or person, by their hash: how many, and who sent them."""
         self._failure = ""
         """Why the last write failed."""
         self.lines_lost = self._lines_admitted = 0
@@ -119,19 +119,21 @@ class AuditLog:
         if lines and self._append([{"event": "lines_lost", "lines": lines}]):
             self._lines_admitted = self.lines_lost
 
-    def note_unlabelled(self, command: bytes) -> None:
-        """Implement `Admission.on_unlabelled`, so that this node's lines name the admin in every format."""
+    def note_unlabelled(self, command: bytes, person: str) -> None:
+        """Implement `Admission.on_unlabelled`, so that this node's lines name the sender in every format."""
         if self._path and self._may_log([command]):
             if len(self._unlabelled) >= UNLABELLED_MAX:
                 self._unlabelled.clear()
-            self._unlabelled[hash(command)] = self._unlabelled.get(hash(command), 0) + 1
+            sender = {"person": person} if person else {"name": self._admin_name}
+            count, earlier = self._unlabelled.get(hash(command), (0, sender))
+            self._unlabelled[hash(command)] = count + 1, sender if sender == earlier else {}  # it never guesses
 
-    def _label_of(self, command: bytes) -> str:
-        """Return the name that was taken off a command, and forget it."""
-        count = self._unlabelled.pop(hash(command), 0)
+    def _label_of(self, command: bytes) -> Event:
+        """Return what was taken off a command, and forget it."""
+        count, sender = self._unlabelled.pop(hash(command), (0, {}))
         if count > 1:
-            self._unlabelled[hash(command)] = count - 1
-        return self._admin_name if count else ""
+            self._unlabelled[hash(command)] = count - 1, sender
+        return sender
 
     def _may_log(self, commands: Sequence[bytes]) -> bool:
         """Implement `StateMachine.is_reported`."""
@@ -207,17 +209,19 @@ class AuditLog:
     def _events(self, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Iterator[Event]:
         """Describe an entry. A change that is not logged gives an empty event, so that the caller can pause."""
         for data, outcome in zip(entry.commands, outcomes, strict=True):
-            label = self._label_of(data) if self._unlabelled and entry.proposal.node_id == self._node_id else ""
+            label = self._label_of(data) if self._unlabelled and entry.proposal.node_id == self._node_id else {}
             if outcome.status or outcome.replayed:
                 continue
             principal_id, command = split_principal(data)
-            op, name = command[1], user_of(principal_id) or label
+            op, sender = command[1], {"name": user_of(principal_id), **label}
+            if person := person_of(data):
+                sender["person"] = person
             if outcome.revision > revision and self._keys.bounds:
                 revision = outcome.revision
                 for key, is_put in self._machine.changes_at(revision):
                     event = "expire" if op == Op.EXPIRE else "put" if is_put else "delete"
                     is_logged = key in self._keys
-                    yield {"event": event, "name": name, **_key(key), "revision": revision} if is_logged else {}
+                    yield {"event": event, **sender, **_key(key), "revision": revision} if is_logged else {}
             if op in _FIELDS:
                 facts = dict(zip(_FIELDS[op], msgpack.unpackb(command)[2:], strict=False))
                 if "token_id" in facts:
@@ -227,7 +231,7 @@ class AuditLog:
                 if op in (Op.NAME_ADD_BACKUP, Op.NAME_REMOVE_BACKUP):
                     facts["backup"] = True
                 event = Op(op).name.lower().removesuffix("_until").removesuffix("_backup")
-                yield {"event": event, "name": name, **facts}
+                yield {"event": event, **sender, **facts}
 
 
 def _after(line: Event, events: Iterator[Event]) -> Iterator[Event]:

@@ -5,6 +5,7 @@
     costs, tally    what a command costs; the counts
     allowance       a user's credit        ─ draws ─►   ledger    each user's rates and watches, over all workers
                                            ─ asks ──►   waivers   what passes although the rate is used up
+    watch_count     a caller's watches
     meter           all callers            ─ tells ─►   ledger    the last seconds of each caller
     top             adds up the members    ◄─ status ─
 

@@ -30,7 +30,7 @@ TURN_WAIT_S_MAX: Final = 0.5
 """One that has queued this long goes on without a pause, so that a thousand polls do not outlast their timeouts."""
 RETRY_INTERVAL_S: Final = 0.1
 
-_UNITS: Final = {"writes": "writes", "write_bytes": "written bytes", "reads": "reads"}
+_UNITS: Final = {"writes": "writes", "write_bytes": "written bytes", "reads": "reads", "scans": "reads of ranges"}
 
 
 class RateLimited(Overloaded):
@@ -39,6 +39,8 @@ class RateLimited(Overloaded):
     code = "rate_limited"
     retry_after_s = 1.0
     """The time until it has some again."""
+    hold_s = 0.0
+    """A transport should answer this much later, after it has freed the request's body."""
 
 
 class Allowance:
@@ -51,7 +53,10 @@ class Allowance:
         self._scans = asyncio.Semaphore(SCANS_MAX)
         self._only_scan = asyncio.Lock()
         self._turn = asyncio.Lock()
-        self._credit = {kind: 0 for kind in COUNTS if kind in limits}
+        self._rates = {kind: limits[kind] for kind in COUNTS if kind in limits}
+        if "reads" in limits:  # a credit of their own, so that their debt delays no get and no lock
+            self._rates["scans"] = limits["reads"]
+        self._credit = dict.fromkeys(self._rates, 0)
         self._closed_until = dict.fromkeys(self._credit, 0.0)
         self._drawing: dict[str, asyncio.Task[None]] = {}
         self._over_until = -inf
@@ -66,11 +71,11 @@ class Allowance:
             kind = max(lacking, key=self._closed_until.__getitem__)
             if (wait_s := self._closed_until[kind] - asyncio.get_running_loop().time()) > 0:
                 error = RateLimited(
-                    f"{self._name} is over its limit of {self.limits[kind]:,} {_UNITS[kind]} a second at this node; "
+                    f"{self._name} is over its limit of {self._rates[kind]:,} {_UNITS[kind]} a second at this node; "
                     f"retry in {max(wait_s, 0.1):,.1f} s, or ask an admin to raise the limit"
                 )
                 error.retry_after_s = wait_s
-                if kind == "reads":
+                if kind in ("reads", "scans"):
                     self._over_until = self._closed_until[kind] + OVER_S
                 return error
             await asyncio.shield(self._draw(kind))
@@ -88,25 +93,29 @@ class Allowance:
                     alone.callback(loop.call_later(ALONE_S, alone.close).cancel)
                 yield
 
-    def charge(self, *counts: int) -> None:
-        """Spend credit, in the order of `COUNTS`. A debt goes to the node at once, for the other workers to see."""
+    def charge(self, **counts: int) -> None:
+        """Spend credit of some kinds. A debt goes to the node at once, for the other workers to see."""
         credit = self._credit
-        for kind, count in zip(COUNTS, counts, strict=True):
+        for kind, count in counts.items():
             if count and kind in credit:
                 credit[kind] -= count
                 if credit[kind] < 0:
                     self._draw(kind)
 
     async def hold_refusal(self) -> None:
+        if hold_s := self.choose_hold_s():
+            await asyncio.sleep(hold_s)
+
+    def choose_hold_s(self) -> float:
         """Slow down a caller that retries without a pause: refusing it would cost as much as serving it. The time
         is random, or its connections would all return at once, and others would wait behind them."""
         now = asyncio.get_running_loop().time()
         if self._quick_until < now:
             self._quick_until = max(self._quick_until, now - QUICK_REFUSALS / QUICK_REFUSALS_PER_S)
             self._quick_until += 1 / QUICK_REFUSALS_PER_S
-        else:
-            self._floods_until = now + HOLD_S
-            await asyncio.sleep(HOLD_S * random.uniform(0.4, 1))  # noqa: S311 - no secret
+            return 0.0
+        self._floods_until = now + HOLD_S
+        return HOLD_S * random.uniform(0.4, 1)  # noqa: S311 - no secret
 
     @property
     def is_flooding(self) -> bool:
@@ -130,7 +139,7 @@ class Allowance:
         try:
             while True:
                 owed = max(0, -credit[kind])
-                granted, wait_s = await self._accountant.draw(self._name, kind, self.limits[kind], owed)
+                granted, wait_s = await self._accountant.draw(self._name, kind, self._rates[kind], owed)
                 credit[kind] += owed + granted
                 self._closed_until[kind] = now() + wait_s
                 if credit[kind] >= 0:

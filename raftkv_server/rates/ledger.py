@@ -86,6 +86,11 @@ class Ledger:
         limits, leases = self._machine.users.limits, self._machine.leases.counts
         rows = self._watching() + [use for _told, uses in self._reports for use in uses]
         rows += [Use(name, "", leases=leases[name], limits=limits.get(name, {})) for name in {*limits, *leases}]
+        rows += [
+            Use(name, "", scan_debt_s=round(max(0.0, spent_until - self._now()), 1))
+            for (name, kind), (rate, spent_until) in self._buckets.items()
+            if kind == "scans" and rate == limits.get(name, {}).get("reads")
+        ]
         uses = shortened(summed(rows))
         if not with_prefixes:
             for use in uses:

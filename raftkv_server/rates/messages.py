@@ -26,6 +26,8 @@ class Use(Struct, array_like=True):
     watches: int = 0
     leases: int = 0
     limits: dict[str, int] = {}
+    scan_debt_s: float = 0.0
+    """How long its next scan must wait."""
 
     @property
     def totals(self) -> list[int]:
@@ -39,6 +41,7 @@ class Use(Struct, array_like=True):
         self.watches += other.watches
         self.leases = max(self.leases, other.leases)
         self.limits = self.limits or other.limits
+        self.scan_debt_s = max(self.scan_debt_s, other.scan_debt_s)
 
 
 def add_counts(prefixes: dict[str, list[int]], prefix: str, counts: Iterable[int]) -> None:

@@ -7,22 +7,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from raftkv_core.commands.operations import Op
-from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
-from raftkv_core.errors import OutcomeUnknown, Overloaded, RequestError
+from raftkv_core.errors import OutcomeUnknown, RequestError
 from raftkv_core.interfaces.transport import ChangesPage, History, Lease, Range, ReadInfo, Record, Store
 from raftkv_core.limits import WIDE_EXAMINED_ROWS_MAX
 from raftkv_core.values import Outcome, Status
-from raftkv_server.fsm.parts import operations_of
+from raftkv_server.fsm.parts import Command, operations_of
 from raftkv_server.rates.allowance import Allowance, RateLimited
-from raftkv_server.rates.costs import Cost, cost_of, release_of, rows_examined
+from raftkv_server.rates.costs import Cost, cost_of, reads_of_page, reads_of_values, release_of, rows_examined
 from raftkv_server.rates.messages import Accountant
 from raftkv_server.rates.tally import Tally
+from raftkv_server.rates.watch_count import OpenWatch, WatchCount
 
 __all__ = ["SKIPPED_PER_READ", "MeteredStore", "begin_request"]
 
@@ -32,16 +32,18 @@ YIELD_S: Final = 0.25
 """A stream waits this much longer than it must, so that the other requests of its user get their turn."""
 LOOK_AGAIN_S: Final = 1.0
 """A stream that waits notices a changed limit this soon."""
-CLOSING_S: Final = 0.1
-"""Time in which other workers report the watches that have just ended."""
+HELD_BYTES_MAX: Final = 16 << 10
+"""The refusal of a larger command is not held here, where it would keep its memory."""
 
-_PUT_HEADS: Final = (bytes((0x97, Op.PUT)), SEQUENCED_HEAD + bytes((0x97, Op.PUT)))
+_CLAIMS: Final = (b"locks/", b"elections/", b"semaphores/")
+"""Reading these counts like gets, so that a scan's debt delays no lock."""
+_READING: Final = ("reads", "scans")
 _WRITING: Final = ("writes", "write_bytes")
 
 ResultT = TypeVar("ResultT")
 
 _admitted: Final[ContextVar[set[str] | None]] = ContextVar("admitted", default=None)
-"""What the current request is not refused any more: "reads", "writes". None if its calls count one by one."""
+"""What this request is not refused any more: "reads", "scans", "writes". None if its calls count one by one."""
 
 
 def begin_request() -> None:
@@ -50,90 +52,86 @@ def begin_request() -> None:
 
 
 class MeteredStore:
-    """Its methods are those of `Store`. They also raise RateLimited, and Overloaded for too many watches."""
+    """Its reads are those of `Store`. They also raise RateLimited, and Overloaded for too many watches."""
 
     def __init__(self, store: Store, tally: Tally, worker: int) -> None:
         self._store = store
         self._accountant = cast(Accountant, store)
-        self._tally = tally
-        self._worker = worker
+        self.tally = tally
+        self._watches = WatchCount(self._accountant, tally, worker)
         self.allowance: Allowance | None = None
 
     def set_limits(self, limits: Mapping[str, int]) -> None:
         if limits != (self.allowance.limits if self.allowance else {}):
-            self.allowance = Allowance(self._accountant, self._tally.name, limits) if limits else None
+            self.allowance = Allowance(self._accountant, self.tally.name, limits) if limits else None
+            self._watches.set_limit(limits.get("watches"))
 
-    def _charge(self, key: bytes, writes: int = 0, write_bytes: int = 0, reads: int = 0) -> None:
-        self._tally.add(key, writes, write_bytes, reads)
+    def charge(self, key: bytes, writes: int = 0, write_bytes: int = 0, reads: int = 0, scans: int = 0) -> None:
+        self.tally.add(key, writes, write_bytes, reads + scans)
         if self.allowance is not None:
-            self.allowance.charge(writes, write_bytes, reads)
+            self.allowance.charge(writes=writes, write_bytes=write_bytes, reads=reads, scans=scans)
 
     async def _refuse(self, allowance: Allowance) -> None:
-        self._tally.count_refusal()
+        self.tally.count_refusal()
         await allowance.hold_refusal()
 
     async def wait_for_rate(self, what: str, refresh: Callable[[], object]) -> None:
         """See `LimitedStore.wait_for_rate`. `refresh` looks the caller up again."""
-        kinds = _WRITING if what == "writes" else ("reads",)
+        kinds = _WRITING if what == "writes" else _READING
         while self.allowance is not None and (refusal := await self.allowance.check(*kinds)):
             await asyncio.sleep(min(refusal.retry_after_s + YIELD_S, LOOK_AGAIN_S))
             refresh()
-        _admitted.set({what, "reads"})
+        _admitted.set({what, *_READING})
 
     # ---------------------------------------------------------------- writes
 
-    def propose(
-        self, command: bytes, *, timeout_s: float | None = None, head: bytes = b""
-    ) -> Coroutine[Any, Any, Outcome]:
-        """`head` is the caller's principal."""
-        if self.allowance is not None:
-            return self._propose_limited(self.allowance, command, head, timeout_s)
-        tally = self._tally
-        if command.startswith(_PUT_HEADS):
-            tally.puts += 1
-            tally.put_bytes += len(command)
-            if tally.puts >= tally.gap:
-                tally.sample_puts(cost_of(command).key)
-        else:
-            cost = cost_of(command)
-            tally.add(cost.key, cost.writes, len(command), cost.reads)
-        return self._store.propose(head + command, timeout_s=timeout_s)
-
-    async def _propose_limited(
-        self, allowance: Allowance, command: bytes, head: bytes, timeout_s: float | None
-    ) -> Outcome:
-        cost, admitted, sent = cost_of(command), _admitted.get(), head + command
+    async def admit(self, command: Command, cost: Cost) -> Outcome | None:
+        """Charge a command, or raise RateLimited. Returns the answer to an earlier attempt, if that replaces it."""
+        size_bytes = len(command.data)
+        if (allowance := self.allowance) is None:
+            self.tally.add(cost.key, cost.writes, size_bytes, cost.reads)
+            return None
+        admitted, sent = _admitted.get(), command.head + command.data
         charged = (await self._accountant.waive(sent)).charged if _may_be_free(cost) else None
         if charged is None and not (admitted and "writes" in admitted):
             # The debt of the request's own reads must not refuse it: each retry would make that debt again.
-            refusal = await allowance.check(*_WRITING, *["reads"] * (cost.has_ranges and not admitted))
+            reading = {"scans" if cost.is_scan else "reads"} - (admitted or set()) if cost.has_ranges else ()
+            refusal = await allowance.check(*_WRITING, *reading)
             if refusal is not None:
                 if cost.decoded[0] == Op.LEASE_KEEPALIVE:  # a free one may be due long before the debt is paid
                     refusal.retry_after_s = min(refusal.retry_after_s, YIELD_S)
                 if answer := await self._unless_retry(allowance, refusal, cost, sent):
                     return answer
         if admitted is not None:  # a refusal of a later call would say that nothing was applied
-            admitted.update(("writes", "reads"))
+            admitted.update(("writes", *_READING))
         if charged is None:
-            self._charge(cost.key, cost.writes, len(command), cost.reads)
+            self.charge(cost.key, cost.writes, size_bytes, cost.reads)
             await self._charge_ranges(cost.compared)
         else:
-            self._tally.add(cost.key, cost.writes, len(command), cost.reads)
-            allowance.charge(charged, 0, 0)
-        outcome = await self._store.propose(sent, timeout_s=timeout_s)
+            self.tally.add(cost.key, cost.writes, size_bytes, cost.reads)
+            allowance.charge(writes=charged)
+        return None
+
+    async def settle(self, cost: Cost, outcome: Outcome) -> None:
+        """Charge what only the outcome of a command shows."""
+        if self.allowance is None:
+            return
         if outcome.status == Status.TOO_MANY_LEASES:
-            await self._refuse(allowance)
-        elif cost.has_ranges and not outcome.status:
-            self._charge(cost.key, reads=rows_examined(cost.decoded, outcome.payload))
+            await self._refuse(self.allowance)
+        elif (cost.has_ranges or cost.reads) and not outcome.status:
+            rows = rows_examined(cost.decoded, outcome.payload)
+            self.charge(cost.key, **{"scans" if cost.is_scan else "reads": rows})
         await self._charge_if_too_large(cost, outcome)
-        return outcome
 
     async def _unless_retry(
         self, allowance: Allowance, refusal: RateLimited, cost: Cost, sent: bytes
     ) -> Outcome | None:
         """Raise the refusal, unless "not applied" would be wrong of an earlier attempt, or the command is free after
         all. Then return that attempt's answer, or None to let the command pass."""
-        await allowance.hold_refusal()
+        if len(sent) > HELD_BYTES_MAX:
+            refusal.hold_s = allowance.choose_hold_s()
+        else:
+            await allowance.hold_refusal()
         may_be_claim = any(each[0] == Op.PUT_LEASED for each in operations_of(cost.decoded))
         if cost.decoded[1] is not None or may_be_claim or _may_be_free(cost):
             await self._store.get_many([])  # now this node knows the attempts and claims that others have applied
@@ -142,7 +140,7 @@ class MeteredStore:
                 return waiver.remembered
             if waiver.is_in_flight:
                 raise OutcomeUnknown(f"an earlier attempt is still under way; this one was not applied: {refusal}")
-        self._tally.count_refusal()
+        self.tally.count_refusal()
         raise refusal
 
     async def _charge_ranges(self, ranges: Sequence[tuple[bytes, bytes | None]]) -> None:
@@ -151,7 +149,7 @@ class MeteredStore:
         for start, end in ranges:
             if left:
                 rows = min(left, (await self._store.range(start, end, level="stale", limit=0, count=True)).count or 0)
-                self._charge(start, reads=rows)
+                self.charge(start, scans=rows)
                 left -= rows
 
     async def _charge_if_too_large(self, cost: Cost, outcome: Outcome) -> None:
@@ -164,51 +162,55 @@ class MeteredStore:
 
     def get(self, key: bytes, **options: Any) -> Coroutine[Any, Any, tuple[Record | None, ReadInfo]]:
         if self.allowance is not None:
-            return self._read_keys(key, 1, partial(self._store.get, key, **options))
-        self._tally.count_gets(key, 1)
+            return self.read_keys(key, 1, partial(self._store.get, key, **options))
+        self.tally.count_gets(key, 1)
         return self._store.get(key, **options)
 
     async def get_many(self, keys: Sequence[bytes], **options: Any) -> tuple[list[Record | None], ReadInfo]:
         first, count = keys[0] if keys else b"", len(keys) or 1
         if self.allowance is not None:
-            return await self._read_keys(first, count, partial(self._store.get_many, keys, **options))
-        self._tally.count_gets(first, count)
+            return await self.read_keys(first, count, partial(self._store.get_many, keys, **options))
+        self.tally.count_gets(first, count)
         return await self._store.get_many(keys, **options)
 
     async def range(self, start: bytes, end: bytes | None, **options: Any) -> Range:
         if self.allowance is None:
             page = await self._store.range(start, end, **options)
-            self._tally.count_gets(start, page.count or len(page.rows) or 1)
+            self.tally.count_gets(start, reads_of_page(page) or 1)
             return page
-        read = partial(self._store.range, start, end, **options)
-        return await self.scan(start, read, lambda page: page.count or len(page.rows))
+        return await self.scan(start, partial(self._store.range, start, end, **options), reads_of_page)
 
-    async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        cost = cost_of(command)
-        if self.allowance is None and not cost.has_ranges:
-            self._tally.count_gets(cost.key, cost.reads or 1)
-            return await self._store.query(command, timeout_s=timeout_s)
+    async def query(self, command: Command, timeout_s: float | None) -> Outcome:
+        cost, query = cost_of(command), partial(self._store.query, command.data, timeout_s=timeout_s)
+        if not cost.has_ranges:
+            outcome = await self.read_keys(cost.key, cost.reads or 1, query)
+            if self.tally.name and not outcome.status and (reads := rows_examined(cost.decoded, outcome.payload)):
+                self.charge(cost.key, reads=reads)
+            return outcome
 
         async def read() -> Outcome:
             await self._charge_ranges(cost.compared)
-            outcome = await self._store.query(command, timeout_s=timeout_s)
+            outcome = await query()
             await self._charge_if_too_large(cost, outcome)
             return outcome
 
         def rows_of(outcome: Outcome) -> int:
-            is_known = cost.has_ranges and not outcome.status
-            return cost.reads + (rows_examined(cost.decoded, outcome.payload) if is_known else 0)
+            return cost.reads + (0 if outcome.status else rows_examined(cost.decoded, outcome.payload))
 
         return await self.scan(cost.key, read, rows_of)
 
     async def changes(self, after: int, *, start: bytes = b"", **options: Any) -> ChangesPage:
         def rows_of(page: ChangesPage) -> int:
-            return len(page.changes) + max(0, page.revision - after - len(page.changes)) // SKIPPED_PER_READ
+            skipped = max(0, page.revision - after - len(page.changes)) // SKIPPED_PER_READ
+            return len(page.changes) + reads_of_values(each.record for each in page.changes) + skipped
 
         return await self.scan(start, partial(self._store.changes, after, start=start, **options), rows_of)
 
     async def history(self, key: bytes, **options: Any) -> History:
-        return await self.scan(key, partial(self._store.history, key, **options), lambda page: len(page.versions))
+        def rows_of(page: History) -> int:
+            return len(page.versions) + reads_of_values(each.record for each in page.versions)
+
+        return await self.scan(key, partial(self._store.history, key, **options), rows_of)
 
     async def lease(self, lease: int, **options: Any) -> tuple[Lease | None, ReadInfo]:
         read = partial(self._store.lease, lease, **options)
@@ -217,11 +219,15 @@ class MeteredStore:
     async def leases(self, first: int = 1, **options: Any) -> tuple[list[Lease], ReadInfo]:
         return await self.scan(b"", partial(self._store.leases, first, **options), lambda found: len(found[0]))
 
-    async def _read_keys(self, key: bytes, count: int, read: Callable[[], Awaitable[ResultT]]) -> ResultT:
-        if (allowance := self.allowance) is not None and (refusal := await _admit_read(allowance)):
+    async def read_keys(self, key: bytes, count: int, read: Callable[[], Awaitable[ResultT]]) -> ResultT:
+        """Run a read whose cost is known beforehand."""
+        if (allowance := self.allowance) is None:
+            self.tally.count_gets(key, count)
+        elif refusal := await _admit_read(allowance, "reads"):
             await self._refuse(allowance)
             raise refusal
-        self._charge(key, reads=count)
+        else:
+            self.charge(key, reads=count)
         return await read()
 
     async def scan(
@@ -231,70 +237,44 @@ class MeteredStore:
         allowance = self.allowance
         if allowance is None or "reads" not in allowance.limits:
             found = await read()
-            self._charge(key, reads=max(1, rows_of(found)))
+            self.charge(key, reads=max(1, rows_of(found)))
             return found
+        kind = "reads" if key.startswith(_CLAIMS) else "scans"
         async with allowance.scanning():
-            if (refusal := await _admit_read(allowance)) is None:
-                self._charge(key, reads=1)
+            if (refusal := await _admit_read(allowance, kind)) is None:
+                self.charge(key, **{kind: 1})
                 found = await read()
-                self._charge(key, reads=max(1, rows_of(found)) - 1)
+                self.charge(key, **{kind: max(1, rows_of(found)) - 1})
                 return found
         await self._refuse(allowance)
         raise refusal
 
     # ---------------------------------------------------------------- watches
 
-    async def open_watch(self) -> Callable[[], None]:
+    async def open_watch(self) -> OpenWatch:
         """See `LimitedStore.open_watch`."""
-        tally, allowance = self._tally, self.allowance
+        allowance = self.allowance
         if allowance is not None:  # it costs a read, or a caller could begin and end watches without a limit
-            if refusal := await _admit_read(allowance):
+            if refusal := await _admit_read(allowance, "reads"):
                 await self._refuse(allowance)
                 raise refusal
-            allowance.charge(0, 0, 1)
-        if allowance is None or (most := allowance.limits.get("watches")) is None:
-            tally.count_watches(1)
-            return partial(tally.count_watches, -1)
-        close = partial(tally.count_watches, -1, is_urgent=True)
-        for pause_s in (0.0, CLOSING_S):
-            if tally.watches >= most:
-                break
-            if pause_s:
-                await asyncio.sleep(pause_s)
-            tally.count_watches(1)
-            wanted, is_open = tally.watches, False
-            try:
-                has_room = wanted + await self._others_watches(wanted) <= most
-                if has_room and allowance.is_flooding:  # not before: workers would refuse for each other's queues
-                    await allowance.take_turn()
-                is_open = has_room
-            finally:
-                if not is_open:
-                    close()
-            if is_open:
-                return close
-        await self._refuse(allowance)
-        raise Overloaded(
-            f"{tally.name} may have {most:,} watches at this node; end some, or ask an admin to raise the limit",
-            code="too_many_watches",
-        )
-
-    async def _others_watches(self, wanted: int) -> int:
-        try:
-            return await self._accountant.count_watches(self._worker, self._tally.name, wanted)
-        except RequestError as error:
-            if error.code != "node_away":  # a patient watch waits for the node
-                raise
-            return 0
+            allowance.charge(reads=1)
+        if (watch := await self._watches.open(allowance)) is None:
+            assert allowance is not None
+            await self._refuse(allowance)
+            raise self._watches.refusal()
+        return watch
 
     async def watch(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:
         close, is_poll = await self.open_watch(), not options.get("is_patient", True)
+        guard = close.guard() if self.tally.name else nullcontext()
         try:
             async with aclosing(
                 cast(AsyncGenerator[ChangesPage, None], self._store.watch(after, **options))
             ) as pages:
                 while True:
-                    ready = [await anext(pages)]
+                    with guard:
+                        ready = [await anext(pages)]
                     if self.allowance is not None and is_poll and ready[0].changes:  # one may wake all of them
                         await self.allowance.take_turn()
                     yield ready.pop()  # no variable keeps the page while a slow client reads it
@@ -306,9 +286,9 @@ def _may_be_free(cost: Cost) -> bool:
     return cost.decoded[0] in (Op.LEASE_KEEPALIVE, Op.LEASE_REVOKE) or release_of(cost.decoded) is not None
 
 
-async def _admit_read(allowance: Allowance) -> RateLimited | None:
+async def _admit_read(allowance: Allowance, kind: str) -> RateLimited | None:
     admitted = _admitted.get()
-    refusal = None if admitted else await allowance.check("reads")
+    refusal = None if admitted and kind in admitted else await allowance.check(kind, "reads")
     if refusal is None and admitted is not None:
-        admitted.add("reads")
+        admitted.update((kind, "reads"))
     return refusal

@@ -82,6 +82,7 @@ def top_of(statuses: Mapping[str, Mapping[str, Any]], only: Use | None) -> dict[
                 "watches": use.watches,
                 "leases": use.leases,
                 "limits": use.limits,
+                "scan_debt_s": use.scan_debt_s,
             }
             for use in callers
         ],

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from raftkv_core.commands.decode import BadCommand, decode_sequenced
 from raftkv_core.commands.operations import Op
-from raftkv_core.commands.principal import split_user, user_of
+from raftkv_core.commands.principal import split_user, user_of, without_person
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.values import Outcome
 from raftkv_server.fsm.state import StateMachine
@@ -54,7 +54,8 @@ class Waivers:
         charged = self._charge_for(user_of(principal), decoded)
         if charged is not None or decoded[1] is None:
             return Waiver(charged)
-        return Waiver(None, self._recall(command), self._is_in_flight(command))
+        is_in_flight = any(map(self._is_in_flight, {command, without_person(command)}))  # older formats have none
+        return Waiver(None, self._recall(command), is_in_flight)
 
     def _charge_for(self, name: str, decoded: Sequence[Any]) -> int | None:
         leases = self._machine.leases

@@ -161,6 +161,8 @@ class OnlyStore:
         if callable(getattr(protocol, name)) and not name.startswith("_")
     )
     """`raftkv_server.auth` uses those of `Accountant` for the transport."""
+    checks = None
+    """It also looks for a worker's write checks."""
 
     def __init__(self, store: MachineStore, misused: list[str]) -> None:
         self.__store = store

@@ -11,14 +11,14 @@ from time import monotonic
 from typing import Final
 
 from raftkv_auth_jwt.keys import Key
-from raftkv_auth_jwt.settings import JwtSettings
+from raftkv_auth_jwt.settings import IssuerSettings
 from raftkv_auth_jwt.sources import FETCH_TIMEOUT_S, no_keys, read_keys
 from raftkv_core import ConfigError
 from raftkv_core.errors import Unavailable
 
 __all__ = ["KeyCache"]
 
-UNKNOWN_KID_INTERVAL_S: Final = 60.0
+UNKNOWN_KID_INTERVAL_S: Final = 10.0
 """Anybody can send an unknown `kid`, so it causes at most one fetch in this time."""
 FILE_INTERVAL_S: Final = 2.0
 
@@ -26,7 +26,7 @@ FILE_INTERVAL_S: Final = 2.0
 class KeyCache:
     """Keeps the last keys while their source is away. Use it on the event loop's thread."""
 
-    def __init__(self, settings: JwtSettings) -> None:
+    def __init__(self, settings: IssuerSettings) -> None:
         self._settings = settings
         self._keys: list[Key] | None = None
         if settings.keys_file:

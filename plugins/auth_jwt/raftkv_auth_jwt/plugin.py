@@ -13,7 +13,8 @@ __all__ = ["JWT", "raftkv_register_sign_in"]
 def _check(settings: JwtSettings) -> None:
     from raftkv_auth_jwt.sources import check_files  # noqa: PLC0415 - needs PyJWT
 
-    check_files(settings)
+    for issuer in settings.all_issuers:
+        check_files(issuer)
 
 
 JWT: Final = SignInPlugin(

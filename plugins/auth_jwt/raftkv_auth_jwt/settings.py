@@ -9,42 +9,88 @@ from msgspec import Meta, Struct
 
 from raftkv_core.addresses import Address
 
-__all__ = ["JwtSettings"]
+__all__ = ["IssuerSettings", "JwtSettings", "Match", "check_url", "is_local"]
 
 Algorithm = Literal["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"]
 """Only those with public keys: with a shared secret, whoever reads a node's files could make tokens."""
 
 
-class JwtSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+class Match(Struct, forbid_unknown_fields=True, frozen=True):
+    """A name, for the tokens that have all of these claims. A list gives a claim several accepted values."""
+
+    name: Annotated[str, Meta(min_length=1)]
+    claims: Annotated[dict[str, str | bool | int | list[str]], Meta(min_length=1)]
+
+
+class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     """Tokens of one issuer, and the names that they stand for."""
 
-    issuer: Annotated[str, Meta(description="the exact `iss` of the tokens", min_length=1)]
-    audience: Annotated[str, Meta(description="a value that their `aud` must have", min_length=1)]
+    issuer: Annotated[str, Meta(description="the exact `iss` of the tokens")] = ""
+    audience: Annotated[str, Meta(description="a value that their `aud` must have")] = ""
     algorithms: Annotated[
         tuple[Algorithm, ...], Meta(description="the signatures that are accepted", min_length=1)
     ] = ("RS256",)
-    claim: Annotated[str, Meta(description="the claim whose text is looked up in names", min_length=1)] = "sub"
+    match: Annotated[
+        tuple[Match, ...],
+        Meta(description="each with a `name` and the `claims` that it needs; the first that fits wins"),
+    ] = ()
+    claim: Annotated[str, Meta(description="the claim that is looked up in names", min_length=1)] = "sub"
     names: Annotated[
-        dict[str, str], Meta(description="each accepted value of that claim, with its name in RaftKV", min_length=1)
-    ]
-    keys_file: Annotated[str, Meta(description="the issuer's public keys, as JWKS or PEM; or set jwks_url")] = ""
-    jwks_url: Annotated[str, Meta(description="address of the issuer's JWKS; https, except on loopback")] = ""
-    jwks_ca_file: Annotated[str, Meta(description="CA (PEM) to trust at jwks_url; empty: the system's")] = ""
-    jwks_token_file: Annotated[str, Meta(description="file with a bearer token that jwks_url requires")] = ""
-    refresh_s: Annotated[float, Meta(description="seconds between two fetches of jwks_url", ge=1, le=86_400)] = 300.0
+        dict[str, str], Meta(description="after match: each accepted value of that claim, with its name in RaftKV")
+    ] = {}
+    person_claim: Annotated[str, Meta(description="the claim that names the person in the audit log")] = "sub"
+    exchange_s: Annotated[
+        int, Meta(description="seconds by which a token from an exchange outlives the JWT; 0: none", ge=0, le=604_800)
+    ] = 0
+    keys_file: Annotated[str, Meta(description="the issuer's public keys, as JWKS or PEM; empty: fetch them")] = ""
+    jwks_url: Annotated[
+        str, Meta(description="address of the issuer's JWKS; empty: ask the issuer (OIDC discovery)")
+    ] = ""
+    jwks_ca_file: Annotated[str, Meta(description="CA (PEM) to trust for the fetch; empty: the system's")] = ""
+    jwks_token_file: Annotated[str, Meta(description="file with a bearer token that the fetch requires")] = ""
+    refresh_s: Annotated[float, Meta(description="seconds between two fetches", ge=1, le=86_400)] = 300.0
+
+    def check(self) -> None:
+        """Raise ValueError if it is incomplete."""
+        if not (self.issuer and self.audience and (self.names or self.match)):
+            raise ValueError("each issuer needs issuer, audience, and names or match")
+        if self.keys_file and self.jwks_url:
+            raise ValueError("set either keys_file or jwks_url")
+        if self.jwks_url:
+            check_url(self.jwks_url, "jwks_url")
+        elif not self.keys_file:
+            check_url(self.issuer, "without keys_file or jwks_url, issuer")
+
+
+class JwtSettings(IssuerSettings, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """Tokens of one or more issuers, and the names that they stand for."""
+
+    issuers: Annotated[
+        tuple[IssuerSettings, ...], Meta(description="further issuers, each with options of its own like those above")
+    ] = ()
 
     def __post_init__(self) -> None:
-        if bool(self.keys_file) == bool(self.jwks_url):
-            raise ValueError("set either keys_file or jwks_url")
-        url = urlsplit(self.jwks_url)
-        if "@" in url.netloc:
-            raise ValueError("jwks_url must not contain a password; use jwks_token_file")
-        is_safe = url.scheme == "https" or (url.scheme == "http" and self.is_local)
-        if self.jwks_url and not (is_safe and url.hostname and url.port != 0):
-            raise ValueError("jwks_url must be https://HOST/PATH; http is allowed only on loopback")
+        for each in self.all_issuers:
+            each.check()
+        if len({each.issuer for each in self.all_issuers}) < len(self.all_issuers):
+            raise ValueError("an issuer is listed twice; give all its names in one table")
 
     @property
-    def is_local(self) -> bool:
-        """Whether `jwks_url` is on loopback."""
-        host = urlsplit(self.jwks_url).hostname
-        return host is not None and Address(host, 0).is_loopback
+    def all_issuers(self) -> tuple[IssuerSettings, ...]:
+        unset = IssuerSettings()
+        is_one = any(getattr(self, each) != getattr(unset, each) for each in unset.__struct_fields__)
+        return (self, *self.issuers) if is_one or not self.issuers else self.issuers
+
+
+def check_url(text: str, what: str) -> None:
+    """Raise ValueError unless keys from this address can be trusted."""
+    url = urlsplit(text)
+    if "@" in url.netloc:
+        raise ValueError(f"{what} must not contain a password; use jwks_token_file")
+    if not ((url.scheme == "https" or (url.scheme == "http" and is_local(text))) and url.hostname and url.port != 0):
+        raise ValueError(f"{what} must be https://HOST/PATH; http is allowed only on loopback")
+
+
+def is_local(url: str) -> bool:
+    host = urlsplit(url).hostname
+    return host is not None and Address(host, 0).is_loopback

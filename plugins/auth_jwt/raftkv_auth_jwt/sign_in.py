@@ -1,13 +1,14 @@
-"""Verifies a JWT, and maps one of its claims to a name. The settings fix algorithms and keys, never the token."""
+"""Verifies a JWT, and maps its claims to a name. The settings fix algorithms and keys, never the token."""
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, Final
 
 import jwt
 
 from raftkv_auth_jwt.key_cache import KeyCache
-from raftkv_auth_jwt.settings import JwtSettings
+from raftkv_auth_jwt.settings import IssuerSettings, JwtSettings, Match
 from raftkv_core import InvalidRequest, SignedIn, SignIn
 
 __all__ = ["JwtSignIn"]
@@ -22,53 +23,93 @@ _MALFORMED: Final = (jwt.PyJWTError, ValueError, TypeError, OverflowError, Recur
 
 
 class JwtSignIn(SignIn):
-    """Accepts the tokens of one issuer."""
+    """Hands each token to its issuer."""
 
     def __init__(self, settings: JwtSettings) -> None:
-        self._settings = settings
-        self._keys = KeyCache(settings)
+        self._issuers = {each.issuer: _Issuer(each) for each in settings.all_issuers}
+        self._refreshing: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
-        await self._keys.refresh()
+        """Raise the first failure. The other issuers' keys stay current until the caller runs this again, or ends."""
+        caller = asyncio.current_task()
+        assert caller is not None
+        caller.remove_done_callback(self._stop)
+        caller.add_done_callback(self._stop)
+        for name in self._issuers.keys() - self._refreshing.keys():
+            self._refreshing[name] = asyncio.ensure_future(self._issuers[name].keys.refresh())
+        await asyncio.wait(self._refreshing.values(), return_when=asyncio.FIRST_COMPLETED)
+        failed = [self._refreshing.pop(name) for name, task in [*self._refreshing.items()] if task.done()]
+        await asyncio.gather(*failed)
+
+    def _stop(self, _caller: object) -> None:
+        while self._refreshing:
+            self._refreshing.popitem()[1].cancel()
 
     def identify(self, credential: bytes) -> SignedIn | None:
-        settings = self._settings
         try:
             unverified = jwt.decode_complete(credential, options={"verify_signature": False})
         except _MALFORMED:
             return None
-        if unverified["payload"].get("iss") != settings.issuer:
+        if not isinstance(given := unverified["payload"].get("iss"), str):
             return None
-        claims = self._verify(credential, unverified["header"])
-        value = claims.get(settings.claim)
-        if not isinstance(value, str) or value not in settings.names:
-            raise InvalidRequest(
-                f"the token's {settings.claim}, {value!r:.{SHOWN_MAX}}, stands for no name; an admin lists it in "
-                "sign_in.jwt.names"
-            )
-        return SignedIn(settings.names[value], int(claims["exp"]))
+        if given in self._issuers:
+            return self._issuers[given].identify(credential, unverified["header"])
+        for issuer in self._issuers:
+            if issuer.rstrip("/") == given.rstrip("/"):
+                raise InvalidRequest(
+                    f"the token's iss is {given!r:.{SHOWN_MAX}}, not {issuer!r}; an admin corrects issuer in "
+                    "[sign_in.jwt]"
+                )
+        return None
+
+
+class _Issuer:
+    def __init__(self, settings: IssuerSettings) -> None:
+        self._settings = settings
+        self.keys = KeyCache(settings)
+        short = (Match(name, {settings.claim: value}) for value, name in settings.names.items())
+        self._matches = [*settings.match, *short]
+
+    def identify(self, token: bytes, header: dict[str, Any]) -> SignedIn:
+        settings, claims = self._settings, self._verify(token, header)
+        is_unverified = claims.get("email_verified") in (False, "false") and claims.pop("email", None)
+        for match in self._matches:
+            if all(_values(claims.get(claim)) & _values(wanted) for claim, wanted in match.claims.items()):
+                person = claims.get(settings.person_claim) or claims.get("sub", "")
+                return SignedIn(match.name, claims["exp"], person=str(person), exchange_s=settings.exchange_s)
+        asked = sorted({claim for match in self._matches for claim in match.claims})
+        if is_unverified and "email" in asked:
+            raise InvalidRequest("the token's email is not verified; verify the address with its issuer")
+        shown = " with ".join(f"{claim}, {claims.get(claim)!r:.{SHOWN_MAX}}," for claim in asked)
+        where = "match" if settings.match else "names"
+        raise InvalidRequest(f"the token's {shown} stands for no name; an admin lists it in sign_in.jwt.{where}")
 
     def _verify(self, token: bytes, header: dict[str, Any]) -> dict[str, Any]:
         settings, algorithm = self._settings, header.get("alg")
         if algorithm not in settings.algorithms:
             raise InvalidRequest(f"the token must be signed with {' or '.join(settings.algorithms)}")
-        for key in self._keys.find(header.get("kid")):
+        for key in self.keys.find(header.get("kid")):
             try:
-                return jwt.decode(
+                claims = jwt.decode(
                     token,
                     key.public,
                     key.algorithms,
-                    {"require": ["exp", "iss", "aud"]},
+                    {"require": ["exp", "iss", "aud"], "verify_exp": False},  # RaftKV does, and knows about exchanges
                     audience=settings.audience,
                     issuer=settings.issuer,
                     leeway=CLOCK_SKEW_S,
                 )
+                return {**claims, "exp": int(claims["exp"])}
             except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
                 continue
-            except jwt.ExpiredSignatureError:
-                raise InvalidRequest("the token has expired; get a new one from its issuer") from None
             except jwt.InvalidAudienceError:
                 raise InvalidRequest(f"the token's audience must be {settings.audience!r}") from None
             except _MALFORMED as error:
                 raise InvalidRequest(f"the token is not valid: {error!s:.{SHOWN_MAX}}") from None
         raise InvalidRequest("the token is not signed by a key of its issuer")
+
+
+def _values(claim: object) -> set[tuple[type, object]]:
+    """Return the members of a list, or a single value. Each has its type, so that true does not equal 1."""
+    members = claim if isinstance(claim, list) else [claim]
+    return {(type(each), each) for each in members if isinstance(each, str | int)}

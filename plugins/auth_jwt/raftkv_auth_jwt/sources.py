@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import json
 import ssl
 import urllib.request
 from pathlib import Path
@@ -10,8 +11,8 @@ from typing import Final
 from urllib.error import HTTPError
 
 from raftkv_auth_jwt.keys import RSA_BITS_MIN, Key, parse_keys
-from raftkv_auth_jwt.settings import JwtSettings
-from raftkv_core import ConfigError
+from raftkv_auth_jwt.settings import IssuerSettings, check_url, is_local
+from raftkv_core import ConfigError, __version__
 from raftkv_core.config import read_tokens
 
 __all__ = ["FETCH_TIMEOUT_S", "check_files", "no_keys", "read_keys"]
@@ -20,11 +21,12 @@ FETCH_TIMEOUT_S: Final = 10.0
 JWKS_BYTES_MAX: Final = 1 << 20
 
 
-def read_keys(settings: JwtSettings) -> list[Key]:
+def read_keys(settings: IssuerSettings) -> list[Key]:
     """Return the usable keys, which may be none. Raises ConfigError."""
     try:
-        data = Path(settings.keys_file).read_bytes() if settings.keys_file else _fetch(settings)
-        return parse_keys(data, settings.algorithms)
+        if settings.keys_file:
+            return parse_keys(Path(settings.keys_file).read_bytes(), settings.algorithms)
+        return parse_keys(_fetch(settings, settings.jwks_url or _discover(settings)), settings.algorithms)
     except (OSError, ValueError, http.client.HTTPException) as error:
         if isinstance(error, HTTPError):
             error.close()
@@ -32,14 +34,14 @@ def read_keys(settings: JwtSettings) -> list[Key]:
         raise ConfigError(f"{_source(settings)} cannot be read: {why}") from None
 
 
-def no_keys(settings: JwtSettings) -> ConfigError:
+def no_keys(settings: IssuerSettings) -> ConfigError:
     return ConfigError(
         f"{_source(settings)} has no public key for {', '.join(settings.algorithms)}; set algorithms to those of the "
         f"issuer. RSA keys need {RSA_BITS_MIN} bits"
     )
 
 
-def check_files(settings: JwtSettings) -> None:
+def check_files(settings: IssuerSettings) -> None:
     """Raise ConfigError for an unusable file. It asks no issuer: a node must start while that is away."""
     if settings.keys_file and not read_keys(settings):
         raise no_keys(settings)
@@ -48,19 +50,33 @@ def check_files(settings: JwtSettings) -> None:
     _headers(settings)
 
 
-def _source(settings: JwtSettings) -> str:
-    return f"keys_file {settings.keys_file}" if settings.keys_file else f"jwks_url {settings.jwks_url}"
+def _source(settings: IssuerSettings) -> str:
+    if settings.keys_file:
+        return f"keys_file {settings.keys_file}"
+    return f"jwks_url {settings.jwks_url}" if settings.jwks_url else f"the JWKS of {settings.issuer}"
 
 
-def _fetch(settings: JwtSettings) -> bytes:
+def _discover(settings: IssuerSettings) -> str:
+    """Ask the issuer for the address of its keys. Raises ValueError."""
+    match json.loads(_fetch(settings, settings.issuer.rstrip("/") + "/.well-known/openid-configuration")):
+        case {"issuer": settings.issuer, "jwks_uri": str(url)}:
+            if not (url.startswith("https:") or is_local(settings.issuer)):
+                raise ValueError("its jwks_uri is not https")
+            check_url(url, "its jwks_uri")
+            return url
+    raise ValueError("its discovery document names another issuer, or no jwks_uri; correct issuer, or set jwks_url")
+
+
+def _fetch(settings: IssuerSettings, url: str) -> bytes:
     """Follows no redirect, which could leave https or pass the bearer token on."""
     opener = urllib.request.OpenerDirector()
-    opener.add_handler(urllib.request.ProxyHandler({} if settings.is_local else None))
+    opener.add_handler(urllib.request.ProxyHandler({} if is_local(url) else None))
     opener.add_handler(urllib.request.HTTPHandler())
     opener.add_handler(urllib.request.HTTPSHandler(context=_context(settings)))
     opener.add_handler(urllib.request.HTTPErrorProcessor())
     opener.add_handler(urllib.request.HTTPDefaultErrorHandler())
-    request = urllib.request.Request(settings.jwks_url, headers=_headers(settings))  # noqa: S310 - checked scheme
+    headers = {"User-Agent": f"raftkv/{__version__}", **_headers(settings)}  # firewalls block the default one
+    request = urllib.request.Request(url, headers=headers)  # noqa: S310 - checked scheme
     with opener.open(request, timeout=FETCH_TIMEOUT_S) as answer:
         data: bytes = answer.read(JWKS_BYTES_MAX + 1)
     if len(data) > JWKS_BYTES_MAX:
@@ -68,14 +84,14 @@ def _fetch(settings: JwtSettings) -> bytes:
     return data
 
 
-def _context(settings: JwtSettings) -> ssl.SSLContext:
+def _context(settings: IssuerSettings) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=settings.jwks_ca_file or None)
     except OSError as error:
         raise ConfigError(f"jwks_ca_file {settings.jwks_ca_file} is not a file of certificates: {error}") from None
 
 
-def _headers(settings: JwtSettings) -> dict[str, str]:
+def _headers(settings: IssuerSettings) -> dict[str, str]:
     """Reads the token each time, as Kubernetes replaces it."""
     if not settings.jwks_token_file:
         return {}

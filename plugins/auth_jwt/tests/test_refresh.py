@@ -45,8 +45,8 @@ def run(scenario):
     asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
-def test_an_unknown_kid_fetches_at_most_once_a_minute(issuer, monkeypatch):
-    """A new key works on the client's retry; until the minute is over, further unknown ones are refused at once."""
+def test_an_unknown_kid_fetches_at_most_once_in_ten_seconds(issuer, monkeypatch):
+    """A new key works on the client's retry; until that time is over, further unknown ones are refused at once."""
     now = [0.0]
     monkeypatch.setattr(key_cache, "monotonic", lambda: now[0])
 
@@ -58,7 +58,7 @@ def test_an_unknown_kid_fetches_at_most_once_a_minute(issuer, monkeypatch):
             issuer.keys.append(jwk("other"))
             assert (await name_of(sign_in, token("other")), len(issuer.requests)) == ("deploy", 2)
             issuer.keys.append(jwk("first") | {"kid": "third"})
-            now[0] += 59
+            now[0] += 9
             for kid in ("third", *map(str, range(20))):
                 assert await name_of(sign_in, token(kid, signer="first")) is None
             assert len(issuer.requests) == 2
@@ -146,3 +146,19 @@ def test_https_is_verified_and_carries_the_bearer_token(tmp_path):
     for option in files:
         with pytest.raises(ConfigError, match="missing"):
             JWT.check(settings(jwks_url=issuer.url, **{option: str(tmp_path / "missing")}))
+
+
+def test_discovery_finds_the_keys_while_another_issuer_fails(issuer):
+    """A document that names another issuer is not trusted."""
+
+    async def scenario():
+        with Issuer() as directory:
+            name = directory.url
+            directory.answer = 200, {}, json.dumps({"issuer": name, "jwks_uri": issuer.url}).encode()
+            sign_in = JwtSignIn(JwtSettings(issuers=(settings(issuer=f"{name}/other"), settings(issuer=name))))
+            with pytest.raises(ConfigError, match="names another issuer"):
+                await sign_in.run()
+            assert await name_of(sign_in, token(iss=name)) == "deploy"
+            assert issuer.requests[0]["User-Agent"].startswith("raftkv/")
+
+    run(scenario)

@@ -57,7 +57,7 @@ def test_keys_in_pem_are_tried_for_any_kid(with_keys):
     ("changes", "reason"),
     [
         ({"exp": None}, 'missing the "exp" claim'),
-        ({"exp": 1}, "has expired"),
+        ({"iss": "https://issuer.example/"}, "iss is 'https://issuer.example/', not"),
         ({"exp": "soon"}, "not valid"),
         ({"exp": [1]}, "not valid"),
         ({"exp": float("inf")}, "not valid"),
@@ -79,7 +79,7 @@ def test_a_wrong_token_is_told_why(with_keys, changes, reason):
         with_keys(jwk("first")).identify(token(**changes))
 
 
-@pytest.mark.parametrize("issuer", [None, "https://issuer.example/", "https://issuer", ["https://issuer.example"]])
+@pytest.mark.parametrize("issuer", [None, "https://issuer", ["https://issuer.example"]])
 def test_another_issuer_is_left_to_other_sign_ins(with_keys, issuer):
     """The issuer must be exactly the configured one."""
     assert with_keys(jwk("first")).identify(token(iss=issuer)) is None
@@ -119,7 +119,9 @@ def test_keys_that_must_not_verify_are_skipped(with_keys):
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({}, "set either keys_file or jwks_url"),
+        ({"issuer": "http://issuer.example"}, "only on loopback"),
+        ({"issuers": [table()]}, "listed twice"),
+        ({"match": [{"name": "all", "claims": {}}]}, "claims"),
         ({"keys_file": "a", "jwks_url": "https://issuer.example/keys"}, "set either"),
         ({"jwks_url": "http://issuer.example/keys"}, "only on loopback"),
         ({"jwks_url": "http://127.0.0.1.example/keys"}, "only on loopback"),
@@ -135,3 +137,24 @@ def test_unsafe_settings_are_refused(changes, reason):
     """Nothing is read or fetched for that."""
     with pytest.raises(msgspec.ValidationError, match=reason):
         msgspec.convert(table(**changes), JwtSettings)
+
+
+@pytest.mark.parametrize(
+    ("claims", "name"),
+    [
+        ({"repository": "shop", "ref": "main", "groups": ["ops"]}, "release"),
+        ({"repository": "shop", "ref": "draft"}, "deploy"),
+        ({"groups": ["all", {}, "oncall"]}, "ops"),
+        ({"email": "a@example.org"}, "mail"),
+        ({"email": "a@example.org", "email_verified": False}, "deploy"),
+    ],
+)
+def test_the_first_entry_whose_claims_all_fit_wins(with_keys, claims, name):
+    """`names` comes last, and an address that is not verified fits nothing."""
+    match = [
+        {"name": "release", "claims": {"repository": "shop", "ref": "main"}},
+        {"name": "ops", "claims": {"groups": ["ops", "oncall"]}},
+        {"name": "mail", "claims": {"email": "a@example.org"}},
+    ]
+    identity = with_keys(jwk("first"), match=match).identify(token(**claims))
+    assert (identity.name, identity.person) == (name, SUBJECT)

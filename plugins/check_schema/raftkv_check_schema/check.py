@@ -17,6 +17,7 @@ _SCHEMAS: Final = SCHEMAS.encode()
 class SchemaCheck(WriteCheck):
     prefixes: tuple[bytes, ...] = ()
     rules_prefix = _SCHEMAS
+    shows_rules = True
 
     def __init__(self, store: Store, settings: Any) -> None:
         super().__init__(store, settings)
@@ -26,11 +27,13 @@ class SchemaCheck(WriteCheck):
     def use_rules(self, rules: Mapping[bytes, bytes]) -> None:
         self._schemas, self.prefixes = rules, tuple(rules)
 
-    async def check(self, _caller: str, key: bytes, value: bytes, /) -> str:
+    async def check(self, caller: str, key: bytes, value: bytes, /) -> str:
         if key.startswith(_SCHEMAS):
-            return await self._validator.fault(value)
+            return await self._validator.fault(value, caller=caller)
         for prefix, schema in self._schemas.items():
-            if key.startswith(prefix) and (fault := await self._validator.fault(schema, value, key[len(prefix) :])):
+            if key.startswith(prefix) and (
+                fault := await self._validator.fault(schema, value, key[len(prefix) :], caller)
+            ):
                 return f"{fault} (schema for {prefix.decode(errors='backslashreplace')!r})"
         return ""
 

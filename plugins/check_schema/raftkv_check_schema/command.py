@@ -14,7 +14,7 @@ import typer
 from raftkv_check_schema.models import import_model, schema_of, unchecked
 from raftkv_check_schema.plugin import SCHEMA, SCHEMAS
 from raftkv_check_schema.validator import Validator
-from raftkv_client import ClientError, Entry, InvalidRequest
+from raftkv_client import ClientError, Entry, Forbidden, InvalidRequest
 from raftkv_client.cli.plugins import Connect, Json, ask_node, client_command, print_result, print_table, printable
 
 __all__ = ["app"]
@@ -95,9 +95,17 @@ def get_schema(connect: Connect, prefix: Prefix) -> None:
 @app.command("list")
 @client_command
 def list_schemas(connect: Connect, as_json: Json = False) -> None:
-    """List the prefixes that have a schema."""
+    """List the prefixes that have a schema. A team sees those of the keys that it may read."""
     with connect() as db:
-        found = [(each.key.removeprefix(SCHEMAS), each.revision) for each in db.range(SCHEMAS, keys_only=True)]
+        try:
+            entries = [*db.range(SCHEMAS, keys_only=True)]
+        except Forbidden:
+            own = db.ask("GET", "/v1/whoami", read=lambda answer: json.loads(answer.body))
+            rules = {SCHEMAS + rule for rule in (*own["read"], *own["write"])}
+            keys = {rule[:at] for rule in rules for at in range(len(SCHEMAS), len(rule)) if rule[at - 1] == "/"}
+            entries = [*filter(None, map(db.get, keys | {rule.removesuffix("*") for rule in rules}))]
+            entries += [each for rule in rules if rule[-1] == "*" for each in db.range(rule[:-1], keys_only=True)]
+    found = sorted({(each.key.removeprefix(SCHEMAS), each.revision) for each in entries})
     if as_json or not found:
         rows = [{"prefix": prefix, "revision": revision} for prefix, revision in found]
         print_result(rows, "no schemas; `raftkv schema set PREFIX FILE` sets one", as_json=as_json)

@@ -14,7 +14,9 @@ from raftkv_check_schema import validation
 
 __all__ = ["Validator"]
 
-_BATCH_BYTES: Final = 1 << 20
+_BATCH_BYTES: Final = 32 << 10
+_BATCH_REQUESTS: Final = 16
+"""One caller's turn ends after this much."""
 _ENDINGS: Final = {
     -signal.SIGPROF: f"checking it takes more than {validation.LIMIT_S:g} s; make the value or the schema simpler",
     -signal.SIGABRT: "checking it takes too much memory; make the value or the schema simpler",
@@ -31,18 +33,18 @@ class _Request(NamedTuple):
 
 
 class Validator:
-    """Sends requests to its process in order. Use it only on one event loop."""
+    """Sends requests to its process; callers take turns. Use it only on one event loop."""
 
     def __init__(self) -> None:
-        self._waiting: deque[_Request] = deque()
+        self._waiting: dict[str, deque[_Request]] = {}
         self._sending: asyncio.Task[None] | None = None
         self._process: asyncio.subprocess.Process | None = None
 
-    async def fault(self, schema: bytes, value: bytes | None = None, rest: bytes = b"") -> str:
+    async def fault(self, schema: bytes, value: bytes | None = None, rest: bytes = b"", caller: str = "") -> str:
         """Return what is wrong with the schema or the value; "" if nothing is. Raises OSError if the process cannot
         start or ends for another reason than its limits. `rest` is the key without the schema's prefix."""
         request = _Request(schema, rest, value, asyncio.get_running_loop().create_future())
-        self._waiting.append(request)
+        self._waiting.setdefault(caller, deque()).append(request)
         if self._sending is None or self._sending.done():
             self._sending = asyncio.ensure_future(self._send_all())
         return await request.answer
@@ -57,19 +59,24 @@ class Validator:
             await self._process.wait()
 
     async def _send_all(self) -> None:
-        while batch := self._next_batch():
+        while self._waiting:
+            caller, line = next(iter(self._waiting.items()))
+            batch = self._next_batch(line)
             try:
-                await self._exchange(batch)
+                if batch:
+                    await self._exchange(batch)
             except OSError as error:
                 if not (answer := batch.popleft().answer).done():
                     answer.set_exception(error)
-            self._waiting.extendleft(reversed(batch))
+            line.extendleft(reversed(batch))
+            if self._waiting.pop(caller):
+                self._waiting[caller] = line
 
-    def _next_batch(self) -> deque[_Request]:
+    def _next_batch(self, line: deque[_Request]) -> deque[_Request]:
         batch: deque[_Request] = deque()
         size = 0
-        while self._waiting and size < _BATCH_BYTES:
-            request = self._waiting.popleft()
+        while line and size < _BATCH_BYTES and len(batch) < _BATCH_REQUESTS:
+            request = line.popleft()
             if not request.answer.done():  # otherwise its caller has given up
                 batch.append(request)
                 size += len(request.schema) + len(request.value or b"")

@@ -1,8 +1,11 @@
 """A name's limits on etcd's port."""
 
 import gc
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import AsyncMock, patch
 
 import pytest
+from raftkv_transport_etcd.calls import delays, routes
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_server.auth import Administration, RateLimited
@@ -60,12 +63,29 @@ def test_a_refusal_leaves_nothing_to_collect(server):
 
 
 def test_a_range_of_many_pages_passes_as_a_whole(server):
-    """The next read then pays for it."""
+    """The next range then pays for it."""
     red = limited(server, reads=1)
     server.put(*(b"red/%d" % number for number in range(300)))
     assert len(red("KV/Range", key=b"red/", range_end=b"red0").kvs) == 300
     with pytest.raises(Failed, match=TOO_MANY):
-        red("KV/Range", key=b"red/1")
+        red("KV/Range", key=b"red/", range_end=b"red0")
+
+
+def test_a_call_over_the_rate_is_delayed(server, monkeypatch):
+    """etcd's clients would not retry it. It passes once the limit is raised, unless too many wait."""
+    for name, number in (("WRITE_S_MAX", 3_600), ("PAUSE_S_MAX", 0.01)):
+        monkeypatch.setattr(delays, name, number)
+    red = limited(server, write_bytes=1_000)
+    red("KV/Put", key=b"red/a", value=bytes(500_000))
+    with patch.object(delays, "DELAYED_MAX", 0), pytest.raises(Failed, match=TOO_MANY):
+        red("KV/Put", key=b"red/a")
+    monkeypatch.setattr(routes, "delay", delayed := AsyncMock(wraps=delays.delay))
+    with ThreadPoolExecutor() as pool:
+        put = pool.submit(red, "KV/Put", key=b"red/a", value=b"late")
+        wait_for(lambda: delayed.await_count > 1, "the delay")
+        server.host.loop.run(Administration(server.store).limit("red", {"write_bytes": None}))
+        put.result()
+    assert red("KV/Range", key=b"red/a").kvs[0].version == 2
 
 
 def test_each_watch_and_lease_counts(server):
@@ -83,3 +103,6 @@ def test_each_watch_and_lease_counts(server):
     assert [create(), create(), create()] == ["", "", "etcdserver: too many requests"]
     assert next(stream.send(cancel_request={"watch_id": 0})).canceled
     assert create() == ""
+    server.host.loop.run(Administration(server.store).limit("red", {"watches": 1}))
+    ended = next(stream)
+    assert (ended.watch_id, ended.cancel_reason) == (2, "etcdserver: too many requests")

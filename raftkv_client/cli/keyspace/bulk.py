@@ -215,6 +215,7 @@ def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, y
             result["differences"] = [difference_row(each) for each in differences]
         else:
             print_differences(differences)
+        syncing.prepare(db, plan)
         print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
         return
     if prune and differences:

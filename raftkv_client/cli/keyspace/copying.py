@@ -103,6 +103,7 @@ def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_
             result["differences"] = [difference_row(each) for each in plan.differences]
         else:
             print_differences(plan.differences)
+        syncing.prepare(db, plan)
         print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
         return
     with progress("writing") as report:

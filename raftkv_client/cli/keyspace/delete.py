@@ -13,6 +13,7 @@ from raftkv_client import transactions
 from raftkv_client.cli.asking import CliClient, Connect, Json, client_command, document
 from raftkv_client.cli.difference import Difference, difference_row
 from raftkv_client.cli.keyspace.keys import IdempotencyKey, IfRevision, write_headers
+from raftkv_client.cli.keyspace.preview import ask_checks
 from raftkv_client.cli.printing import print_result, printable, shell_line
 from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_client.connections.wire import Response
@@ -89,6 +90,15 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
             rows.append(difference_row(Difference(octets(entry.key), None, None)))
         else:
             typer.secho(f"- {printable(octets(entry.key).decode(errors='backslashreplace'))}", fg="red")
+    names = (
+        [os.fsencode(key)]
+        if key
+        else (
+            each.key
+            for each in _outlast_compaction(db, os.fsencode(prefix), db.range(os.fsencode(prefix), keys_only=True))
+        )
+    )
+    ask_checks(db, map(transactions.delete, names))
     summary = f"{count:,} key{'s' * (count != 1)} would be removed; dry run, nothing was changed"
     print_result({"deleted": count, "revision": revision, "differences": rows}, summary, as_json=as_json)
 

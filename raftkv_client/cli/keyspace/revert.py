@@ -21,11 +21,13 @@ from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
 from raftkv_client.cli.backups import find_backups
 from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
 from raftkv_client.cli.keyspace import syncing
+from raftkv_client.cli.keyspace.preview import ask_checks, operation_of
 from raftkv_client.cli.keyspace.spool import Spool, batches
 from raftkv_client.cli.past import resolve_revision
 from raftkv_client.cli.printing import print_result, printable, progress
 from raftkv_client.errors import Compacted, InvalidRequest
-from raftkv_client.steps.history import check_room
+from raftkv_client.steps.history import check_quotas, check_room
+from raftkv_client.steps.quotas import require_room
 from raftkv_client.values import Entry, octets
 
 __all__ = ["revert"]
@@ -121,6 +123,8 @@ def _ask_node(db: CliClient, prefix: bytes, to: int, *, err: bool) -> _Preview:
     for key in plan.leased:
         _note_leased(key)
     check_room(plan)
+    ask_checks(db, map(operation_of, differences))
+    check_quotas(plan, db.known_quotas())
     counts, transactions = count_differences(differences), f"{plan.transactions:,}" if plan.transactions > 1 else ""
     return _Preview(counts, len(plan.leased), transactions, plan.revision, lambda: db.revert(plan, in_parts=True))
 
@@ -158,6 +162,8 @@ def _compare(
         print_differences(plan.differences, err=err)
         counts.update(count_differences(plan.differences))
         transactions = "several" if number or not plan.fits_one_transaction else ""
+    ask_checks(db, (operation_of(each) for plan in plans() for each in plan.differences))
+    require_room(db.known_quotas(), (part for plan in plans() for part in syncing.parts_of(plan)))
     return _Preview(counts, leased, transactions, db.txn().revision, write)
 
 

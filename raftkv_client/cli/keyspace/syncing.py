@@ -6,20 +6,21 @@ revision, transactions = apply(db, plan, is_guarded=False, report=print)
 
 from __future__ import annotations
 
-from base64 import b64encode
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftkv_client import transactions
 from raftkv_client.cli.asking import CliClient
 from raftkv_client.cli.difference import Difference
 from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, check_prefix, key_name
-from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, RequestError
+from raftkv_client.cli.keyspace.preview import ask_checks, operation_of
+from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, QuotaExceeded, RequestError
 from raftkv_client.steps.bulk import PART, TOO_LARGE
+from raftkv_client.steps.quotas import require_room
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Entry, octets
 
-__all__ = ["LONG_KEY_BYTES_MAX", "Plan", "Write", "apply", "compare", "place", "read_keys"]
+__all__ = ["LONG_KEY_BYTES_MAX", "Plan", "Write", "apply", "compare", "parts_of", "place", "prepare", "read_keys"]
 
 # The store's limits. With them, a file is refused before its first part is written.
 LONG_KEY_BYTES_MAX: Final = 4 << 10
@@ -50,21 +51,17 @@ class Write(NamedTuple):
         return [transactions.compare(key, "mod_revision", "=", revision) for key, revision in seen]
 
     def operations(self) -> list[Operation]:
-        # As text, control characters would take six bytes each, and valid values could be too large to send.
-        return [
-            transactions.delete(key)
-            if value is None
-            else {"op": "put", "key_base64": _base64(key), "value_base64": _base64(value), **self.options}
-            for key, _before, value in self.differences
-        ]
+        operations = map(operation_of, self.differences)
+        return [{**each, **self.options} if each["op"] == "put" else each for each in operations]
 
-
-def _base64(data: bytes) -> str:
-    return b64encode(data).decode()
+    @property
+    def growth_bytes(self) -> int:
+        return sum(len(after or b"") - len(before or b"") for _key, before, after in self.differences)
 
 
 class Plan(NamedTuple):
-    """What an import, a copy or a move will do. Pruned keys come last, so a failure between parts loses no key."""
+    """What an import, a copy or a move will do. Pruned keys come last, so a failure between parts loses no key,
+    unless a quota needs their room first."""
 
     writes: list[Write]
     unchanged: int
@@ -159,6 +156,27 @@ def read_keys(db: CliClient, keys: Iterable[bytes]) -> tuple[dict[bytes, Entry],
     return {octets(entry.key): entry for each in found for entry in each}, revision
 
 
+def prepare(db: CliClient, plan: Plan) -> Plan:
+    """Raise the error of a write check or quota that would refuse the plan. Returns it in an order that fits."""
+    ask_checks(db, (operation for each in plan.writes for operation in each.operations()))
+    quotas = db.known_quotas()
+    try:
+        require_room(quotas, parts_of(plan))
+    except QuotaExceeded:
+        plan = plan._replace(
+            writes=sorted(plan.writes, key=lambda each: (each.difference[2] is not None, each.growth_bytes))
+        )
+        require_room(quotas, parts_of(plan))
+    return plan
+
+
+def parts_of(plan: Plan) -> Iterator[list[Difference]]:
+    done, maximum = 0, TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
+    while count := _fitting(plan.writes, done, maximum):
+        yield [each for write in plan.writes[done : done + count] for each in write.differences]
+        done += count
+
+
 def apply(
     db: CliClient, plan: Plan, *, is_guarded: bool, report: Callable[[str], None], before: int = 0
 ) -> tuple[int, int]:
@@ -167,6 +185,8 @@ def apply(
     `is_guarded`: fail if a key to write has changed since it was compared. `before`: the changes that earlier plans
     of this command wrote. Raises ClientError.
     """
+    if not (plan.fits_one_transaction or before):
+        plan = prepare(db, plan)
     revision, count, done = plan.revision, 0, 0
     maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
     while done < len(plan.writes):

@@ -63,6 +63,7 @@ def lock(
         if not command:
             _print_holders(db, "locks", name, as_json=as_json)
         else:
+            db.exchange_token()
             _run_while(db.lock(name, ttl=ttl, wait=wait, shared=shared), name, ttl, command, keep=keep)
 
 
@@ -88,6 +89,7 @@ def elect(
         if not command:
             _print_holders(db, "elections", name, as_json=as_json)
         else:
+            db.exchange_token()
             _run_while(db.elect(name, holder or gethostname(), ttl=ttl, wait=wait), name, ttl, command)
 
 
@@ -114,5 +116,6 @@ def _run_while(held: Lock, name: str, ttl: float, command: list[str], *, keep: b
             typer.echo(f"raftkv: {printable(str(error))}", err=True)
         raise typer.Exit(HELD) from None
     except Lost as error:
-        raise Lost(f"{name!r} was lost while the command ran: others may have held it since") from error
+        rest = str(error).rpartition("while the block ran")[2]
+        raise Lost(f"{name!r} was lost while the command ran{rest}") from error
     raise typer.Exit(status)

@@ -14,7 +14,7 @@ from typing import Final
 import xxhash
 
 from raftkv_core.commands.arguments import decode_put
-from raftkv_core.commands.principal import LABELS_FORMAT, PRINCIPAL_HEAD, PRINCIPAL_OFFSET, is_label
+from raftkv_core.commands.principal import LABELS_FORMAT, PRINCIPAL_HEAD, PRINCIPAL_OFFSET, is_label, split_principal
 from raftkv_core.commands.records import (
     CHANGE_HEAD,
     CHANGE_KEY,
@@ -95,7 +95,8 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
         scope = tag = b""
         if data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
             inner = PRINCIPAL_OFFSET + data[3]
-            if (principal := principals.get(sender := data[PRINCIPAL_OFFSET:inner])) is not None:
+            sender = data[PRINCIPAL_OFFSET:inner]
+            if principal := principals.get(sender) or principals.get(split_principal(data[:inner])[0]):
                 scope, tag = principal.scope, principal.tag
             elif not (state.form >= LABELS_FORMAT and is_label(sender)):
                 return

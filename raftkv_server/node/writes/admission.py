@@ -18,7 +18,15 @@ from raftkv_core import limits
 from raftkv_core.commands.decode import BadCommand, decode_sequenced
 from raftkv_core.commands.entries import command_weight, operation_of
 from raftkv_core.commands.operations import Op, count_parts, format_of
-from raftkv_core.commands.principal import LABELS_FORMAT, is_label, split_principal, split_user
+from raftkv_core.commands.principal import (
+    LABELS_FORMAT,
+    PERSONS_FORMAT,
+    is_label,
+    person_of,
+    split_principal,
+    split_user,
+    without_person,
+)
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
 from raftkv_server.fsm.apply import SEALED
@@ -29,7 +37,7 @@ from raftkv_server.locks.layout import is_claim
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.batches import Batch, Sink
-from raftkv_server.node.writes.costly import cost_of
+from raftkv_server.node.writes.costly import cost_of, cost_of_bytes
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.recall import recall
 from raftkv_server.node.writes.revokes import RevokeGate
@@ -99,8 +107,8 @@ class Admission:
         """`value_bytes` is this node's limit for values. `check_format` is that of `formats.py`, for this
         node's machine and members."""
         self.recall = partial(recall, machine)
-        self.on_unlabelled: Callable[[bytes], None] = lambda _command: None
-        """Called with each command whose label was taken off, because the store's format has none."""
+        self.on_unlabelled: Callable[[bytes, str], None] = lambda _command, _person: None
+        """Called with each command whose label or person was taken off, because the store's format has none."""
         self.check_rows: Callable[[Sequence[Any]], None] | None = None
         """Set while the store is damaged. Raises Unavailable for a decoded command that names a bad row."""
         self._proposer = proposer
@@ -122,7 +130,7 @@ class Admission:
             return
         try:
             operations = [command[1] for command in commands]
-            if self._machine.state.form < LABELS_FORMAT and _AS_USER in operations:  # older members refuse labels
+            if self._machine.state.form < PERSONS_FORMAT and _AS_USER in operations:
                 commands = [*map(self._without_label, commands)]
                 operations = [command[1] for command in commands]
             if _AS_USER in operations and self._machine.state.form >= _USERS_FORMAT:
@@ -148,10 +156,15 @@ class Admission:
             raise Refused(SEALED, code="sealed")
 
     def _without_label(self, data: bytes) -> bytes:
+        """Take off what older members would refuse."""
+        if person := person_of(data):
+            self.on_unlabelled(data := without_person(data), person)
+        if self._machine.state.form >= LABELS_FORMAT:
+            return data
         principal_id, command = split_principal(data)
         if not is_label(principal_id):
             return data
-        self.on_unlabelled(command)
+        self.on_unlabelled(command, "")
         return command
 
     def _are_within_limits(self, puts: Sequence[bytes]) -> bool:
@@ -175,10 +188,13 @@ class Admission:
         """Queue runs of valid commands as batches of their own, and refuse the commands between them."""
         run: list[bytes] = []
         weights: list[int] = []
+        renews = False
 
         def end_run(end: int) -> None:
             if run:
-                self._proposer.add(Batch(sink, end - len(run), [*run], deadline, [*weights]))
+                batch = Batch(sink, end - len(run), [*run], deadline, [*weights])
+                batch.renews = renews
+                self._proposer.add(batch)
                 run.clear()
                 weights.clear()
 
@@ -196,12 +212,15 @@ class Admission:
             weight, cost = command_weight(decoded), cost_of(decoded, self._machine.state)
             is_revoke = decoded[0] == Op.LEASE_REVOKE
             if not (cost or is_revoke or lacking):
+                if renews != (decoded[0] == Op.LEASE_KEEPALIVE):
+                    end_run(number)
+                    renews = not renews
                 run.append(command)
                 weights.append(weight)
                 continue
             end_run(number)
             alone = Batch(sink, number, [command], deadline, [weight])
-            alone.cost = cost
+            alone.cost = cost and max(cost, cost_of_bytes(len(command)))
             if is_revoke:
                 self._revokes.add(alone, decoded[2], principal_id)
             elif lacking:

@@ -49,7 +49,7 @@ class FutureSink:
 class Batch:
     """Commands that one sink proposes together. `weights` is None while every command weighs 1."""
 
-    __slots__ = ("bytes", "commands", "cost", "deadline", "ended", "sink", "token", "weights")
+    __slots__ = ("bytes", "commands", "cost", "deadline", "ended", "renews", "sink", "token", "weights")
 
     def __init__(
         self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float, weights: Sequence[int] | None = None
@@ -63,6 +63,8 @@ class Batch:
         self.bytes = sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
         self.cost = 0
         """Above 0 for a batch of one command that may take long: see `costly.py`."""
+        self.renews = False
+        """Whether all its commands renew leases."""
         self.ended = False
         """Whether the batch has failed and its sink was informed."""
 
@@ -81,6 +83,7 @@ class Batch:
         others = Batch(self.sink, self.token + count, self.commands[count:], self.deadline)
         if self.weights is not None:
             first.weights, others.weights = self.weights[:count], self.weights[count:]
+        first.renews = others.renews = self.renews
         return first, others
 
     def fail(self, error: RequestError) -> int:
@@ -144,13 +147,16 @@ class Proposal:
         return again
 
 
-def take_entry(queue: deque[Batch], header_bytes: int) -> Proposal:
-    """Take as much from the queue, which must not be empty, as fits into one entry."""
+def take_entry(queue: deque[Batch], header_bytes: int, bytes_max: int | None = None) -> Proposal:
+    """Take as much from the queue, which must not be empty, as fits into one entry. Only its first command may
+    exceed `bytes_max`."""
     commands: list[bytes] = []
     batches: list[Batch] = []
     size = 0
     room_commands = limits.ENTRY_COMMANDS_MAX
     room_bytes = limits.ENTRY_BYTES_MAX - header_bytes
+    if bytes_max is not None:
+        room_bytes = min(room_bytes, max(bytes_max, len(queue[0].commands[0]) + COMMAND_OVERHEAD_BYTES))
     room_weight = ENTRY_WEIGHT_MAX
     while queue:
         batch = queue.popleft()

@@ -13,12 +13,12 @@ from typing import Any, Final
 
 from raftkv_core.commands.operations import Op, transactions
 from raftkv_core.commands.principal import split_principal, user_of
-from raftkv_core.limits import VALUE_BYTES_MAX, WIDE_EXAMINED_ROWS_MAX
+from raftkv_core.limits import COMMAND_BYTES_MAX, VALUE_BYTES_MAX, WIDE_EXAMINED_ROWS_MAX
 from raftkv_server.fsm.keys.wide import ROW_BYTES
 from raftkv_server.fsm.storage.meta import State
 from raftkv_server.node.writes.batches import Batch
 
-__all__ = ["CostlyQueue", "cost_of"]
+__all__ = ["CostlyQueue", "cost_of", "cost_of_bytes"]
 
 COST_MAX: Final = WIDE_EXAMINED_ROWS_MAX
 """The cost of the largest transaction, and of all that a node has in flight. Costs are in rows."""
@@ -44,6 +44,11 @@ def cost_of(command: Sequence[Any], state: State) -> int:
                 return COST_MAX
             cost += range_cost if operation[0] in _RANGES and operation[2] is not None else _KEY_COST
     return cost if cost >= COST_MIN else 0
+
+
+def cost_of_bytes(size_bytes: int) -> int:
+    """Weigh a costly command by its size too, as `byte_window.py` does not hold it back."""
+    return size_bytes * COST_MAX // COMMAND_BYTES_MAX
 
 
 class CostlyQueue:

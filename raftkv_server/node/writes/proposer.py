@@ -6,7 +6,8 @@ commands or bytes. So groups grow with the load, which costs every member less, 
 several entries at a time. There a command that just misses its group would wait a whole round trip, so a timer sends
 it after a small part of one.
 
-Commands that may take long to apply wait apart (`costly.py`), and travel in entries of their own.
+Commands that may take long to apply wait apart (`costly.py`), and travel in entries of their own. When many
+bytes wait, renewals and small commands pass large ones (`byte_window.py`).
 
 Each batch has one *sink*, which gets the results of its commands in groups. A command succeeds only when it is
 applied. If it fails, the error says truthfully what that means:
@@ -57,6 +58,7 @@ from raftkv_core.errors import (
 from raftkv_core.interfaces.consensus import Consensus, Position
 from raftkv_server.fsm.state import AppliedEntry
 from raftkv_server.node.writes.batches import Batch, FutureSink, Proposal, take_entry
+from raftkv_server.node.writes.byte_window import BYTES_MIN, ByteWindow
 from raftkv_server.node.writes.costly import CostlyQueue
 from raftkv_server.process.incidents import report
 
@@ -90,8 +92,8 @@ SWEEP_INTERVAL_MIN_S: Final = 0.01
 """Precision of deadlines."""
 
 LINGER_S: Final = 5.0
-"""How long a costly entry counts as in flight after its deadline. Members still have to apply it, so short deadlines
-must not make room for more."""
+"""How long a costly or large entry counts as in flight after its deadline. Members still have to apply it, so short
+deadlines must not make room for more."""
 
 SLOW_S: Final = 0.1
 REST_PART: Final = 0.5
@@ -133,6 +135,7 @@ class Proposer:
         self._header_bytes = entry_header_bytes(node_id)
         self._queue: deque[Batch] = deque()
         self._costly = CostlyQueue()
+        self._byte_window = ByteWindow(self._header_bytes)
         self._resting: asyncio.TimerHandle | None = None
         """Ends the rest between costly entries."""
         self._holding: asyncio.TimerHandle | None = None
@@ -191,8 +194,9 @@ class Proposer:
         if batch.deadline <= self._now():
             self._refuse(batch, _too_late())
             return
-        room_commands = self._commands_max - self.waiting_commands
-        room_bytes = self._bytes_max - self._waiting_bytes
+        factor = 2 if batch.renews else 1  # other commands cannot fill the room of renewals
+        room_commands = factor * self._commands_max - self.waiting_commands
+        room_bytes = factor * self._bytes_max - self._waiting_bytes
         if not always and (len(batch.commands) > room_commands or batch.bytes > room_bytes):
             batch, others = batch.cut(batch.fitting(room_commands, room_bytes, len(batch.commands)))
             report("overload", "writes were refused, as limits.queue_commands or queue_bytes was reached")
@@ -266,7 +270,9 @@ class Proposer:
         if self._now() >= self._sweep_at:  # the timer is late, for example because the process was suspended
             self._expire()
         queued = self.waiting_commands - self._in_flight_commands
-        if self._history_id and (
+        if self._waiting_bytes > BYTES_MIN and self._history_id:
+            self._pump_by_bytes()
+        elif self._history_id and (
             GROUP_RATIO * queued >= self._in_flight_commands - self._in_doubt_commands
             or is_overdue
             or queued >= GROUP_COMMANDS
@@ -284,6 +290,15 @@ class Proposer:
             taken = self._costly.take(sum(batch.cost for batch in in_flight))
             while taken:  # their cost limits them; a full window would keep them waiting for ever
                 self._launch(self._history_id, take_entry(taken, self._header_bytes))
+
+    def _pump_by_bytes(self) -> None:
+        window = self._byte_window
+        while len(self._proposals) - self._in_doubt < self._window + len(window.passing) and (
+            proposal := window.take_next(self._queue)
+        ):
+            self._launch(self._history_id, proposal)
+        if proposal := window.take_passing(self._queue):
+            self._launch(self._history_id, proposal)
 
     def _limit_hold(self) -> None:
         """Spread the window over a round trip, unless it has room for each command."""
@@ -358,9 +373,9 @@ class Proposer:
                 continue
             proposal = self._proposals.get(name.sequence)
             if proposal is not None:
-                self._take_out(proposal)
-                self._alone = len(proposal.commands) == 1 and not self.waiting_commands
                 seconds = self._loop.time() - proposal.began
+                self._take_out(proposal, seconds)
+                self._alone = len(proposal.commands) == 1 and not self.waiting_commands
                 self._counts["entries"] += 1
                 self._counts["commands"] += len(proposal.commands)
                 self._recent_s.append(seconds)
@@ -398,6 +413,7 @@ class Proposer:
     def term_changed(self) -> None:
         """Remove all proposals from the window: entries of an earlier term may never be applied. They keep
         waiting."""
+        self._byte_window = ByteWindow(self._header_bytes)
         for proposal in self._proposals.values():
             self._set_in_doubt(proposal)
 
@@ -451,7 +467,8 @@ class Proposer:
             self._take_out(proposal)
             self._count(error, proposal.fail(error))
 
-    def _take_out(self, proposal: Proposal) -> None:
+    def _take_out(self, proposal: Proposal, applied_after_s: float | None = None) -> None:
+        self._byte_window.end(proposal, applied_after_s)
         del self._proposals[proposal.sequence]
         commands, size = len(proposal.commands), proposal.bytes
         if proposal.in_doubt:
@@ -517,7 +534,8 @@ class Proposer:
             unknown = OutcomeUnknown(f"the deadline passed before the outcome was known; {_UNKNOWN_REMEDY}")
             self._count(unknown, proposal.fail(unknown, now))
             ends = [batch.deadline for batch in proposal.batches if not batch.ended]
-            ends += [end for batch in proposal.batches if batch.cost and (end := batch.deadline + LINGER_S) > now]
+            if proposal in self._byte_window.in_flight or any(batch.cost for batch in proposal.batches):
+                ends += [end for batch in proposal.batches if (end := batch.deadline + LINGER_S) > now]
             deadlines += ends
             if not ends:
                 self._take_out(proposal)

@@ -106,8 +106,6 @@ WIDE_COMPARE = c.compare(b"red/", Target.MOD, Operator.GREATER, 0, end=b"red0")
     "read",
     [
         lambda red: red.range(b"red/", b"red0"),
-        lambda red: red.range(b"red/", b"red0", limit=0, count=True),
-        lambda red: red.get_many([b"red/1"] * 50),
         lambda red: red.changes(0, start=b"red/", end=b"red0"),
         lambda red: red.usage(b"red/"),
         lambda red: red.query(c.txn([], [c.op_get(**RANGE)])),
@@ -118,12 +116,53 @@ WIDE_COMPARE = c.compare(b"red/", Target.MOD, Operator.GREATER, 0, end=b"red0")
     ],
 )
 async def test_reads_cost_the_rows_that_they_examine(teams, read):
-    """Fifty rows use up a rate that forty gets would fit into; plain writes go on."""
+    """Fifty rows use up a rate that forty gets would fit into; gets, locks and plain writes go on."""
     teams.store.apply(c.txn([], c.op_puts([b"red/%d/" % number for number in range(50)], [b""] * 50)))
     await limit(teams, reads=40)
     await read(teams.red)
-    assert await passed(teams.red.get(b"red/1"), read(teams.red), teams.red.claims(b"locks").standing("red")) == 0
-    assert await passed(put(teams.red)) == 1
+    assert await passed(read(teams.red)) == 0
+    claim = teams.red.claims(b"locks").claim("red1", HolderInfo(), ttl_ms=6_000, lease=1)
+    assert await passed(teams.red.get(b"red/1"), claim, put(teams.red)) == 3
+    assert (await teams.red.top())["callers"][0]["scan_debt_s"] > 0
+
+
+@pytest.mark.parametrize(
+    ("read", "reads"),
+    [
+        (lambda red: red.get_many([b"red/1"] * 50), 50),
+        (lambda red: red.range(b"red/", b"red0", limit=0, count=True), 5),
+        (lambda red: red.get(b"red/large"), 65),
+        (lambda red: red.range(b"red/l", b"red0"), 65),
+        (lambda red: red.query(c.txn([], [c.op_get(b"red/large")])), 65),
+        (lambda red: red.status(), 20),
+    ],
+)
+async def test_a_read_is_charged_by_its_work(teams, monkeypatch, read, reads):
+    """Counting is cheap; large values and the status are not."""
+    teams.store.apply(c.txn([], c.op_puts([b"red/%d" % number for number in range(500)], [b""] * 500)))
+    teams.store.put(b"red/large", bytes(1 << 20))
+    await limit(teams, reads=1)
+    monkeypatch.setattr(meter, "REPORT_INTERVAL_S", 3_600)
+    await read(teams.red)
+    assert (teams.red._metered.tally.take().totals, await passed(read(teams.red))) == ([0, 0, reads], 0)
+
+
+async def test_refusals_by_quota_and_rights_are_counted(teams, monkeypatch):
+    """Also for a name without limits."""
+    monkeypatch.setattr(meter, "REPORT_INTERVAL_S", 3_600)
+    teams.store.apply(c.quota_set(b"red/", 0))
+    await asyncio.gather(put(teams.red), teams.red.get(b"blue/a"), return_exceptions=True)
+    assert teams.red._metered.tally.take().refusals == 2
+
+
+async def test_the_refusal_of_a_large_put_is_left_to_the_transport_to_hold(teams, monkeypatch):
+    """Held here, it would keep its body."""
+    await limit(teams, writes=1)
+    await go_into_debt(teams.red)
+    monkeypatch.setattr(allowance.Allowance, "choose_hold_s", lambda _self: 3_600)
+    with pytest.raises(RateLimited) as refused:
+        await put(teams.red, bytes(1 << 20))
+    assert refused.value.hold_s == 3_600
 
 
 async def test_a_name_over_its_rate_gets_one_list_for_each_credit(teams, monkeypatch):
@@ -140,7 +179,7 @@ async def test_a_name_over_its_rate_gets_one_list_for_each_credit(teams, monkeyp
     monkeypatch.setattr(allowance, "ALONE_S", 3_600)
     assert 1 < await passed(*(teams.red.range(b"red/", b"red0") for _ in range(8))) < 8
     clock.now += 3_600
-    teams.red._metered.allowance._closed_until["reads"] = 0.0
+    teams.red._metered.allowance._closed_until["scans"] = 0.0
     assert await passed(*(teams.red.range(b"red/", b"red0") for _ in range(8))) == 1
 
 
@@ -192,7 +231,7 @@ async def test_a_retry_is_not_told_that_it_was_not_applied(teams, key):
 
 async def go_on_refusing(teams):
     """Leave the worker with a debt that outlasts any delay of the test."""
-    teams.red._metered.allowance.charge(1_000, 0, 0)
+    teams.red._metered.allowance.charge(writes=1_000)
 
 
 async def test_a_limit_costs_no_lock(teams):
@@ -245,8 +284,8 @@ async def test_a_refused_transaction_pays_for_its_ranges(teams, monkeypatch):
     teams.store.apply(c.txn([], c.op_puts([b"red/%d" % number for number in range(50)], [b""] * 50)))
     await limit(teams, reads=20)
     refused = await teams.red.propose(c.txn([], [c.op_delete_range(**RANGE)]))
-    assert (refused.status, await passed(teams.red.get(b"red/1"))) == (Status.TOO_LARGE, 0)
-    assert (await teams.store.draw("red", "reads", 20, 0))[1] < 1
+    assert (refused.status, await passed(teams.red.range(b"red/", b"red0"))) == (Status.TOO_LARGE, 0)
+    assert (await teams.store.draw("red", "scans", 20, 0))[1] < 1
 
 
 async def test_a_list_of_many_quotas_costs_more_than_one_read(teams):
@@ -254,7 +293,7 @@ async def test_a_list_of_many_quotas_costs_more_than_one_read(teams):
     for number in range(50):
         teams.store.apply(c.quota_set(b"blue/%d" % number, 1))
     await limit(teams, reads=4)
-    assert (await teams.red.quotas(), await passed(teams.red.get(b"red/1"))) == ([], 0)
+    assert (await teams.red.quotas(), await passed(teams.red.quotas())) == ([], 0)
 
 
 async def test_only_a_release_that_succeeds_is_free(teams):

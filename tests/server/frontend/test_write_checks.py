@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -200,22 +201,50 @@ async def test_a_check_that_fails_refuses(value: bytes, caplog: pytest.LogCaptur
     worker.check.rules = {}
     worker.propose = WriteChecks(worker.store, {"words": worker.check}, worker.store.recall, timeout_s=60.0).propose
     error = await worker.refusal(put(b"flags/a", value), timeout_s=0.01 if value == b"hang" else None)
-    assert error.code == "check_failed"
+    assert (error.code, error.retryable) == (("check_late", True) if value == b"hang" else ("check_failed", False))
     assert "the check 'words'" in caplog.text
     await worker.applies(put(b"flags/a", b"good"))
 
 
 @on_a_loop
 async def test_without_its_rules_a_worker_writes_nothing() -> None:
-    """A rule that the check cannot use can still be deleted."""
+    """It cannot know which keys they concern."""
     worker = Worker()
     worker.store.error = Unavailable("no leader")
     assert (await worker.refusal(put(b"other", b"1"))).retryable
-    worker.store.error = None
+
+
+@on_a_loop
+async def test_a_bad_rule_fails_only_the_keys_of_its_check() -> None:
+    """Also in a worker that has never seen whole rules. Rules stay writable, and `doctor` reports it meanwhile."""
+    worker = Worker()
     worker.store.put(b"rules/unusable", b"")
-    assert (await worker.refusal(put(b"other", b"1"))).code == "check_failed"
+    for key in (b"other", b"rules/unusable"):
+        await worker.applies(put(key, b"1"))
+    assert (await worker.refusal(put(b"flags/a", b"1"))).code == "check_failed"
+    assert [each.check for each in worker.store.findings["write_check.words"]] == ["check_rules"]
     await worker.applies(commands.delete(b"rules/unusable"))
-    await worker.applies(put(b"other", b"1"))
+    await worker.applies(put(b"flags/a", b"1"))
+    assert not worker.store.findings["write_check.words"]
+
+
+@on_a_loop
+async def test_a_check_can_see_deletes() -> None:
+    """Also in ranges and nested branches; but not those of other keys, of rules, or of a lock's claim."""
+
+    class Keeps(Words):
+        async def check_delete(self, _caller: str, start: bytes, end: bytes | None) -> str:
+            return f"{start!r} to {end!r}"
+
+    worker = Worker()
+    worker.propose = WriteChecks(
+        worker.store, {"words": Keeps(worker.store, None)}, worker.store.recall, timeout_s=60.0
+    ).propose
+    assert "b'a' to b'g'" in str(await worker.refusal(commands.delete(b"a", b"g")))
+    await worker.refusal(txn([], [], [op_txn([], [op_delete(b"flags/a")])]))
+    await worker.applies(put(b"flags/%x" % LEASE, b"", lease=LEASE))
+    for key in (b"flags/%x" % LEASE, b"other", b"rules/flags/", b"flags/a"):
+        await worker.applies(commands.delete(key))
 
 
 @on_a_loop
@@ -276,8 +305,8 @@ class TestRules:
         await other.refusal(put(b"new/a", b"bad"))
 
     @on_a_loop
-    async def test_a_trusted_copy_spares_the_read_but_refuses_nothing(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """So a deleted rule ends at once."""
+    async def test_a_trusted_copy_spares_the_read(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """So the delete of a rule waits for all copies, like its put."""
         monkeypatch.setattr(check_rules, "TRUST_S", 3_600.0)
         worker = Worker()
         await worker.applies(put(b"flags/a", b"1"))
@@ -285,8 +314,9 @@ class TestRules:
         for key in (b"flags/a", b"other"):
             await worker.applies(put(key, b"2"))
         assert [what for what, _options in worker.store.asked] == ["propose", "propose"]
+        monkeypatch.setattr(check_rules.CheckRules, "spread", spread := AsyncMock())
         await Worker(worker.store).applies(commands.delete(b"", b""))
-        await worker.applies(put(b"flags/a", b"bad"))
+        spread.assert_awaited_once()
 
     @on_a_loop
     async def test_rules_are_read_in_pages(self, monkeypatch: pytest.MonkeyPatch) -> None:

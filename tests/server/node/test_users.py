@@ -283,6 +283,28 @@ def test_the_admin_of_a_token_file_can_have_a_name_in_the_audit_log(
     assert [each["name"] for each in events if each["event"] != "format_raise"] == ["admin", "admin", "admin", ""] * 2
 
 
+def test_the_audit_log_names_the_person_behind_a_shared_name(run, start_node, eventually, tmp_path):
+    """Before format 7, the person stays out of the replicated log, as older members would refuse the command."""
+    file, entries = tmp_path / "audit", []
+
+    async def work():
+        async with start_node(security=SecuritySettings(audit_file=str(file), audit_prefixes=["a"])) as node:
+            await eventually(lambda: node.parts.machine.members)
+            engine = node.parts.proposer.engine
+            engine.place = lambda entry, place=engine.place: entries.append(entry) or place(entry)
+            await node.store.propose(commands.name_add("ops", write=["a"]))
+            head = principal_head(encode_principal("ops", 1), "on call")
+            for step, replicated in ((commands.format_6(), 0), (commands.format_7(), 2)):
+                await node.store.propose(step)
+                for command in (commands.put(b"a", b""), commands.delete(b"a")):
+                    assert not (await node.store.propose(head + command)).status
+                assert b"".join(entries).count(b"on call") == replicated
+
+    run(work())
+    events = [json.loads(line) for line in file.read_text().splitlines()]
+    assert [(each["name"], each["person"]) for each in events if "key" in each] == [("ops", "on call")] * 4
+
+
 def test_an_audit_log_that_cannot_be_written(run, start_node, tmp_path, logger):
     """The node refuses to start without the file. If it fails later, the node logs that and keeps serving."""
     security = SecuritySettings(audit_file=str(tmp_path / "logs" / "audit"))

@@ -76,7 +76,7 @@ async def _probe(health: Health, checks: Sequence[str], exchange: Exchange) -> N
 class _Metrics(BaseRoute):
     async def run(self, exchange: Exchange) -> None:
         try:
-            store = self.admit(exchange)
+            store = await self.enter(exchange)
             store.require("metrics")
             try:
                 status = await store.status()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing, closing, nullcontext
+from functools import partial
 from typing import Any, Final, Generic, Protocol
 
 from google.protobuf.message import Message
@@ -11,7 +12,8 @@ from google.protobuf.message import Message
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import LeaderMonitor
 from raftkv_core.values import LeaderState
-from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
+from raftkv_server.auth import Authenticator, LimitedStore, RateLimited, SignInPending, Unauthorized
+from raftkv_transport_etcd.calls.delays import delay
 from raftkv_transport_etcd.connections.exchange import SMALL_BYTES, Exchange
 from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Head
 from raftkv_transport_etcd.failures import Failure, failure_of
@@ -66,11 +68,22 @@ class BaseRoute:
         if head.is_from_browser:
             self._check_origin(head)
         try:
-            return self._authenticator.enter(head.token, connection.subject, connection.address)
+            store = self._authenticator.enter(head.token, connection.subject, connection.address)
         except Unauthorized as error:
             if head.token:
                 raise
             raise Unauthorized(str(error), code="no_token") from None
+        if not (self._authenticator.is_open or connection.is_closing):
+            connection.worker.shares.assign(connection, store.share)
+        return store
+
+    async def enter(self, exchange: Exchange) -> LimitedStore:
+        """Like `admit`, but wait for a sign-in."""
+        while True:
+            try:
+                return self.admit(exchange)
+            except SignInPending as pending:
+                await pending.wait()
 
     def _check_origin(self, head: Head) -> None:
         """Any web page can make a browser send a POST, also to loopback, and also with a certificate."""
@@ -93,7 +106,7 @@ class UnaryRoute(BaseRoute):
             self.small_bytes = HEAD_BYTES_MAX
 
     async def run(self, exchange: Exchange) -> None:
-        method, codec = self._method, self.codec
+        method, codec, store = self._method, self.codec, None
         try:
             if needs_leader := exchange.head.needs_leader:
                 self._leader.require_leader()
@@ -115,6 +128,14 @@ class UnaryRoute(BaseRoute):
                     await codec.answer_long(exchange, response)
             else:
                 codec.answer(exchange, response)
+        except SignInPending as pending:
+            if store is None:
+                exchange.pause = pending.wait
+            else:
+                self.refuse(exchange, pending)
+        except RateLimited as refusal:
+            assert store is not None
+            exchange.pause = partial(delay, exchange, store.name, refusal.with_traceback(None))
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
             self.refuse(exchange, error)
 
@@ -145,7 +166,7 @@ class ServerStreamRoute(BaseRoute):
             if exchange.head.needs_leader:
                 self._leader.require_leader()
             if method.serve is not None:
-                store = self.admit(exchange)
+                store = await self.enter(exchange)
                 store.begin_request()
                 responses = method.serve(store, codec.request(exchange, method.request))
             else:
@@ -177,7 +198,7 @@ class StreamRoute(BaseRoute):
                     await asyncio.sleep(ELECTION_WAIT_S)
                 self._leader.require_leader()
             with self._leader.guard() if needs_leader else nullcontext():
-                store = self.admit(exchange)
+                store = await self.enter(exchange)
                 store.begin_request()
                 await self._method.serve(store, _Call(exchange, self.codec, self._method))
             self.codec.end(exchange)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable
 from typing import Final, Protocol, cast
 
@@ -14,9 +15,11 @@ from raftkv_server.frontend.connections import (
     RESET,
     STATE_CACHE_S,
     STEP_BYTES,
+    Activity,
     Input,
     Output,
     PauseDetector,
+    Shares,
     UnreadBudget,
     state_of,
 )
@@ -39,6 +42,9 @@ class Worker:
         self.metrics = metrics
         self.loop = asyncio.get_running_loop()
         self.connections: set[ClientSocket] = set()
+        self.shares: Shares[ClientSocket] = Shares(self.connections)
+        self.delayed: Counter[str] = Counter()
+        """The calls that wait for their caller's rate, by name."""
         self.running: dict[object, asyncio.Task[None]] = {}
         """Exchanges whose route runs. A write stays here after its client has left."""
         self.open_count = 0
@@ -89,6 +95,8 @@ class ClientSocket(asyncio.Protocol):
         self.worker = worker
         self._http1, self._http2 = http1, http2
         self.is_closing = False
+        self.open_count = self.bodies_bytes = 0
+        """Its part of the worker's."""
         self.checked_until = 0.0
         """Until then, writes need no `check_fresh`."""
         self.full_at = 0.0
@@ -141,6 +149,7 @@ class ClientSocket(asyncio.Protocol):
             return
         self._end()
         self.worker.connections.remove(self)
+        self.worker.shares.release(self)
         self.worker.metrics["connections"] -= 1
         self.input.discard()
         self.output.discard()
@@ -210,6 +219,10 @@ class ClientSocket(asyncio.Protocol):
             self.close()
         elif not self.is_closing:
             self._version.shut_down()
+
+    @property
+    def activity(self) -> Activity:
+        return Activity.WRITING if self.open_count else Activity.IDLE
 
     def abort(self) -> None:
         self.connection_lost(None)

@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from operator import attrgetter
 from typing import Final, Protocol
 
 from raftkv_core.errors import InvalidRequest, Overloaded, RequestError
-from raftkv_server.frontend.connections import node_stopping
+from raftkv_server.auth import SignInPending
+from raftkv_server.frontend.connections import CROWDED, node_stopping
 from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.heads import Fields, Head
 
@@ -64,6 +66,9 @@ class Exchange(ABC):
     is_answered = False
     """Nothing more can be added to the answer."""
     is_closed = False
+    pause: Callable[[], Awaitable[None]] | None = None
+    """A route that has done nothing yet may set this and return. Unless the client has left, it then runs again."""
+    delayed_until: float | None = None
     _held_bytes = 0
     _is_running = False
     _seen_at: float | None = None
@@ -138,6 +143,10 @@ class Exchange(ABC):
             self._seen_at = None
         self._hold(min(self._held_bytes, len(self.body)))
 
+    def free_body(self) -> None:
+        self.body = b""
+        self._hold(0)
+
     def fail(self, error: Exception) -> None:
         """End the answer with an error, and stop the route."""
         if not self.is_answered:
@@ -150,14 +159,18 @@ class Exchange(ABC):
         worker = self.worker
         worker.metrics["requests_total"] += 1
         worker.open_count += 1
+        self.connection.open_count += 1
         streams_max = worker.settings.streams_max
         try:
             if worker.is_stopping:
                 raise node_stopping()
             if worker.open_count > streams_max or len(worker.running) >= streams_max:
                 raise Overloaded(f"this worker has {streams_max} open requests and streams; retry later")
+            if worker.open_count > CROWDED * streams_max:
+                held_by = attrgetter("open_count")
+                worker.shares.require_room(self.connection, "streams_max", worker.open_count, streams_max, held_by)
             if self.route.is_stream:
-                self.route.admit(self)
+                self._admit()
                 self._start()
         except RequestError as error:
             self.fail(error)
@@ -188,6 +201,7 @@ class Exchange(ABC):
             return
         self.is_closed = True
         self.worker.open_count -= 1
+        self.connection.open_count -= 1
         if not self.is_complete and self not in self.worker.running:
             self.body = b""  # a closed connection may stay in memory until the next garbage collection
         if not self.is_answered:
@@ -220,14 +234,32 @@ class Exchange(ABC):
 
     # ---------------------------------------------------------------- steps
 
+    def _admit(self) -> None:
+        try:
+            self.route.admit(self)
+        except SignInPending as pending:
+            pending.answered.add_done_callback(self._admit_again)
+
+    def _admit_again(self, _answered: object) -> None:
+        """Free a body that is still arriving, if the sign-in has refused its token."""
+        if not (self.is_answered or self.is_complete or self.route.is_stream):
+            try:
+                self._admit()
+            except RequestError as error:
+                self.fail(error)
+
     def _append(self, data: bytes) -> None:
         length = len(self.body) + len(data)
         if length > BODY_BYTES_MAX:
             raise InvalidRequest(f"the request has more than {BODY_BYTES_MAX} bytes", code="command_too_large")
         if length > self.route.small_bytes:
             if not self._held_bytes:
-                self.route.admit(self)
-            if self.worker.bodies_bytes + len(data) > self.worker.settings.bodies_bytes_max:
+                self._admit()
+            used, most = self.worker.bodies_bytes + len(data), self.worker.settings.bodies_bytes_max
+            self.worker.shares.require_room(
+                self.connection, "bodies_bytes_max", used, most, attrgetter("bodies_bytes")
+            )
+            if used > most:
                 raise Overloaded("this worker is receiving too many large requests; retry later")
             self._hold(length)
         if not isinstance(self.body, bytearray):
@@ -238,6 +270,7 @@ class Exchange(ABC):
 
     def _hold(self, length: int) -> None:
         self.worker.bodies_bytes += length - self._held_bytes
+        self.connection.bodies_bytes += length - self._held_bytes
         self._held_bytes = length
 
     def _wake(self) -> None:
@@ -251,16 +284,20 @@ class Exchange(ABC):
     async def _run(self) -> None:
         self._is_running = True
         try:
-            if self.route.is_write and self.worker.loop.time() > self.connection.checked_until:
-                self._check_fresh()
-            if not self.is_answered:
-                await self.route.run(self)
+            while True:
+                if self.route.is_write and self.worker.loop.time() > self.connection.checked_until:
+                    self._check_fresh()
+                if not self.is_answered:
+                    await self.route.run(self)
+                if (pause := self.pause) is None:
+                    break
+                self.pause = None
+                await pause()
         finally:
             self._is_running = False
             del self.worker.running[self]
             if self._held_bytes:
-                self.body = b""
-                self._hold(0)
+                self.free_body()
 
     def _check_fresh(self) -> None:
         try:

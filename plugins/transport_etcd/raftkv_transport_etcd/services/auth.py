@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from raftkv_core.errors import InvalidRequest
+import logging
+
+from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_server.auth import Authenticator, Unauthorized
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
 
 __all__ = ["Auth"]
+
+
+_logger = logging.getLogger("raftkv.transport")
 
 
 class Auth:
@@ -17,16 +22,24 @@ class Auth:
 
     async def authenticate(self, request: pb.AuthenticateRequest, address: str) -> pb.AuthenticateResponse:
         """Return the password as the token, which thus works on every node and lasts as long. A token from the
-        token file belongs to no user, so it goes with any."""
+        token file belongs to no user, so it goes with any. A sign-in's token is exchanged where that is allowed."""
         if self._authenticator.is_open:
             raise InvalidRequest("this listener needs no user and password", code="auth_off")
         try:
-            is_right = self._authenticator.enter(request.password.encode(), "", address).name in ("", request.name)
-        except Unauthorized:
-            is_right = False
-        if not is_right:
+            name, token = await self._sign_in(request.password.encode(), address)
+        except Unauthorized as error:
+            raise InvalidRequest(str(error), code="bad_password") from None
+        if name not in ("", request.name):
             raise InvalidRequest("the password is not a token of this user", code="bad_password")
-        return pb.AuthenticateResponse(header=self._node.header(self._node.newest_sent), token=request.password)
+        return pb.AuthenticateResponse(header=self._node.header(self._node.newest_sent), token=token.decode())
+
+    async def _sign_in(self, password: bytes, address: str) -> tuple[str, bytes]:
+        try:
+            if exchanged := await self._authenticator.exchange(password, address):
+                return exchanged.name, exchanged.token
+        except Refused as error:
+            _logger.warning("a login lasts only as long as its password: %s", error)
+        return self._authenticator.enter(password, "", address).name, password
 
     async def status(self, _request: pb.AuthStatusRequest, _address: str) -> pb.AuthStatusResponse:
         return pb.AuthStatusResponse(header=self._node.header(0), enabled=not self._authenticator.is_open)

@@ -74,6 +74,7 @@ class Locks:
         if not (requests := await call.receive()):
             raise InvalidRequest("the request is missing", code="malformed")
         name = requests[0].name
+        await store.wait_for_rate("reads")
         claims, after = await _read_claims(store, name)
         sent = pb.KeyValue()
 
@@ -85,15 +86,16 @@ class Locks:
         send_leader(after)
         close = await store.open_watch()  # `watch` would make it take turns, as a long poll does
         try:
-            async for page in store.follow(after, start=name + b"/", end=name + b"0", is_patient=False):
-                for revision, changes in groupby(page.changes, lambda change: change.revision):
-                    for change in changes:
-                        if change.record is None:
-                            del claims[change.key]
-                        else:
-                            claims[change.key] = change.record
-                    send_leader(revision)
-                    await call.drained()
+            with close.guard():
+                async for page in store.follow(after, start=name + b"/", end=name + b"0", is_patient=False):
+                    for revision, changes in groupby(page.changes, lambda change: change.revision):
+                        for change in changes:
+                            if change.record is None:
+                                del claims[change.key]
+                            else:
+                                claims[change.key] = change.record
+                        send_leader(revision)
+                        await call.drained()
         finally:
             close()
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Final
 
 from raftkv_core.errors import Compacted, Overloaded
-from raftkv_server.auth import Forbidden, LimitedStore
+from raftkv_server.auth import Forbidden, LimitedStore, OpenWatch
+from raftkv_server.frontend.connections import CROWDED
 from raftkv_server.frontend.requests import KeyRange, Pacer
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
@@ -27,6 +27,8 @@ REQUEST_COST: Final = 100
 
 _DENIED: Final = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 _TOO_MANY: Final = "etcdserver: too many requests"
+_ENDINGS: Final = {"forbidden": _DENIED, "too_many_watches": _TOO_MANY}
+"""The errors that end only one watch."""
 
 
 class Watches:
@@ -50,7 +52,7 @@ class _Stream:
         self._call = call
         self._watches: dict[int, Watch] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._closers: dict[int, Callable[[], None]] = {}
+        self._closers: dict[int, OpenWatch] = {}
         """For each watch, what takes it off its caller's count."""
         self._progress = Progress(store, shared.groups, call, self._watches.values(), self._send_progress)
         self._pacer = Pacer()
@@ -133,8 +135,11 @@ class _Stream:
             return "mvcc: watcher range is empty"
         if watch_id and (watch_id in self._watches or watch_id == NO_WATCH):
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        if self._shared.metrics["watches"] >= self._shared.watches_max:
-            return f"raftkv: this worker has {self._shared.watches_max} watches; retry later, or raise watches_max"
+        used, most = self._shared.metrics["watches"], self._shared.watches_max
+        if used >= most or (
+            self._store.share and used > CROWDED * most and self._store.count_watches() > most - used
+        ):
+            return f"raftkv: this worker has {used:.0f} watches; retry later, or raise watches_max"
         try:
             self._store.require_range("read", start, end)
         except Forbidden:
@@ -160,24 +165,25 @@ class _Stream:
     async def _run(self, watch_id: int, watch: Watch, revision: int) -> None:
         """`revision` is the store's when the watch began."""
         try:
-            while True:
-                while await self._read(watch) and watch.after < revision:  # noqa: ASYNC110 - no polling
-                    await asyncio.sleep(0)  # reading may never have had to wait
-                await self._shared.groups.join(self._store.common, watch, revision)
-                revision = await self._node.local_revision()
+            with self._closers[watch_id].guard():
+                while True:
+                    while await self._read(watch) and watch.after < revision:  # noqa: ASYNC110 - no polling
+                        await asyncio.sleep(0)  # reading may never have had to wait
+                    await self._shared.groups.join(self._store.common, watch, revision)
+                    revision = await self._node.local_revision()
         except Compacted as error:
             self._forget(watch_id)
             # Clients resume at this revision, so it must be one that this node can serve.
             oldest = max(error.compacted, watch.after + 2)
             ended = pb.WatchResponse(watch_id=watch_id, canceled=True, compact_revision=oldest)
             self._send(self._node.newest_sent, ended)
-        except Forbidden:
-            self._forget(watch_id)
-            self._send(
-                self._node.newest_sent, pb.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=_DENIED)
-            )
         except Exception as error:  # noqa: BLE001 - clients resume all their watches on a new stream
-            self._call.fail(error)
+            if (reason := _ENDINGS.get(getattr(error, "code", ""))) is None:
+                self._call.fail(error)
+            elif not watch.is_ended:
+                self._forget(watch_id)
+                ended = pb.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=reason)
+                self._send(self._node.newest_sent, ended)
 
     async def _read(self, watch: Watch) -> bool:
         """Deliver the next page of the history. Returns False if there was none. Like etcd, this serves a watch

@@ -61,6 +61,7 @@ class EtcdTransport(InProcessTransport):
             self._worker.connections,
             self.figures.count_refused,
             handshake_timeout_s=settings.request_timeout_s,
+            make_room=self._worker.shares.make_room,
             alpn=["h2", "http/1.1"],  # gRPC's clients refuse a server that does not offer h2
         )
         self._acceptor.start(self.listener)

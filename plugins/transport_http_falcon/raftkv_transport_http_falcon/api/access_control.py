@@ -20,7 +20,7 @@ from typing import Final
 from raftkv_core.addresses import Address
 from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
 from raftkv_transport_http_falcon.api.description import Right
-from raftkv_transport_http_falcon.connections.exchange import ADDRESS, SUBJECT, Scope
+from raftkv_transport_http_falcon.connections.exchange import ADDRESS, CONNECTION, SUBJECT, Scope
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["AccessControl"]
@@ -62,6 +62,7 @@ class AccessControl:
             store = self._authenticator.enter(token, "", scope[ADDRESS])
         else:  # a header that we cannot read must not fall back on the certificate
             store = self._without_token("" if b"authorization" in fields else scope[SUBJECT], scope[ADDRESS])
+        scope[CONNECTION].set_share(store.share)
         if store.is_limited:
             store.begin_request()
         if right in ("admin", "metrics", "backup"):

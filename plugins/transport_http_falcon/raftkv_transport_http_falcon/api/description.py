@@ -178,7 +178,8 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "of writes applied before, with their idempotency key, still get their answer. `held`: another client holds "
         "it; `not_a_number`; `lease_exists`; `foreign_key`: a key stored among the claims is not a claim; "
         "`quota_exceeded`: a [quota](limits.md#quotas) is full; "
-        "`check_failed`: a write check raised or was late; `check_missing`: some members lack the check for a rule; "
+        "`check_failed`: a write check raised; `check_missing`: some members lack the check for a rule; "
+        "`no_exchange`, `too_many_tokens`: the token cannot be exchanged; "
         "`not_granted`: the name does not have the right or token to remove; "
         "`turn_passed`: the client's [next write](#trying-again) came first; `upgrade_first`: some nodes run a "
         "release without this request; `no_times`: the cluster [does not record times](#history) yet",
@@ -212,6 +213,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`no_leader`: the node is [cut off](consistency.md#watches), so wait at another node; "
         "`no_data`: the node is new or has lost its disk, so read at another; "
         "`names_unconfirmed`: the node has no leader to confirm [names](#names-and-rights); "
+        "`check_late`: a write check did not answer in time; "
         "`read_too_long`: read less at once, or allow more time; `too_far_behind`: the node cannot confirm "
         "that it is within `max_lag_ms`; `too_many_connections`, `overloaded`: retry after `Retry-After`",
     ),

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from raftkv_core.config import Config
 from raftkv_core.interfaces.transport import Store
+from raftkv_server.auth import Authenticator
 from raftkv_transport_http_falcon.api.description import Operation
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
@@ -24,6 +25,8 @@ class Service:
     node: Store = field(init=False)
     """The store without any checks, for health checks and plugins; set when the application starts. Handlers use
     `req.store`, which is limited to the caller's rights."""
+    authenticator: Authenticator = field(init=False)
+    """That of the clients' listener."""
     paths: dict[str, dict[str, Mapping[str, Operation]]] = field(default_factory=dict)
     """The operations that are served, by listener, path and method. The routers fill it."""
 

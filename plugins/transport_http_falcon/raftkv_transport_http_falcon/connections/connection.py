@@ -12,16 +12,18 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final, cast
 
-from raftkv_core.errors import RequestOutcome
-from raftkv_server.auth import subject_of
+from raftkv_core.errors import Overloaded, RequestOutcome
+from raftkv_server.auth import SignInPending, subject_of
 from raftkv_server.frontend.connections import (
     ESTABLISHED,
     PAUSE_MIN_S,
     RESET,
     STATE_CACHE_S,
     STEP_BYTES,
+    Activity,
     Input,
     Output,
     PauseDetector,
@@ -31,6 +33,7 @@ from raftkv_server.frontend.connections import (
 from raftkv_transport_http_falcon.connections.exchange import (
     ADDRESS,
     BODY,
+    CONNECTION,
     LONG_POLL,
     ROUTE,
     SAFE,
@@ -118,6 +121,7 @@ class ServerConnection(asyncio.Protocol):
             ADDRESS: client[0] if client else "",
             SUBJECT: subject_of(transport.get_extra_info("peercert")),
             ROUTE: 0,
+            CONNECTION: self,
         }
         self._reader = Reader(self, self.shared, self.loop, base_scope)
         connections = self.shared.connections
@@ -132,6 +136,7 @@ class ServerConnection(asyncio.Protocol):
         self._input.discard()
         self.output.discard()
         self.shared.connections.discard(self)
+        self.shared.shares.release(self)
         self._wake_drain()
         self.shared.bodies_bytes -= self._reader.reserved
         for exchange in (self._exchange, *self._queue):
@@ -205,7 +210,28 @@ class ServerConnection(asyncio.Protocol):
             self.write(_CONTINUE)
 
     def admit(self, scope: Scope) -> bool:
-        return self._application.admit(scope)
+        try:
+            is_read = self._application.admit(scope)
+            used, most = self.shared.bodies_bytes, self._limits.bodies_bytes_max
+            self.shared.shares.require_room(self, "bodies_bytes_max", used, most, self._count_body_bytes)
+        except SignInPending as pending:
+            pending.answered.add_done_callback(partial(self._admit_again, scope))
+            return True
+        except Overloaded as error:
+            raise Problem(503, error.code, str(error), retryable=True) from None
+        return is_read
+
+    def _admit_again(self, scope: Scope, _answered: object) -> None:
+        """Free the room of a body that is still arriving, if the sign-in has refused its token."""
+        if self._reader.phase == Phase.BODY and BODY not in scope:
+            try:
+                self.admit(scope)
+            except Problem as problem:
+                self._refuse(problem)
+
+    def _count_body_bytes(self, other: ServerConnection) -> int:
+        """The new body does not count, so each name can send one."""
+        return 0 if other is self else other._reader.reserved + (other._exchange.reserved if other._exchange else 0)
 
     def take(self, scope: Scope, body: bytes, *, keep_alive: bool, reserved: int) -> None:
         if self._is_stale or (scope["method"] not in SAFE and self.loop.time() > self._checked_until):
@@ -242,6 +268,26 @@ class ServerConnection(asyncio.Protocol):
 
     def set_deadline(self, deadline: float) -> None:
         self._reader.deadline = deadline
+
+    # its share of the worker
+
+    def set_share(self, share: str) -> None:
+        if self in self.shared.connections:
+            self.shared.shares.assign(self, share)
+
+    def require_room_to_wait(self) -> None:
+        self.shared.shares.require_room_to_wait(self, self._limits.connections_max)
+
+    @property
+    def activity(self) -> Activity:
+        if self._exchange is None:
+            return Activity.WRITING if self._reader.phase == Phase.BODY else Activity.IDLE
+        return Activity.READING if self._exchange.scope["method"] in SAFE else Activity.WRITING
+
+    def abort(self) -> None:
+        self.shared.connections.discard(self)
+        self.shared.shares.release(self)
+        self.transport.abort()
 
     # called by exchanges
 

@@ -23,6 +23,7 @@ from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, title_o
 __all__ = [
     "ADDRESS",
     "BODY",
+    "CONNECTION",
     "FINITE",
     "LONG_POLL",
     "ROUTE",
@@ -50,6 +51,9 @@ STOPPING: Final = "raftkv.stopping"
 
 BODY: Final = "raftkv.body"
 """Scope key for the whole body."""
+
+CONNECTION: Final = "raftkv.connection"
+"""Scope key for the `ServerConnection`."""
 
 ADDRESS: Final = "raftkv.address"
 """Scope key for the client's IP address; "" if the connection was reset at once."""
@@ -148,6 +152,11 @@ class Exchange:
     def is_endless(self) -> bool:
         """Whether it is sending a stream that may never end."""
         return self.state == self.STREAMING and FINITE not in self.scope
+
+    def free_body(self) -> None:
+        if not self._connection.is_lost:
+            self._connection.shared.bodies_bytes -= self.reserved
+        self.scope[BODY], self.reserved = b"", 0
 
     def abandon(self) -> asyncio.Task[None] | None:
         """Called when the connection is closed or must be. Reads are cancelled; writes keep running, because a

@@ -40,6 +40,7 @@ class ConnectionManager(WorkerState):
             handshake_timeout_s=self.limits.header_timeout_s,
             protocol_refuses=True,
             raises_file_limit=False,  # gunicorn's master has done so, and a store inside a program must not
+            make_room=self.shares.make_room,
         )
         for listener in listeners:
             self.acceptor.start(listener)

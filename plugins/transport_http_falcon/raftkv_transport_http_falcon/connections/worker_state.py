@@ -7,7 +7,7 @@ from collections.abc import Container, Coroutine
 from email.utils import formatdate
 from typing import Any, Final, Protocol
 
-from raftkv_server.frontend.connections import UnreadBudget
+from raftkv_server.frontend.connections import Shares, UnreadBudget
 from raftkv_transport_http_falcon.metrics import WorkerMetrics
 from raftkv_transport_http_falcon.plugin import HttpSettings
 
@@ -22,7 +22,7 @@ class Application(Protocol):
 
     def admit(self, scope: dict[str, Any], /) -> bool:
         """Check a request before its body arrives. Returns whether the body will be read. Raises Problem if the
-        request is refused whatever the body, for example without a token."""
+        request is refused whatever the body, for example without a token, and SignInPending."""
 
 
 _WILDCARDS: Final = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound
@@ -47,6 +47,7 @@ class WorkerState:
         self.unread = UnreadBudget(limits.answers_bytes_max, spares_last=True)
         self.connections: set[Any] = set()
         """The open `ServerConnection`s."""
+        self.shares: Shares[Any] = Shares(self.connections)
         self.tasks: set[asyncio.Task[None]] = set()
         """The requests that still run, although their connection is closed."""
         self._data = data

@@ -7,6 +7,7 @@ site.data, site.management         # answer the requests of the two listeners
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import Any, cast
@@ -14,7 +15,7 @@ from typing import Any, cast
 import falcon.asgi
 
 from raftkv_core.interfaces.transport import Store
-from raftkv_server.auth import Access
+from raftkv_server.auth import Access, RateLimited, SignInPending
 from raftkv_transport_http_falcon.api.access_control import AccessControl
 from raftkv_transport_http_falcon.api.messages.answers import Response
 from raftkv_transport_http_falcon.api.messages.requests import Request
@@ -47,11 +48,19 @@ class App(falcon.asgi.App[Request, Response]):
             response = Response(options=self.resp_options)
             parameters: dict[str, Any] = {}
             try:
-                responder, parameters = self.router.find(request)
+                while True:
+                    try:
+                        responder, parameters = self.router.find(request)
+                        break
+                    except SignInPending as pending:
+                        await pending.wait()
                 await responder(request, response, **parameters)
             except Exception as error:
                 if not await self._handle_exception(request, response, error, parameters):
                     raise
+                if isinstance(error, RateLimited) and error.hold_s:
+                    exchange.free_body()
+                    await asyncio.sleep(error.hold_s)
             status, body = response.status, response.data
             if not isinstance(status, int):
                 status = response.status_code
@@ -93,6 +102,7 @@ class Site:
             with_tokens(token_file=settings.token_file),
             with_tokens(token_file=settings.management_token_file),
         )
+        service.authenticator = clients
         if not (clients.is_open and managers.is_open):
             await self._access.start()
         access_control = AccessControl(settings.bind, clients, hosts=_hosts(settings.hosts, settings.advertise))

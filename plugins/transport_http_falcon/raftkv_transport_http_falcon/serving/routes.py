@@ -14,6 +14,7 @@ from falcon.asgi import Response
 from falcon.routing import map_http_methods, set_default_responders
 
 from raftkv_core.errors import RequestError
+from raftkv_server.auth import SignInPending
 from raftkv_transport_http_falcon.api import openapi
 from raftkv_transport_http_falcon.api.access_control import AccessControl
 from raftkv_transport_http_falcon.api.description import Operation, Responder, Right, operation_of
@@ -91,6 +92,7 @@ ROUTES: Final = (
     Route("http", "/v1/elections", lock_lists.ElectionsResource),
     Route("http", "/v1/semaphores", lock_lists.SemaphoresResource),
     Route("http", "/v1/txn", transactions.TransactionResource),
+    Route("http", "/v1/check", transactions.CheckResource),
     Route("http", "/v1/watch", watch.WatchResource),
     Route("http", "/v1/changes", watch.ChangesResource),
     Route("http", "/v1/history/{key}", history.HistoryResource),
@@ -103,6 +105,7 @@ ROUTES: Final = (
     Route("http", "/v1/scrub", maintenance.ScrubResource),
     Route("http", "/v1/members", cluster.MembersResource),
     Route("http", "/v1/whoami", users.WhoamiResource),
+    Route("http", "/v1/exchange", users.ExchangeResource),
     Route("http", "/v1/top", monitoring.TopResource),
     Route("http", "/v1/limits/{caller}", users.LimitsResource),
     Route("http", "/livez", monitoring.LiveResource),
@@ -300,6 +303,8 @@ class Router:
         `find` refuses it."""
         try:
             responder, _parameters = self.find(req)
+        except SignInPending:
+            raise
         except RequestError as error:
             raise from_error(error) from None
         if isinstance(getattr(responder, "__self__", None), FilesResource | RedirectResource):

@@ -193,6 +193,7 @@ def test_an_entry_stays_within_the_limits_of_the_format(virtual: Virtual) -> Non
         await ticks()
         assert [len(commands) for commands in bench.engine.commands] == [256, 44]
         bench = Bench()
+        bench.proposer._byte_window._size_bytes = 8 << 20
         bench.add(*[b"x" * (1 << 20)] * 5)
         await ticks()
         assert [len(commands) for commands in bench.engine.commands] == [3, 2]
@@ -704,5 +705,25 @@ def test_the_nodes_own_commands_pass_a_full_queue(virtual: Virtual, commands: in
             [bench.engine.applied(n) for n in range(1, len(bench.engine.entries) + 1)], Position(9, 1)
         )
         assert (await outcome).revision == 4
+
+    virtual(work())
+
+
+@pytest.mark.parametrize(("link_s", "next_commands"), [(0.01, 2), (1.0, 1)])
+def test_renewals_pass_large_commands(virtual: Virtual, link_s: float, next_commands: int) -> None:
+    """Also in a full queue, and before other small ones. More large ones fly only if the first was quick."""
+
+    async def work() -> None:
+        bench, large = Bench(queue_commands=6), bytes(1 << 20)
+        bench.add(*[large] * 5)
+        bench.add(b"small")
+        renewal = Batch(Sink(), 0, [b"renewal"], 1e9)
+        renewal.renews = True
+        bench.proposer.add(renewal)
+        await asyncio.sleep(link_s)
+        assert bench.engine.commands == [[large], [b"renewal", b"small"]]
+        bench.proposer.applied([bench.engine.applied(1)], Position(1, 1))
+        await ticks()
+        assert bench.engine.commands[2:] == [[large] * next_commands]
 
     virtual(work())

@@ -16,6 +16,7 @@ const SHOWN_MAX = 50;
 async function readPlan(prefix, to, report, signal) {
   const plan = { changes: [], created: 0, changed: 0, deleted: 0, total: 0, leased: 0, parts: 0 };
   const needed = { revisions: 0, bytes: 0 };
+  const { quotas } = await paced(() => get("/v1/quotas", {}, signal), 0, signal);
   let next = `/v1/revert${query({ prefix, to })}`;
   while (next) {
     const part = await paced(() => get(next, {}, signal), 0, signal);
@@ -25,12 +26,31 @@ async function readPlan(prefix, to, report, signal) {
     plan.total += part.changes.length;
     plan.leased += part.leased.length;
     plan.parts++;
+    plan.fullQuota ??= overfilledQuota(quotas, part.changes.map(writeOf));
     plan.fits = Object.keys(needed).every((unit) => needed[unit] <= part.history_room[unit]);
     for (const unit of Object.keys(needed)) needed[unit] += part.history_needed[unit];
     next = part.next;
     report(plan);
   }
   return plan;
+}
+
+/** Adds a part to the use of the quotas. Returns the prefix of one that would refuse it. */
+function overfilledQuota(quotas, writes) {
+  for (const quota of quotas.filter((each) => !each.counting)) {
+    const prefix = field(quota, "prefix");
+    const growth = { keys: 0, bytes: 0 };
+    for (const { key, seen, wanted } of writes.filter((each) => each.key.startsWith(prefix))) {
+      const keys = Number(seen.value !== null) - Number(wanted.value !== null);
+      growth.keys += keys;
+      growth.bytes += keys * key.length + (seen.value?.length ?? 0) - (wanted.value?.length ?? 0);
+    }
+    for (const [unit, amount] of Object.entries(growth)) {
+      quota[unit] += amount;
+      if (amount > 0 && quota[unit] > (quota[`${unit}_max`] ?? Number.POSITIVE_INFINITY)) return prefix;
+    }
+  }
+  return undefined;
 }
 
 /** What happened to the key since the older revision. */
@@ -90,10 +110,15 @@ function planView(prefix, to, plan, problem) {
     const remedy = "An admin can raise history_revisions and history_bytes with raftkv settings.";
     fill(problem, notice("warning", "The history is too short to bring so much back", el("p", {}, remedy)));
   }
+  const hasRoom = plan.fullQuota === undefined;
+  if (mayWrite && !hasRoom) {
+    const remedy = "Bring back the folders that shrink first, or ask an admin to raise the quota.";
+    fill(problem, notice("warning", `The quota on ${shown(plan.fullQuota)} would stop this`, el("p", {}, remedy)));
+  }
   const hidden = plan.total - plan.changes.length;
   return card(
     "Changes since",
-    [progress, mayWrite && plan.fits && button("Bring the folder back", bringBack, "primary")],
+    [progress, mayWrite && plan.fits && hasRoom && button("Bring the folder back", bringBack, "primary")],
     plan.changes.map(changeRow),
     (hidden > 0 || leased) &&
       el(

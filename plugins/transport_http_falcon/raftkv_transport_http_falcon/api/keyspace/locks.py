@@ -25,7 +25,7 @@ from raftkv_transport_http_falcon.api.messages.answers import respond
 from raftkv_transport_http_falcon.api.messages.large import respond_with
 from raftkv_transport_http_falcon.api.messages.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
-from raftkv_transport_http_falcon.connections.exchange import ADDRESS, LONG_POLL, STOPPING
+from raftkv_transport_http_falcon.connections.exchange import ADDRESS, CONNECTION, LONG_POLL, STOPPING
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["ElectionResource", "LockResource", "SemaphoreResource"]
@@ -58,9 +58,11 @@ class LockResource(Resource):
             claims = await req.store.claims(self.KIND).standing(text)
         else:
             req.scope[LONG_POLL] = True
+            req.scope[CONNECTION].require_room_to_wait()
             close = await req.store.open_watch()
             try:
-                claims = await req.store.claims(self.KIND).changed(text, after, wait_s)
+                with close.guard():
+                    claims = await req.store.claims(self.KIND).changed(text, after, wait_s)
             finally:
                 close()
         await respond_with(req, resp, claims, partial(self.describe, text, claims))

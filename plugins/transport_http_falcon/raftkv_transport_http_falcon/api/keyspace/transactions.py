@@ -26,7 +26,14 @@ from raftkv_server.frontend.requests import only_reads
 from raftkv_transport_http_falcon.api.description import document, writes
 from raftkv_transport_http_falcon.api.keyspace.leases import lease_id, read_lease
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import CONTENT_TYPE, JSON, MSGPACK, row_of, wants_msgpack
+from raftkv_transport_http_falcon.api.messages.answers import (
+    CONTENT_TYPE,
+    JSON,
+    MSGPACK,
+    respond,
+    row_of,
+    wants_msgpack,
+)
 from raftkv_transport_http_falcon.api.messages.documents import read_document
 from raftkv_transport_http_falcon.api.messages.large import respond_with
 from raftkv_transport_http_falcon.api.messages.parameters import TTL_S_MAX
@@ -34,7 +41,7 @@ from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = ["TransactionResource", "put_of_row"]
+__all__ = ["CheckResource", "TransactionResource", "put_of_row"]
 
 _TARGETS: Final = {
     "create_revision": Target.CREATE,
@@ -69,15 +76,7 @@ class TransactionResource(Resource):
     async def on_post(self, req: Request, resp: Response) -> None:
         timeout_s = req.timeout_s
         binary = wants_msgpack(req)
-        table = _Table(await read_document(req), "the transaction")
-        new_lease_id = req.lease_ids()
-        compares = [
-            _compare(_Table(entry, f"compare[{number}]")) for number, entry in enumerate(table.entries("compare"))
-        ]
-        then = _operations(table, "then", new_lease_id)
-        otherwise = _operations(table, "else", new_lease_id)
-        table.close()
-        command = commands.txn(compares, then, otherwise, idempotency_key=req.fields.get(b"idempotency-key"))
+        command, then, otherwise = await _read_transaction(req)
         if only_reads(command):
             outcome = raise_for_status(await req.store.query(command, timeout_s=timeout_s))
         else:
@@ -94,6 +93,35 @@ class TransactionResource(Resource):
             ]
         resp.set_header("raftkv-revision", str(outcome.revision))
         await respond_with(req, resp, outcome.payload, lambda: answer)
+
+
+class CheckResource(Resource):
+    """POST only."""
+
+    @writes(
+        "ask the [write checks](plugins.md#a-write-check) about a transaction, and write nothing",
+        document(schemas.Checked),
+        "timeout_s",
+        body={JSON: schemas.Transaction, MSGPACK: None},
+        right="read",
+    )
+    async def on_post(self, req: Request, resp: Response) -> None:
+        command, _then, _otherwise = await _read_transaction(req)
+        respond(req, resp, {"checks": await req.store.preview(command, timeout_s=req.timeout_s)})
+
+
+async def _read_transaction(req: Request) -> tuple[bytes, Sequence[Operation], Sequence[Operation]]:
+    """Return the command, and its two branches."""
+    table = _Table(await read_document(req), "the transaction")
+    new_lease_id = req.lease_ids()
+    compares = [
+        _compare(_Table(entry, f"compare[{number}]")) for number, entry in enumerate(table.entries("compare"))
+    ]
+    then = _operations(table, "then", new_lease_id)
+    otherwise = _operations(table, "else", new_lease_id)
+    table.close()
+    command = commands.txn(compares, then, otherwise, idempotency_key=req.fields.get(b"idempotency-key"))
+    return command, then, otherwise
 
 
 class _Table:

@@ -30,6 +30,7 @@ from raftkv_transport_http_falcon.api.messages.parameters import RANGE
 from raftkv_transport_http_falcon.api.messages.ranges import read_range
 from raftkv_transport_http_falcon.api.messages.requests import REVISION_MAX, Request
 from raftkv_transport_http_falcon.api.service import Resource, Service
+from raftkv_transport_http_falcon.connections.exchange import CONNECTION
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["ChangesResource", "WatchResource"]
@@ -69,6 +70,7 @@ class WatchResource(Resource):
         if last := req.text_field(b"last-event-id"):
             after = _resumed(last)  # an EventSource reconnects with the same URL and this header
         store = req.store
+        req.scope[CONNECTION].require_room_to_wait()
         if after is None:
             after = await _current_revision(req.store, start, end)
         if store.is_limited:  # the watch itself begins after the status is sent
@@ -104,6 +106,8 @@ class ChangesResource(Resource):
         wait_s = query.seconds("wait_s")
         after = query.number("after")
         store = req.store
+        if wait_s is not None:
+            req.scope[CONNECTION].require_room_to_wait()
         if store.is_limited and wait_s is not None:  # refuse one too many before its reads hurry a storage commit
             (await store.open_watch())()
         if after is None:

@@ -15,9 +15,10 @@ from raftkv_transport_http_falcon.api.messages.answers import JSON, MSGPACK, res
 from raftkv_transport_http_falcon.api.messages.documents import read_document
 from raftkv_transport_http_falcon.api.messages.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.connections.exchange import ADDRESS
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = ["CanResource", "LimitsResource", "UserResource", "UsersResource", "WhoamiResource"]
+__all__ = ["CanResource", "ExchangeResource", "LimitsResource", "UserResource", "UsersResource", "WhoamiResource"]
 
 _FLAGS: Final = ("admin", "metrics", "backup", "subject")
 
@@ -107,6 +108,18 @@ class WhoamiResource(Resource):
         respond(req, resp, req.store.whoami())
 
     on_head = on_get
+
+
+class ExchangeResource(Resource):
+    """POST: exchange the request's own credential."""
+
+    @writes("exchange a sign-in's token for one that lasts longer", document(schemas.Exchanged), right="any")
+    async def on_post(self, req: Request, resp: Response) -> None:
+        req.query()
+        credential = req.fields.get(b"authorization", b"")[len(b"bearer ") :].strip()
+        if (made := await self._service.authenticator.exchange(credential, req.scope[ADDRESS])) is None:
+            raise Problem(409, "no_exchange", "only a token of an issuer with exchange_s can be exchanged")
+        respond(req, resp, {"name": made.name, "token": made.token.decode(), "expires": made.expires_s})
 
 
 def _parts(req: Request) -> dict[str, Any]:

@@ -468,6 +468,7 @@ class CallerTraffic(Traffic, kw_only=True):
     watches: Number
     leases: Number
     limits: Limits
+    scan_debt_s: float
 
 
 class PrefixTraffic(Traffic, kw_only=True):
@@ -515,6 +516,20 @@ class NameChanged(Struct, kw_only=True):
     id: str | UnsetType = UNSET
     expires: Number | UnsetType = UNSET
     unconfirmed: list[str]
+
+
+class Exchanged(Struct, kw_only=True):
+    """A token of the caller's name. `expires`: its end, in seconds since 1970."""
+
+    name: str
+    token: str
+    expires: Number
+
+
+class Checked(Struct, kw_only=True):
+    """The write checks of this node, none of which refuses the transaction."""
+
+    checks: list[str]
 
 
 class Caller(Struct, kw_only=True):

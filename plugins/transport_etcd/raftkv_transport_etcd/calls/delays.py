@@ -1,0 +1,45 @@
+"""Delays a call over its caller's rate. etcd's clients never retry "too many requests", so a refusal would end a
+waiter just when its turn has come. A client cancels the call at its own deadline."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from raftkv_server.auth import RateLimited
+from raftkv_transport_etcd.connections.exchange import Exchange
+
+__all__ = ["delay"]
+
+DELAYED_MAX: Final = 256
+"""Calls of one name in one worker."""
+BODY_BYTES_MAX: Final = 16 << 10
+READ_S_MAX: Final = 120.0
+WRITE_S_MAX: Final = 10.0
+"""A write must not be applied long after its client, perhaps cut off, has given it up."""
+PAUSE_S_MIN: Final = 0.05
+PAUSE_S_MAX: Final = 1.0
+"""A delayed call notices a raised limit, or the worker's stop, this soon."""
+
+
+async def delay(exchange: Exchange, name: str, refusal: RateLimited) -> None:
+    """Wait until the call may be tried again, or else refuse it."""
+    worker, now = exchange.worker, exchange.worker.loop.time()
+    if exchange.delayed_until is None:
+        exchange.delayed_until = now + (WRITE_S_MAX if exchange.route.is_write else READ_S_MAX)
+    if (
+        exchange.head.is_grpc
+        and not (exchange.has_begun or worker.is_stopping)
+        and len(exchange.body) <= BODY_BYTES_MAX
+        and now + refusal.retry_after_s < exchange.delayed_until
+        and worker.delayed[name] < DELAYED_MAX
+    ):
+        worker.delayed[name] += 1
+        try:
+            await asyncio.sleep(min(max(PAUSE_S_MIN, refusal.retry_after_s), PAUSE_S_MAX))
+        finally:
+            worker.delayed[name] -= 1
+    else:
+        exchange.free_body()
+        await asyncio.sleep(refusal.hold_s)
+        exchange.route.refuse(exchange, refusal)

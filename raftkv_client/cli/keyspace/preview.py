@@ -1,0 +1,56 @@
+"""Finds out beforehand whether write checks would refuse changes: for a dry run, and for changes in several
+transactions, which must not stop halfway."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from raftkv_client import transactions
+from raftkv_client.cli.asking import CliClient, document
+from raftkv_client.cli.difference import Difference
+from raftkv_client.errors import RequestError
+from raftkv_client.transactions import Operation
+
+__all__ = ["ask_checks", "operation_of"]
+
+_PART_OPERATIONS: Final = 500
+_PART_BYTES: Final = 256 << 10
+
+
+def operation_of(difference: Difference) -> Operation:
+    """As text, control characters would take six bytes each, and valid values could be too large to send."""
+    key, _before, value = difference
+    if value is None:
+        return transactions.delete(key)
+    return {"op": "put", "key_base64": b64encode(key).decode(), "value_base64": b64encode(value).decode()}
+
+
+def ask_checks(db: CliClient, operations: Iterable[Operation]) -> None:
+    """Raise the error with which a write check would refuse one of the operations."""
+    for part in _in_parts(operations):
+        body = f'{{"then": [{",".join(part)}]}}'.encode()
+        try:
+            if not db.write(
+                "POST", "/v1/check", body, {"content-type": "application/json"}, read=document, only_reads=True
+            )["checks"]:
+                return
+        except RequestError as error:
+            if error.code != "not_found":  # a node before 0.1.5 cannot tell
+                raise
+            return
+
+
+def _in_parts(operations: Iterable[Operation]) -> Iterator[Sequence[str]]:
+    part: list[str] = []
+    size_bytes = 0
+    for text in map(json.dumps, operations):
+        if part and (len(part) >= _PART_OPERATIONS or size_bytes + len(text) > _PART_BYTES):
+            yield part
+            part, size_bytes = [], 0
+        part.append(text)
+        size_bytes += len(text)
+    if part:
+        yield part

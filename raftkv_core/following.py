@@ -1,0 +1,96 @@
+"""Lets a service follow the changes of a prefix, from a position that the store keeps for it.
+
+async def run(store, settings):
+    async for changes in follow(store, "webhook", b"app/"):
+        await send(changes)
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
+from typing import Final, cast
+
+from raftkv_core import commands
+from raftkv_core.errors import Compacted, InvalidRequest, NotApplied, OutcomeUnknown
+from raftkv_core.interfaces.transport import Store
+from raftkv_core.values import Change, ChangesPage, raise_for_status
+
+__all__ = ["follow"]
+
+POSITIONS: Final = "raftkv/positions/"
+SAVE_INTERVAL_S: Final = 1.0
+
+
+async def follow(
+    store: Store, name: str, prefix: bytes, *, on_gap: Callable[[], Awaitable[None]] | None = None
+) -> AsyncGenerator[list[Change], None]:
+    """Yield the changes under `prefix` in order, each at least once, also across restarts and failovers.
+
+    The first run begins now. Changes count as handled when the loop asks for more. The key `raftkv/positions/NAME`
+    records that at most once a second, so the next run may repeat the last changes.
+
+    If the history no longer reaches the position, changes may be missing. That raises Compacted, unless `on_gap` is
+    given: it should read the prefix anew, and the changes then go on from just before its call.
+    """
+    position = _Position(store, POSITIONS + name)
+    stem = prefix.rstrip(b"\xff")
+    end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+    await position.load()
+    while True:
+        pages = store.watch(position.reached, start=prefix, end=end, heartbeat_s=SAVE_INTERVAL_S)
+        try:
+            async with aclosing(cast("AsyncGenerator[ChangesPage, None]", pages)):
+                async for page in pages:
+                    if changes := [each for each in page.changes if not each.key.startswith(POSITIONS.encode())]:
+                        yield changes
+                    await position.advance(page.revision, has_changes=bool(changes))
+        except Compacted as error:
+            if on_gap is None:
+                error.args = (
+                    f"{name} may have missed changes: it is at revision {position.reached}, and the history begins "
+                    f"at {error.compacted}. To go on from now without them, delete the key {POSITIONS + name!r}",
+                )
+                raise
+            _records, now = await store.get_many([])
+            await on_gap()
+            await position.save(now.revision)
+
+
+class _Position:
+    """Two nodes may save at once. Either value is right, as its writer has handled all changes up to it."""
+
+    def __init__(self, store: Store, key: str) -> None:
+        self._store = store
+        self._key = key
+        self.reached = self._saved = 0
+        self._is_behind = False
+        self._save_at = 0.0
+
+    async def load(self) -> None:
+        record, info = await self._store.get(self._key.encode())
+        if record is None:
+            await self.save(info.revision)
+        elif record.value.isdigit() and int(record.value) < record.mod_revision:
+            self._note_saved(int(record.value), record.mod_revision)
+        else:
+            raise InvalidRequest(f"the key {self._key!r} holds no revision of this store; delete it to begin now")
+
+    async def advance(self, revision: int, *, has_changes: bool) -> None:
+        """Save after changes. A quiet prefix saves once its position is in the older half of the history."""
+        self.reached = max(self.reached, revision)
+        self._is_behind |= has_changes or self.reached - self._saved > self._saved - self._store.standing().compacted
+        if self._is_behind and (now := asyncio.get_running_loop().time()) >= self._save_at:
+            self._save_at = now + SAVE_INTERVAL_S
+            with suppress(NotApplied, OutcomeUnknown):  # as in an election; the next page tries again
+                await self.save(self.reached)
+
+    async def save(self, revision: int) -> None:
+        outcome = await self._store.propose(commands.put(self._key.encode(), b"%d" % revision))
+        self._note_saved(revision, raise_for_status(outcome).revision)
+
+    def _note_saved(self, revision: int, saved_at: int) -> None:
+        """The save is a revision itself, which the position passes if nothing came between."""
+        self.reached = self._saved = saved_at if saved_at == revision + 1 else revision
+        self._is_behind = False

@@ -1,0 +1,76 @@
+"""Limits the bytes in flight to what the members take in a short time.
+
+Nothing overtakes an entry that the engine has. On a thin link, a few large entries would hold back the renewal of a
+lease for longer than the lease lives. So large commands wait in the proposer's queue, where others can pass them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from raftkv_server.node.writes.batches import Batch, Proposal, take_entry
+
+__all__ = ["BYTES_MIN", "ByteWindow"]
+
+TARGET_S: Final = 0.5
+"""How long the entries in flight should take together."""
+BYTES_MIN: Final = 256 << 10
+"""So much may always be in flight. While less is waiting, the proposer does not use this window."""
+GROWTH_MAX: Final = 2.0
+SMALL_BYTES: Final = 4 << 10
+"""Batches up to this size pass larger ones that wait."""
+PASSING_BYTES: Final = 32 << 10
+PASSING_ENTRIES: Final = 4
+"""The size and number of the entries in which they do."""
+
+
+class ByteWindow:
+    """Takes entries from a long queue. Make a new one for each leader, whose links may be thinner."""
+
+    def __init__(self, header_bytes: int) -> None:
+        self._header_bytes = header_bytes
+        self._size_bytes = BYTES_MIN
+        self._used_bytes = 0
+        self.in_flight: dict[Proposal, int] = {}
+        """Each entry, with the bytes that were in flight once it was sent."""
+        self.passing: set[Proposal] = set()
+
+    def take_next(self, queue: deque[Batch]) -> Proposal | None:
+        """Take an entry from the head of the queue, if any room is left. It has one command at least."""
+        if not queue or self._used_bytes >= self._size_bytes:
+            return None
+        proposal = take_entry(queue, self._header_bytes, self._size_bytes - self._used_bytes)
+        self._used_bytes += proposal.bytes
+        self.in_flight[proposal] = self._used_bytes
+        return proposal
+
+    def take_passing(self, queue: deque[Batch]) -> Proposal | None:
+        """Take an entry of renewals, and then of other small commands, from anywhere in the queue."""
+        if len(self.passing) >= PASSING_ENTRIES:
+            return None
+        small = deque(sorted(filter(_may_pass, queue), key=lambda batch: not batch.renews))
+        if not small:
+            return None
+        proposal = take_entry(small, self._header_bytes, PASSING_BYTES)
+        left = [*(batch for batch in queue if not _may_pass(batch)), *small]
+        queue.clear()
+        queue += left
+        self.passing.add(proposal)
+        return proposal
+
+    def end(self, proposal: Proposal, applied_after_s: float | None) -> None:
+        """Learn from an entry how much the members take."""
+        self.passing.discard(proposal)
+        if (sent_bytes := self.in_flight.pop(proposal, None)) is None:
+            return
+        self._used_bytes -= proposal.bytes
+        if applied_after_s is None:
+            self._size_bytes = BYTES_MIN
+            return
+        fitting = int(sent_bytes * TARGET_S / max(applied_after_s, TARGET_S / GROWTH_MAX))
+        self._size_bytes = max(fitting, BYTES_MIN if applied_after_s > TARGET_S else self._size_bytes)
+
+
+def _may_pass(batch: Batch) -> bool:
+    return batch.renews or batch.bytes <= SMALL_BYTES

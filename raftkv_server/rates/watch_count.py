@@ -1,0 +1,122 @@
+"""Counts the watches of one caller in one worker, and ends those that a lowered limit no longer allows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from raftkv_core.errors import Overloaded, RequestError
+from raftkv_server._util.guards import Guard
+from raftkv_server.rates.allowance import Allowance
+from raftkv_server.rates.messages import Accountant
+from raftkv_server.rates.tally import Tally
+
+__all__ = ["OpenWatch", "WatchCount"]
+
+CLOSING_S: Final = 0.1
+"""Time in which other workers report the watches that have just ended."""
+
+
+class OpenWatch:
+    """A watch that counts against its caller's limit. Call it when the watch has ended."""
+
+    __slots__ = ("_close", "_error", "_guards")
+
+    def __init__(self, close: Callable[[OpenWatch], None]) -> None:
+        self._close = close
+        self._error: Overloaded | None = None
+        self._guards: set[Guard] = set()
+
+    def __call__(self) -> None:
+        self._close(self)
+
+    def guard(self) -> Guard:
+        """Return a context to wait in. It raises Overloaded once the watch is one too many."""
+        return Guard(self._raise_if_ended, self._guards)
+
+    def end(self, error: Overloaded) -> None:
+        self._error = error
+        self._close(self)
+        for guard in [*self._guards]:
+            guard.review()
+
+    def _raise_if_ended(self) -> None:
+        if self._error is not None:
+            raise self._error
+
+
+class WatchCount:
+    def __init__(self, accountant: Accountant, tally: Tally, worker: int) -> None:
+        self._accountant = accountant
+        self._tally = tally
+        self._worker = worker
+        self._open: dict[OpenWatch, None] = {}
+        """Oldest first."""
+        self._most: int | None = None
+        self._ending: asyncio.Task[None] | None = None
+
+    def set_limit(self, most: int | None) -> None:
+        self._most = most
+        if most is not None and self._open and (self._ending is None or self._ending.done()):
+            self._ending = asyncio.ensure_future(self._end_surplus())
+
+    async def open(self, allowance: Allowance | None) -> OpenWatch | None:
+        """Return None if the caller has all the watches that it may have."""
+        if allowance is None or (most := self._most) is None:
+            return self._add()
+        for pause_s in (0.0, CLOSING_S):
+            if len(self._open) >= most:
+                break
+            if pause_s:
+                await asyncio.sleep(pause_s)
+            watch, is_open = self._add(), False
+            try:
+                has_room = len(self._open) + await self._count_elsewhere() <= most
+                if has_room and allowance.is_flooding:  # not before: workers would refuse for each other's queues
+                    await allowance.take_turn()
+                is_open = has_room
+            finally:
+                if not is_open:
+                    watch()
+            if is_open:
+                return watch
+        return None
+
+    def refusal(self) -> Overloaded:
+        return Overloaded(
+            f"{self._tally.name} may have {self._most or 0:,} watches at this node; end some, or ask an admin to "
+            "raise the limit",
+            code="too_many_watches",
+        )
+
+    def _add(self) -> OpenWatch:
+        watch = OpenWatch(self._close)
+        self._open[watch] = None
+        self._tally.count_watches(1)
+        return watch
+
+    def _close(self, watch: OpenWatch) -> None:
+        if watch in self._open:
+            del self._open[watch]
+            self._tally.count_watches(-1, is_urgent=self._most is not None)
+
+    async def _count_elsewhere(self) -> int:
+        try:
+            return await self._accountant.count_watches(self._worker, self._tally.name, len(self._open))
+        except RequestError as error:
+            if error.code != "node_away":  # a patient watch waits for the node
+                raise
+            return 0
+
+    async def _end_surplus(self) -> None:
+        """End the newest watches. All workers do so at once, so each keeps its part of the limit and counts again."""
+        while self._open:
+            with suppress(RequestError):  # the node is busy
+                total = await self._count_elsewhere() + len(self._open)
+                if self._most is None or total <= self._most:
+                    return
+                for watch in [*self._open][self._most * len(self._open) // total :]:
+                    watch.end(self.refusal())
+            await asyncio.sleep(CLOSING_S)
