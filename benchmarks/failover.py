@@ -1,9 +1,9 @@
-"""Measure how long a cluster takes no writes after its leader was killed: `python -m benchmarks.failover --help`.
+"""Measure how long clients wait after the leader has failed, beside etcd: `python -m benchmarks.failover --help`.
 
-Three nodes run as shipped. The leader is killed (kill -9), including its engine if that is a separate process, while
-a client keeps writing at another node, each time over a new connection. The output shows the time from the kill to
-the next acknowledged write, and the number of attempts. The node is started again, and the next kill waits until it
-has caught up.
+Three nodes run as shipped. etcd's Go client and our Python client know all addresses, and write, read and watch all
+the time. They repeat a call after 0.25 s. Then all processes of the leader are killed (kill -9), or with --silent,
+stopped, so that their connections stay open. Each figure is the longest pause that a client saw, as the median of the
+rounds. Each round has new clusters, one after the other. A pause of 3 s lasted until the round's end.
 
 With --restart nothing is killed. Instead, each node in turn is stopped normally and started again, as for an upgrade.
 The output shows the longest time in each round between two acknowledged writes of a client that retries.
@@ -13,22 +13,30 @@ from __future__ import annotations
 
 import argparse
 import http.client
+import json
 import os
 import signal
 import statistics
+import subprocess
 import tempfile
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
-from benchmarks.peers import VALUE, answer, raftkv
-from benchmarks.processes import processes
+from benchmarks.peers import GRPC, VALUE, answer, etcd, etcd_urls, raftkv
+from benchmarks.processes import command_line, processes
+from raftkv_client import Client, RequestError
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.deployment import wait_for
+from raftkv_testing.ports import free_block
+from tools.go.programs import build
 
 ATTEMPT_S = 0.25
 """Timeout after which the client tries again."""
+BEFORE_S, AFTER_S = 1.5, 3.0
 
 
 def statuses(urls: list[str]) -> list[dict[str, object]]:
@@ -63,19 +71,58 @@ def put(url: str, key: str) -> int:
         connection.close()
 
 
-def pause(urls: list[str], number: int) -> tuple[float, int]:
-    """Kill the leader; return the seconds until the next acknowledged write, and the number of attempts."""
-    found = wait_for(lambda: settled(urls), "three nodes that agree", 60.0)
-    leader = next(status for status in found if status["role"] == "leader")
-    other = next(str(status["url"]) for status in found if status["role"] != "leader")
-    assert put(other, f"before-{number}") == 204
-    began = time.monotonic()
-    for pid in reversed(processes(int(leader["pid"]))):  # an engine that outlives its node for a moment takes writes
-        os.kill(pid, signal.SIGKILL)
-    attempts = 1
-    while put(other, f"after-{number}-{attempts}") != 204:
-        attempts += 1
-    return time.monotonic() - began, attempts
+def longest_pause_s(call: Callable[[], object], interval_s: float) -> float:
+    longest, last = 0.0, time.monotonic()
+    end = last + BEFORE_S + AFTER_S
+    while time.monotonic() < end:
+        with suppress(RequestError):
+            if call():
+                longest, last = max(longest, time.monotonic() - last), time.monotonic()
+        time.sleep(interval_s)
+    return max(longest, end - last)
+
+
+def measure_pauses(grpc_urls: list[str], urls: list[str], leader: list[int], how: int) -> dict[str, float]:
+    """Send a signal to the leader's processes. Returns the longest pause of each client and call."""
+    argv = [str(build(GRPC)), "-operation=pauses", "-connections=1", "-url", ",".join(grpc_urls)]
+    pipe, ours = subprocess.PIPE, {}
+    with subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL) as go, ExitStack() as stack:
+        assert go.stdout is not None
+        go.stdout.readline()
+        if urls:
+            db, pool = stack.enter_context(Client(urls)), stack.enter_context(ThreadPoolExecutor(3))
+            stack.callback((watch := db.watch("python")).close)
+            ours = {
+                "write": pool.submit(longest_pause_s, partial(db.put, "python", VALUE, timeout=ATTEMPT_S), 0.01),
+                "read": pool.submit(longest_pause_s, partial(db.get, "python", timeout=ATTEMPT_S), 0.01),
+                "watch": pool.submit(longest_pause_s, partial(watch.wait, ATTEMPT_S), 0),
+            }
+        time.sleep(BEFORE_S)
+        for pid in leader:
+            with suppress(ProcessLookupError):  # it has died with its parent
+                os.kill(pid, how)
+                if how == signal.SIGSTOP:
+                    stack.callback(os.kill, pid, signal.SIGCONT)
+        time.sleep(AFTER_S)
+        theirs = json.loads(go.communicate()[0])
+    return {f"Go {call}": each for call, each in theirs.items()} | {
+        f"Python {call}": each.result() for call, each in ours.items()
+    }
+
+
+def fail_leader(peer: str, how: int) -> dict[str, float]:
+    """`peer` is "etcd", or one of our engines."""
+    with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name:
+        if peer == "etcd":
+            with etcd(Path(name), 3) as urls:
+                leader = [pid for pid in processes(os.getpid()) if f"{urls[0]} " in command_line(pid)]
+                return measure_pauses(urls, [], leader, how)
+        port = free_block(range(3))
+        with raftkv(Path(name), "lmdb", 3, peer, etcd_port=port) as (urls, up):
+            node = answer(f"{urls[0]}/v1/status")["pid"]
+            families = (processes(pid) for pid in processes(up.pid) if pid != up.pid)
+            leader = max((family for family in families if node in family), key=len)
+            return measure_pauses(etcd_urls(urls, port), urls, leader, how)
 
 
 def restarted(urls: list[str], pid: int) -> bool:
@@ -104,25 +151,30 @@ def longest_gap(urls: list[str], number: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kills", type=int, default=20, help="number of kills, or of rounds with --restart")
+    parser.add_argument("--kills", type=int, default=9, help="number of kills, or of rounds with --restart")
     parser.add_argument("--restart", action="store_true", help="restart the nodes normally, one after the other")
-    parser.add_argument("--engine", default="", help="consensus engine (default: the cluster's own)")
+    parser.add_argument("--engine", default="", help="only this consensus engine")
+    parser.add_argument("--silent", action="store_true", help="stop the leader instead of killing it")
     arguments = parser.parse_args()
     print(this_python(), flush=True)
-    seconds = []
-    with (
-        tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name,
-        raftkv(Path(name), "lmdb", 3, arguments.engine) as (urls, _process),
-    ):
-        for number in range(arguments.kills):
-            if arguments.restart:
-                seconds.append(longest_gap(urls, number))
-                print(f"round {number + 1}: {seconds[-1]:.2f} s", flush=True)
-                continue
-            taken, attempts = pause(urls, number)
-            seconds.append(taken)
-            print(f"kill {number + 1}: {taken:.2f} s, {attempts} attempts", flush=True)
-    print(f"median {statistics.median(seconds):.2f} s, worst {max(seconds):.2f} s")
+    engines = [arguments.engine] if arguments.engine else ["sidecar", "pysyncobj"]
+    if arguments.restart:
+        for engine in engines:
+            with (
+                tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name,
+                raftkv(Path(name), "lmdb", 3, engine) as (urls, _process),
+            ):
+                seconds = [longest_gap(urls, number) for number in range(arguments.kills)]
+            print(f"{engine}: median {statistics.median(seconds):.2f} s, worst {max(seconds):.2f} s")
+        return
+    how = signal.SIGSTOP if arguments.silent else signal.SIGKILL
+    rounds = [{peer: fail_leader(peer, how) for peer in ("etcd", *engines)} for _ in range(arguments.kills)]
+    for peer, calls in rounds[0].items():
+        for call in calls:
+            seconds = [each[peer][call] for each in rounds]
+            median = statistics.median(seconds)
+            theirs = statistics.median(each["etcd"][call.replace("Python", "Go")] for each in rounds)
+            print(f"{peer}, {call}: {median:.3f} s, {median / theirs:.2f} of etcd's; at worst {max(seconds):.2f} s")
 
 
 if __name__ == "__main__":

@@ -44,9 +44,11 @@ type request func(ctx context.Context, client *clientv3.Client, key string) erro
 
 var value = strings.Repeat("v", valueBytes)
 
+var announces = flag.Bool("announce", false, "print a line when the measurement begins")
+
 func main() {
-	url := flag.String("url", "http://127.0.0.1:2379", "address of the member to measure")
-	operation := flag.String("operation", "put", "fill, watch, or one of workloads.go")
+	url := flag.String("url", "http://127.0.0.1:2379", "address of the member to measure, or several with commas")
+	operation := flag.String("operation", "put", "fill, watch, pauses, or one of workloads.go")
 	seconds := flag.Float64("seconds", 5, "duration of the measurement")
 	workers := flag.Int("workers", 64, "number of workers, each with one open request")
 	connections := flag.Int("connections", 4, "connections shared by the workers")
@@ -54,7 +56,7 @@ func main() {
 	watches := flag.Int("watches", 0, "watches of prefixes that nobody writes, opened before the measurement")
 	flag.Parse()
 	prepare, known := workloads[*operation]
-	if (!known && *operation != "watch" && *operation != "fill") || *workers < 1 || *connections < 1 || *keys < 1 {
+	if (!known && *operation != "watch" && *operation != "fill" && *operation != "pauses") || *workers < 1 || *connections < 1 || *keys < 1 {
 		fail(fmt.Errorf("the operation must be one that -help names; workers, connections and keys must be at least 1"))
 	}
 	clients := make([]*clientv3.Client, *connections)
@@ -69,6 +71,8 @@ func main() {
 	case "fill":
 		fill(clients[0], *keys)
 		return
+	case "pauses":
+		pauses(clients[0])
 	case "watch":
 		found = watch(clients, *workers, duration)
 	default:
@@ -81,7 +85,7 @@ func main() {
 
 // connect returns a client that is already connected, so that no measurement includes that.
 func connect(url string) *clientv3.Client {
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{url}, DialTimeout: patience})
+	client, err := clientv3.New(clientv3.Config{Endpoints: strings.Split(url, ","), DialTimeout: patience})
 	if err != nil {
 		fail(err)
 	}
@@ -98,12 +102,20 @@ func run(prepare workload, clients []*clientv3.Client, workers, keys int, durati
 	latencies := make([][]time.Duration, workers)
 	failed := make([]int, workers)
 	sends := make([]request, workers)
+	var group sync.WaitGroup
 	for i := range sends {
-		sends[i] = prepare(clients[i%len(clients)], i)
+		group.Add(1)
+		go func() {
+			defer group.Done()
+			sends[i] = prepare(clients[i%len(clients)], i)
+		}()
+	}
+	group.Wait()
+	if *announces {
+		fmt.Println("ready")
 	}
 	began := time.Now()
 	end := began.Add(duration)
-	var group sync.WaitGroup
 	for i := range workers {
 		group.Add(1)
 		go func() {

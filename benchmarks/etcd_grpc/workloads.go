@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 )
@@ -37,6 +38,7 @@ var workloads = map[string]workload{
 	"batch":           batch,
 	"compare-and-set": compareAndSet,
 	"keep-alive":      keepAlive,
+	"renew":           renew,
 	"lock":            lock,
 }
 
@@ -167,6 +169,27 @@ func keepAlive(client *clientv3.Client, _ int) request {
 	lease := must(client.Grant(context.Background(), int64(patience.Seconds()))).ID
 	return func(ctx context.Context, client *clientv3.Client, _ string) error {
 		_, err := client.KeepAliveOnce(ctx, lease)
+		return err
+	}
+}
+
+// renew renews leases in turn on one stream, as a session does. 64 workers have 10,000 leases.
+func renew(client *clientv3.Client, _ int) request {
+	leases := make([]int64, 157)
+	for i := range leases {
+		leases[i] = int64(must(client.Grant(context.Background(), 600)).ID)
+	}
+	stream := must(etcdserverpb.NewLeaseClient(client.ActiveConnection()).LeaseKeepAlive(context.Background()))
+	sent := 0
+	return func(context.Context, *clientv3.Client, string) error {
+		sent++
+		if err := stream.Send(&etcdserverpb.LeaseKeepAliveRequest{ID: leases[sent%len(leases)]}); err != nil {
+			return err
+		}
+		answer, err := stream.Recv()
+		if err == nil && answer.TTL <= 0 {
+			return fmt.Errorf("lease %x has ended", answer.ID)
+		}
 		return err
 	}
 }

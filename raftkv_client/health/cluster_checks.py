@@ -20,6 +20,7 @@ def findings(survey: Survey) -> Iterator[Finding]:
     """Run all checks of this module."""
     for check in (_quorum, _absences, _spare_members, _lag, _digests, _releases, _configured_members, _write_checks):
         yield from check(survey)
+    yield from _zones(survey)
 
 
 def _quorum(survey: Survey) -> Iterator[Finding]:
@@ -47,6 +48,14 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
             f"{survey.asked} knows no leader: writes and default reads fail",
             "An election takes a few seconds. If this stays, the nodes' logs say why",
         )
+
+
+def _zones(survey: Survey) -> Iterator[Finding]:
+    zones = Counter(filter(None, (survey.answers.get(each, {}).get("zone") for each in survey.voters)))
+    for zone, count in zones.most_common(1):
+        if len(zones) > 1 and 2 * count >= len(survey.voters):
+            summary = f"the zone {zone!r} has {count} of {len(survey.voters)} members: its failure stops the cluster"
+            yield Finding("zones", "warning", None, summary, "Spread the members over three zones or more")
 
 
 def _spare_members(survey: Survey) -> Iterator[Finding]:

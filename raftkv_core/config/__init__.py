@@ -151,6 +151,12 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     self_repair: Annotated[
         bool, Meta(description="Refill a damaged store from another member. false: the scrub only reports damage.")
     ] = True
+    leader_priority: Annotated[
+        int, Meta(description="Leadership moves to the healthy member with the highest number.", ge=0, le=1_000)
+    ] = 0
+    zone: Annotated[
+        str, Meta(description="The zone or rack that this node would fail with, for `raftkv doctor`.", max_length=64)
+    ] = ""
 
 
 class LogSettings(Struct, forbid_unknown_fields=True, kw_only=True):

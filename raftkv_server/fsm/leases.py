@@ -154,8 +154,9 @@ class Leases:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return 0
-        if self.principal is not None and user_of(row.principal_id) == self.principal.name:
-            row = row._replace(principal_id=self.principal.encoded)
+        user = self.principal
+        if user is not None and row.principal_id != user.encoded and user_of(row.principal_id) == user.name:
+            row = row._replace(principal_id=user.encoded)
         self._move(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
         return row.ttl_ms
 
@@ -345,4 +346,4 @@ class Leases:
 
     def _move(self, lease: int, row: LeaseRow, expiry: int) -> None:
         self._expiries.remove(row.expiry_ms, lease_key(lease))
-        self._set(lease, row._replace(expiry_ms=expiry))
+        self._set(lease, LeaseRow(row.ttl_ms, expiry, row.own, row.principal_id))

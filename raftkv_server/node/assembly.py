@@ -56,6 +56,7 @@ from raftkv_server.node.environment import SystemClock, SystemNetwork, one_threa
 from raftkv_server.node.faults import Blame, Fatal
 from raftkv_server.node.history_reach import HistoryReach
 from raftkv_server.node.machine import BeginSnapshot, NodeMachine
+from raftkv_server.node.preferred_leader import PreferredLeader
 from raftkv_server.node.quotas import QuotaMonitor
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.lag import LagMonitor
@@ -451,6 +452,9 @@ class Assembly:
             capabilities=sorted(offered),
             insecure_listeners=insecure_listeners(config, self.env.registry),
             exposed_listeners=exposed_listeners(config, self.env.registry),
+            preferred_leader=PreferredLeader(
+                config.node.leader_priority, self.engine, self.env.clock, self.env.logger
+            ),
             write_checks=write_checks(config, self.env.registry),
             warnings=[*config_warnings(config, self.env.registry)],
             metrics={

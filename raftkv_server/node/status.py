@@ -33,6 +33,7 @@ from raftkv_server.node.catch_up import CatchUpMonitor
 from raftkv_server.node.damage.repair import Repair
 from raftkv_server.node.findings import Findings, summaries
 from raftkv_server.node.history_reach import HistoryReach
+from raftkv_server.node.preferred_leader import PreferredLeader
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.storage.digest_check import DigestCheck
@@ -111,6 +112,7 @@ class NodeStatus:
     space: SpaceMonitor
     digest_check: DigestCheck
     repair: Repair
+    preferred_leader: PreferredLeader
     capabilities: Sequence[str]
     insecure_listeners: Sequence[str]
     exposed_listeners: Sequence[Mapping[str, Any]]
@@ -255,6 +257,8 @@ class NodeStatus:
             "role": status.role,
             "leader": status.leader,
             "term": status.term,
+            **self.preferred_leader.status(),
+            "zone": config.node.zone,
             "commit_index": status.commit_index,
             "applied_index": machine.applied.index,
             "visible_index": machine.visible.index,

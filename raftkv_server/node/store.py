@@ -203,6 +203,7 @@ class LocalStore(ReadingStore):
         await self._engine.remove_member(node_id, self._resolve_timeout(timeout_s))
 
     async def transfer_leadership(self, node_id: str | None, *, timeout_s: float | None = None) -> None:
+        self._status.preferred_leader.hold()
         await self._engine.transfer_leadership(node_id, self._resolve_timeout(timeout_s))
 
     async def close(self) -> None:

@@ -84,7 +84,7 @@ def output_tail(node: Deployment) -> str:
 
 
 class Cluster:
-    """Three nodes below `folder`."""
+    """A node on each machine, below `folder`."""
 
     def __init__(
         self,
@@ -100,12 +100,16 @@ class Cluster:
         names: bool = False,
         etcd: bool = False,
         audited: bool = False,
+        machines: tuple[str, ...] = NAMES,
+        older: tuple[str, ...] = (),
     ) -> None:
         """`extra` is TOML for all nodes. `environ` is added to their environment (see planted/sitecustomize.py), and
         `enter` is a prefix for their commands. With `names`, the listeners ask for a token. With `etcd`, the nodes
-        also serve etcd's clients. With `audited`, they log the changes of keys below `AUDITED`.
+        also serve etcd's clients. With `audited`, they log the changes of keys below `AUDITED`. `older` is a
+        prefix for the last machine only, which makes it run an earlier release.
         """
         self.engine = engine
+        self._machines, self._older = machines, older
         self.network = network
         self._folder = folder
         self._mounts = mounts
@@ -131,12 +135,12 @@ class Cluster:
         self._common = f"[consensus.{engine}]\n{extra}"
         self.disks: dict[str, Image] = {}
         if mounts is not None:
-            self.disks = {name: mounts.image(folder / name / "disk", IMAGE_BYTES) for name in NAMES}
+            self.disks = {name: mounts.image(folder / name / "disk", IMAGE_BYTES) for name in machines}
             self._common += SMALL_DISK
         addresses = self._addresses()
         members = "\n".join(f'{name} = "{address}"' for name, address in addresses.items())
         named = f'id = "{CLUSTER_ID}"\n[cluster.members]\n{members}\n'
-        self.nodes = {name: self._make(name, name, addresses[name], named) for name in NAMES}
+        self.nodes = {name: self._make(name, name, addresses[name], named) for name in machines}
         """The nodes, by machine."""
 
     def _make(self, machine: str, node_id: str, address: str, named: str) -> Node:
@@ -154,7 +158,7 @@ class Cluster:
             netns=None if self.network is None else self.network.hosts[machine].netns,
             environ=self._environ,
         )
-        made.enter += self._enter
+        made.enter += self._enter + self._older * (machine == self._machines[-1])
         if self._etcd:
             made.serve_etcd()
         return made
@@ -162,7 +166,7 @@ class Cluster:
     def _addresses(self) -> dict[str, str]:
         """Return a new peer address for each machine."""
         if self.network is None:
-            ports = zip(NAMES, free_ports(len(NAMES)), strict=True)
+            ports = zip(self._machines, free_ports(len(self._machines)), strict=True)
             return {name: f"127.0.0.1:{port}" for name, port in ports}
         return {name: f"{host.address}:{RAFT_PORT + self._lives}" for name, host in self.network.hosts.items()}
 

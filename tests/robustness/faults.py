@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import combinations
 from typing import Final
 
 from raftkv_core._util.files import sync
@@ -27,7 +28,7 @@ from tests.robustness.cluster import PATIENCE_S, Cluster, output_tail
 from tests.robustness.heavy import HEAVY
 from tests.robustness.workload import Workload
 
-__all__ = ["COMPACTIONS", "DISK", "ENGINES", "MEMBERS", "NETWORK", "PROCESSES", "Run"]
+__all__ = ["COMPACTIONS", "DISK", "ENGINES", "MEMBERS", "NETWORK", "PROCESSES", "REJECTS", "Run"]
 
 NOTICED_S: Final = 10.0
 """A node checks its disk every second."""
@@ -324,6 +325,34 @@ def bridge(run: Run) -> None:
     run.network.heal()
 
 
+def reset_connections(run: Run) -> None:
+    """The leader's firewall, or another, answers each packet of a peer with a reset, several times for a moment."""
+    for node in (run.cluster.leader(), run.one(), run.one()):
+        with _rejecting(run, run.cluster.machine(node), ""):
+            time.sleep(run.choice.uniform(0.01, 0.3))
+
+
+def reject_one_way(run: Run) -> None:
+    """The connections from the leader to one follower are refused, or those back."""
+    pair = run.cluster.leader(), run.choice.choice(run.cluster.followers())
+    caller, called = map(run.cluster.machine, run.choice.sample(pair, 2))
+    with _rejecting(run, called, f"ip saddr {run.network.hosts[caller].address} tcp dport < 32768"):
+        run.a_while(1.0)
+
+
+@contextmanager
+def _rejecting(run: Run, machine: str, which: str) -> Iterator[None]:
+    nft = [*run.network.hosts[machine].enter, "nft"]
+    rule = f"iifname eth0 {which} meta l4proto tcp reject with tcp reset"
+    subprocess.run(
+        [*nft, f"table ip wall {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}"], check=True
+    )
+    try:
+        yield
+    finally:
+        subprocess.run([*nft, "delete table ip wall"], check=True)
+
+
 def lose_packets(run: Run) -> None:
     run.network.lose(run.choice.choice([2, 10, 25]))
     run.a_while(1.0)
@@ -359,8 +388,7 @@ def change_a_clock(run: Run) -> None:
 
 def cut_everything(run: Run) -> None:
     """Cut every link between the nodes."""
-    first, second, third = run.cluster.nodes
-    for one, other in ((first, second), (first, third), (second, third)):
+    for one, other in combinations(run.cluster.nodes, 2):
         run.network.part(one, other)
     run.a_while(1.0)
     with run.failover("nobody sees anybody, until it is over"):
@@ -446,9 +474,13 @@ NETWORK: Final[dict[str, Callable[[Run], None]]] = {
     "change a clock": change_a_clock,
     "cut everything": cut_everything,
 }
+REJECTS: Final[dict[str, Callable[[Run], None]]] = {
+    "reset connections": reset_connections,
+    "reject one way": reject_one_way,
+}
 DISK: Final[dict[str, Callable[[Run], None]]] = {"fill a disk": fill_a_disk, "lose power": lose_power}
 COMPACTIONS: Final[dict[str, Callable[[Run], None]]] = {
     "compact at the newest revision": compact_at_the_newest_revision,
     "restart under compactions": restart_under_compactions,
 }
-FAULTS: Final = PROCESSES | ENGINES | MEMBERS | NETWORK | DISK | COMPACTIONS | HEAVY
+FAULTS: Final = PROCESSES | ENGINES | MEMBERS | NETWORK | REJECTS | DISK | COMPACTIONS | HEAVY

@@ -21,12 +21,12 @@ import pytest
 
 from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
-from tests.robustness.cluster import NAMES
 from tests.robustness.conftest import KILLS, MINUTES
-from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, Run
+from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, REJECTS, Run
 from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run, slow_restarts
 from tests.robustness.test_cluster import ALL, APART
+from tests.robustness.test_upgrade import released
 from tools.testing.needs import missing
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.etcd, pytest.mark.timeout(600)]
@@ -57,17 +57,23 @@ def test_everything_together(
     if runs_alone(engine):
         names += ENGINES
     options: dict[str, Any] = {"environ": {KEEP_ENTRIES[engine]: "100"}} if minutes else {}
+    machines = options["machines"] = tuple(
+        f"node{number + 1}" for number in range(pytestconfig.getoption("--members"))
+    )
+    if pytestconfig.getoption("--mixed"):
+        options["older"] = released("code-6", tmp_path / "released", engine)
     notes = []
     with ExitStack() as stack:
         for needs, faults, option, made in (
-            (("root", "namespaces", "packet_filters"), NETWORK, "network", lambda: Network(NAMES)),
+            (("root", "namespaces", "packet_filters"), NETWORK, "network", lambda: Network(machines)),
+            (("root", "namespaces", "packet_filters", "nft"), REJECTS, "network", None),
             (("root", "loop_devices", "mount"), DISK, "mounts", Mounts),
         ):
             if reasons := [reason for need in needs if (reason := missing(need))]:
                 notes.append(f"left out, because the machine {', '.join(reasons)}: {', '.join(faults)}")
             else:
                 names += faults
-                options[option] = stack.enter_context(made())
+                options[option] = options.get(option) or stack.enter_context(made())
 
         def schedule(run: Run) -> None:
             until = time.monotonic() + 60 * (minutes or SHORT_MINUTES)

@@ -68,6 +68,9 @@ class Election(Protocol):
     def reset_timer(self) -> None:
         """Wait for another election timeout."""
 
+    def hurry(self, part: float) -> None:
+        """Replace the random timeout by one that lies this part of the way from the shortest to the longest."""
+
     def campaign(self, term: int) -> None:
         """Stand for election in `term`, unless a newer term has begun."""
 
@@ -280,6 +283,11 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
 
     def reset_timer(self) -> None:
         self._SyncObj__raftElectionDeadline = self._monotonic() + self._SyncObj__generateRaftTimeout()
+
+    def hurry(self, part: float) -> None:
+        shortest_s, longest_s = self._election_s
+        self._timeout_s = shortest_s + part * (longest_s - shortest_s)
+        self._SyncObj__raftElectionDeadline = self.heard_at + self._timeout_s
 
     def campaign(self, term: int) -> None:
         if term == self.term + 1 and not self.leads:

@@ -412,12 +412,22 @@ class PySyncObjConsensus(RaftNode, Consensus):
         if self._role == "stopped":
             return
         self.raft.set_connected(peer, connected)
+        if not connected and peer == self.raft.election.leader:
+            self._hurry_election(peer)
         if not connected:
             self.marks.collect()  # before the term ends
             for asked, future in self._asked.values():
                 if asked == peer and not future.done():
                     future.set_result(None)
         self.send_soon()
+
+    def _hurry_election(self, leader: str) -> None:
+        """If the leader's connection has ended, members stand in the order of their ids, the first one as soon as the
+        leader's lease is over. Pre-votes still protect a leader that is heard."""
+        rivals = sorted(self.membership.now.keys() - {leader})
+        if self.me in rivals:
+            self.raft.election.hurry((rivals.index(self.me) + 0.1) / (len(rivals) + 1))
+            self.context.spawn(self._tick_within(self.settings.election_max_ms / 1_000), "early election")
 
     def _known(self, node_id: str, address: str) -> None:
         """Connect back to a node that has proved that it knows the secret, unless its link works already."""

@@ -80,7 +80,7 @@ RECENT_ENTRIES: Final = 32
 """If so many entries in a row take that long, and few commands wait, the cause is distance or a disk, not load."""
 
 RETRY_INTERVAL_S: Final = 0.05
-"""Pause before proposing again after an entry was not applied."""
+"""Pause before proposing again after the engine refused an entry."""
 
 RETRY_BUDGET_MIN_S: Final = 0.25
 """Least time left for proposing a command again: an engine that finds no leader in time may not know the outcome."""
@@ -408,7 +408,9 @@ class Proposer:
                 why = f"the node installed a snapshot that may or may not contain this command; {_UNKNOWN_REMEDY}"
                 self._fail(proposal, OutcomeUnknown(why))
             else:
-                self._lose(proposal, NotApplied("another leader's entry replaced this command in the log; retry"))
+                self._lose(
+                    proposal, NotApplied("another leader's entry replaced this command in the log; retry"), pause_s=0
+                )
 
     def term_changed(self) -> None:
         """Remove all proposals from the window: entries of an earlier term may never be applied. They keep
@@ -438,7 +440,7 @@ class Proposer:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _lose(self, proposal: Proposal, error: NotApplied) -> None:
+    def _lose(self, proposal: Proposal, error: NotApplied, pause_s: float = RETRY_INTERVAL_S) -> None:
         """Handle an entry that will never be applied: queue its commands again where time allows, so that clients do
         not notice an election or a stopping leader."""
         if proposal.sequence not in self._proposals:
@@ -450,8 +452,8 @@ class Proposer:
             and error.retryable
             and error.code not in (Overloaded.code, NoSpace.code)
         ):
-            self._pump_after = self._loop.time() + RETRY_INTERVAL_S
-            batches = proposal.take_back(self._now() + RETRY_INTERVAL_S + RETRY_BUDGET_MIN_S)
+            self._pump_after = self._loop.time() + pause_s
+            batches = proposal.take_back(self._now() + pause_s + RETRY_BUDGET_MIN_S)
         self._fail(proposal, error)
         for batch in batches:
             self.waiting_commands += len(batch.commands)

@@ -166,3 +166,12 @@ def test_backups_are_shown_and_must_run_on_every_member(served: Any) -> None:
     cluster.statuses["node3"]["uptime_s"] = 60
     assert cluster.findings() == [("backup_members", "warning", None)]
     assert "does not run on node3" in cluster.run("doctor")[1]
+
+
+@pytest.mark.parametrize(("zones", "count"), [("aaa", 0), ("abc", 0), ("aab", 1)])
+def test_a_zone_with_a_majority(served: Any, zones: str, count: int) -> None:
+    """It counts only in a cluster that spans several."""
+    cluster = Cluster(served)
+    for status, zone in zip(cluster.statuses.values(), zones, strict=True):
+        status["zone"] = zone
+    assert cluster.findings() == [("zones", "warning", None)] * count

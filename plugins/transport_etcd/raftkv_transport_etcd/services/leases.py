@@ -15,6 +15,7 @@ from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore, RateLimited
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.renewals import Renewals
 from raftkv_transport_etcd.services.rpc_types import Call
 
 __all__ = ["Leases"]
@@ -32,6 +33,7 @@ ID_MAX: Final = (1 << 63) - 1
 class Leases:
     def __init__(self, node: Node) -> None:
         self._node = node
+        self._renewals = Renewals()
 
     async def grant(self, store: Store, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
         if request.TTL > TTL_S_REFUSED:
@@ -55,9 +57,8 @@ class Leases:
         while requests := requests or await call.receive():
             ttls_ms: dict[int, int] = {}
             if leases := [*{request.ID for request in requests if request.ID > 0}]:
-                store.begin_request()
                 try:
-                    outcome = raise_for_status(await store.propose(commands.lease_keepalive(leases)))
+                    revision, ttls_ms = await self._renewals.renew(store, leases)
                 except RateLimited as refusal:
                     if len(requests) > WAITING_MAX:
                         raise
@@ -65,13 +66,12 @@ class Leases:
                     with suppress(asyncio.TimeoutError):
                         requests += await asyncio.wait_for(call.receive(), refusal.retry_after_s)
                     continue
-                revision, ttls_ms = outcome.revision, dict(zip(leases, outcome.payload, strict=True))
             else:
                 revision = await self._node.local_revision()
-            header = self._node.header(revision)
+            response = pb.LeaseKeepAliveResponse(header=self._node.header(revision))
             for request in requests:
-                ttl_s = _whole_seconds(ttls_ms.get(request.ID, 0))
-                call.send(pb.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s).SerializeToString())
+                response.ID, response.TTL = request.ID, _whole_seconds(ttls_ms.get(request.ID, 0))
+                call.send(response.SerializeToString())
             requests = []
             await call.drained()
 

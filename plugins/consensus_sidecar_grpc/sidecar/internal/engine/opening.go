@@ -42,7 +42,7 @@ func Open(c *config.Config, wire *frames.Wire, logger *slog.Logger, faults repor
 	e := &Engine{
 		config: c, me: raft.ServerID(c.NodeID), logger: logger, faults: faults, locked: locked,
 		growth: make(chan struct{}, 1), noops: make(chan struct{}, 1),
-		refusing: make(chan struct{}),
+		refusing: make(chan struct{}), preferred: make(chan struct{}, 1),
 	}
 	e.ctx, e.end = context.WithCancel(context.Background())
 	e.reads = newReads(e)

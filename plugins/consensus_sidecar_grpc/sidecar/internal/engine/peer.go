@@ -75,3 +75,11 @@ func (s *peerService) ListMembers(ctx context.Context, request *pb.ListMembersRe
 func (s *peerService) Probe(context.Context, *peerpb.ProbeRequest) (*peerpb.ProbeResponse, error) {
 	return s.engine.probed(), nil
 }
+
+func (s *peerService) ConfirmLoss(ctx context.Context, asker *peerpb.Candidacy) (*peerpb.Candidacy, error) {
+	running, err := s.engine.now()
+	if err != nil {
+		return nil, status.Error(codes.Unavailable, err.Error())
+	}
+	return s.engine.confirmLoss(ctx, running, asker), nil
+}

@@ -19,6 +19,8 @@ import (
 
 const (
 	probeEvery = time.Second
+	// warmTrip is the round trip from which connections to a member are opened in advance.
+	warmTrip = 10 * time.Millisecond
 	// listWait is the time for a member to answer before it is listed as unreachable.
 	listWait = 500 * time.Millisecond
 )
@@ -129,11 +131,15 @@ func (e *Engine) probeAll(ctx context.Context, wait time.Duration) {
 		asked.Add(1)
 		go func() {
 			defer asked.Done()
+			began := time.Now()
 			said, err := e.probe(ctx, address)
 			if err != nil {
 				said = nil
 			} else {
 				e.marks.merge(address.NodeID, said.GetMarks())
+				if time.Since(began) >= warmTrip {
+					e.port.Warm(address)
+				}
 			}
 			mu.Lock()
 			defer mu.Unlock()
@@ -142,6 +148,7 @@ func (e *Engine) probeAll(ctx context.Context, wait time.Duration) {
 	}
 	asked.Wait()
 	e.probes.hear(found)
+	e.port.KeepSpares(wanted)
 	if running, err := e.now(); err == nil { // the leader gives its own address, which the membership may not know
 		if leader, ok := e.leads(running.raft); ok {
 			wanted[leader.address] = true

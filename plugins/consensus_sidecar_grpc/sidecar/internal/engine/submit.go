@@ -132,7 +132,7 @@ func (e *Engine) Submit(ctx context.Context, request *pb.SubmitRequest) *pb.Subm
 }
 
 // reachWait limits the wait for a connection to the leader before looking for a new leader.
-const reachWait = 200 * time.Millisecond
+const reachWait = 10 * time.Millisecond
 
 func (e *Engine) reach(ctx context.Context, leader peers.Address) (peerpb.PeerClient, error) {
 	ctx, cancel := context.WithTimeout(ctx, reachWait)

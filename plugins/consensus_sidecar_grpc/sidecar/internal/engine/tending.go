@@ -34,6 +34,7 @@ func (e *Engine) tend(running *running) {
 		func() { e.watchNode(e.ctx, running) },
 		func() { e.leaveLead(e.ctx, running) },
 		func() { e.keepShort(e.ctx, running) },
+		func() { e.watchLeader(e.ctx, running) },
 		func() { e.keepProbing(e.ctx) },
 		func() { e.marks.keepSaving(e.ctx) },
 		func() { e.reads.run(e.ctx, running) },

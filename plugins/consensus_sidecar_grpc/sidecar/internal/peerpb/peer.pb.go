@@ -837,6 +837,82 @@ func (x *PeerChangeResponse) GetMoved() bool {
 	return false
 }
 
+type Candidacy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Term          uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
+	Last          *consensuspb.Position  `protobuf:"bytes,3,opt,name=last,proto3" json:"last,omitempty"`
+	MayLead       bool                   `protobuf:"varint,4,opt,name=may_lead,json=mayLead,proto3" json:"may_lead,omitempty"`
+	HasLostLeader bool                   `protobuf:"varint,5,opt,name=has_lost_leader,json=hasLostLeader,proto3" json:"has_lost_leader,omitempty"` // only in an answer
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Candidacy) Reset() {
+	*x = Candidacy{}
+	mi := &file_peer_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Candidacy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Candidacy) ProtoMessage() {}
+
+func (x *Candidacy) ProtoReflect() protoreflect.Message {
+	mi := &file_peer_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Candidacy.ProtoReflect.Descriptor instead.
+func (*Candidacy) Descriptor() ([]byte, []int) {
+	return file_peer_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *Candidacy) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *Candidacy) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+func (x *Candidacy) GetLast() *consensuspb.Position {
+	if x != nil {
+		return x.Last
+	}
+	return nil
+}
+
+func (x *Candidacy) GetMayLead() bool {
+	if x != nil {
+		return x.MayLead
+	}
+	return false
+}
+
+func (x *Candidacy) GetHasLostLeader() bool {
+	if x != nil {
+		return x.HasLostLeader
+	}
+	return false
+}
+
 type ProbeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -845,7 +921,7 @@ type ProbeRequest struct {
 
 func (x *ProbeRequest) Reset() {
 	*x = ProbeRequest{}
-	mi := &file_peer_proto_msgTypes[13]
+	mi := &file_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -857,7 +933,7 @@ func (x *ProbeRequest) String() string {
 func (*ProbeRequest) ProtoMessage() {}
 
 func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[13]
+	mi := &file_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -870,7 +946,7 @@ func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
 func (*ProbeRequest) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{13}
+	return file_peer_proto_rawDescGZIP(), []int{14}
 }
 
 type ProbeResponse struct {
@@ -886,7 +962,7 @@ type ProbeResponse struct {
 
 func (x *ProbeResponse) Reset() {
 	*x = ProbeResponse{}
-	mi := &file_peer_proto_msgTypes[14]
+	mi := &file_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -898,7 +974,7 @@ func (x *ProbeResponse) String() string {
 func (*ProbeResponse) ProtoMessage() {}
 
 func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[14]
+	mi := &file_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -911,7 +987,7 @@ func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeResponse.ProtoReflect.Descriptor instead.
 func (*ProbeResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{14}
+	return file_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ProbeResponse) GetLast() *consensuspb.Position {
@@ -1015,7 +1091,13 @@ const file_peer_proto_rawDesc = "" +
 	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\"a\n" +
 	"\x12PeerChangeResponse\x125\n" +
 	"\bresponse\x18\x01 \x01(\v2\x19.consensus.ChangeResponseR\bresponse\x12\x14\n" +
-	"\x05moved\x18\x02 \x01(\bR\x05moved\"\x0e\n" +
+	"\x05moved\x18\x02 \x01(\bR\x05moved\"\xa4\x01\n" +
+	"\tCandidacy\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
+	"\x04term\x18\x02 \x01(\x04R\x04term\x12'\n" +
+	"\x04last\x18\x03 \x01(\v2\x13.consensus.PositionR\x04last\x12\x19\n" +
+	"\bmay_lead\x18\x04 \x01(\bR\amayLead\x12&\n" +
+	"\x0fhas_lost_leader\x18\x05 \x01(\bR\rhasLostLeader\"\x0e\n" +
 	"\fProbeRequest\"\xbd\x02\n" +
 	"\rProbeResponse\x12'\n" +
 	"\x04last\x18\x01 \x01(\v2\x13.consensus.PositionR\x04last\x12!\n" +
@@ -1034,14 +1116,15 @@ const file_peer_proto_rawDesc = "" +
 	"KIND_CALLS\x10\x02\x12\f\n" +
 	"\bKIND_ASK\x10\x032[\n" +
 	"\tBeginning\x12N\n" +
-	"\x05Stand\x12!.raftkv.sidecar.peer.StandRequest\x1a\".raftkv.sidecar.peer.StandResponse2\x9a\x04\n" +
+	"\x05Stand\x12!.raftkv.sidecar.peer.StandRequest\x1a\".raftkv.sidecar.peer.StandResponse2\xe9\x04\n" +
 	"\x04Peer\x12I\n" +
 	"\aForward\x12#.raftkv.sidecar.peer.ForwardRequest\x1a\x19.consensus.SubmitResponse\x12F\n" +
 	"\tReadIndex\x12\x1b.consensus.ReadIndexRequest\x1a\x1c.consensus.ReadIndexResponse\x12T\n" +
 	"\aConfirm\x12#.raftkv.sidecar.peer.ConfirmRequest\x1a$.raftkv.sidecar.peer.ConfirmResponse\x12K\n" +
 	"\x06Change\x12\x18.consensus.ChangeRequest\x1a'.raftkv.sidecar.peer.PeerChangeResponse\x12L\n" +
 	"\vListMembers\x12\x1d.consensus.ListMembersRequest\x1a\x1e.consensus.ListMembersResponse\x12N\n" +
-	"\x05Probe\x12!.raftkv.sidecar.peer.ProbeRequest\x1a\".raftkv.sidecar.peer.ProbeResponse\x12>\n" +
+	"\x05Probe\x12!.raftkv.sidecar.peer.ProbeRequest\x1a\".raftkv.sidecar.peer.ProbeResponse\x12M\n" +
+	"\vConfirmLoss\x12\x1e.raftkv.sidecar.peer.Candidacy\x1a\x1e.raftkv.sidecar.peer.Candidacy\x12>\n" +
 	"\bDescribe\x12\x1a.consensus.DescribeRequest\x1a\x16.consensus.DescriptionB Z\x1eraftkv/sidecar/internal/peerpbb\x06proto3"
 
 var (
@@ -1057,7 +1140,7 @@ func file_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_peer_proto_goTypes = []any{
 	(Kind)(0),                               // 0: raftkv.sidecar.peer.Kind
 	(*Challenge)(nil),                       // 1: raftkv.sidecar.peer.Challenge
@@ -1073,55 +1156,59 @@ var file_peer_proto_goTypes = []any{
 	(*ConfirmRequest)(nil),                  // 11: raftkv.sidecar.peer.ConfirmRequest
 	(*ConfirmResponse)(nil),                 // 12: raftkv.sidecar.peer.ConfirmResponse
 	(*PeerChangeResponse)(nil),              // 13: raftkv.sidecar.peer.PeerChangeResponse
-	(*ProbeRequest)(nil),                    // 14: raftkv.sidecar.peer.ProbeRequest
-	(*ProbeResponse)(nil),                   // 15: raftkv.sidecar.peer.ProbeResponse
-	nil,                                     // 16: raftkv.sidecar.peer.SavedMarks.MarksEntry
-	nil,                                     // 17: raftkv.sidecar.peer.ProbeResponse.MarksEntry
-	(*consensuspb.Membership)(nil),          // 18: consensus.Membership
-	(*consensuspb.ChangeResponse)(nil),      // 19: consensus.ChangeResponse
-	(*consensuspb.Position)(nil),            // 20: consensus.Position
-	(*consensuspb.ReadIndexRequest)(nil),    // 21: consensus.ReadIndexRequest
-	(*consensuspb.ChangeRequest)(nil),       // 22: consensus.ChangeRequest
-	(*consensuspb.ListMembersRequest)(nil),  // 23: consensus.ListMembersRequest
-	(*consensuspb.DescribeRequest)(nil),     // 24: consensus.DescribeRequest
-	(*consensuspb.SubmitResponse)(nil),      // 25: consensus.SubmitResponse
-	(*consensuspb.ReadIndexResponse)(nil),   // 26: consensus.ReadIndexResponse
-	(*consensuspb.ListMembersResponse)(nil), // 27: consensus.ListMembersResponse
-	(*consensuspb.Description)(nil),         // 28: consensus.Description
+	(*Candidacy)(nil),                       // 14: raftkv.sidecar.peer.Candidacy
+	(*ProbeRequest)(nil),                    // 15: raftkv.sidecar.peer.ProbeRequest
+	(*ProbeResponse)(nil),                   // 16: raftkv.sidecar.peer.ProbeResponse
+	nil,                                     // 17: raftkv.sidecar.peer.SavedMarks.MarksEntry
+	nil,                                     // 18: raftkv.sidecar.peer.ProbeResponse.MarksEntry
+	(*consensuspb.Membership)(nil),          // 19: consensus.Membership
+	(*consensuspb.ChangeResponse)(nil),      // 20: consensus.ChangeResponse
+	(*consensuspb.Position)(nil),            // 21: consensus.Position
+	(*consensuspb.ReadIndexRequest)(nil),    // 22: consensus.ReadIndexRequest
+	(*consensuspb.ChangeRequest)(nil),       // 23: consensus.ChangeRequest
+	(*consensuspb.ListMembersRequest)(nil),  // 24: consensus.ListMembersRequest
+	(*consensuspb.DescribeRequest)(nil),     // 25: consensus.DescribeRequest
+	(*consensuspb.SubmitResponse)(nil),      // 26: consensus.SubmitResponse
+	(*consensuspb.ReadIndexResponse)(nil),   // 27: consensus.ReadIndexResponse
+	(*consensuspb.ListMembersResponse)(nil), // 28: consensus.ListMembersResponse
+	(*consensuspb.Description)(nil),         // 29: consensus.Description
 }
 var file_peer_proto_depIdxs = []int32{
 	0,  // 0: raftkv.sidecar.peer.Greeting.kind:type_name -> raftkv.sidecar.peer.Kind
 	5,  // 1: raftkv.sidecar.peer.Greeting.introduction:type_name -> raftkv.sidecar.peer.Introduction
 	5,  // 2: raftkv.sidecar.peer.Welcome.introduction:type_name -> raftkv.sidecar.peer.Introduction
 	6,  // 3: raftkv.sidecar.peer.Introduction.mark:type_name -> raftkv.sidecar.peer.Mark
-	16, // 4: raftkv.sidecar.peer.SavedMarks.marks:type_name -> raftkv.sidecar.peer.SavedMarks.MarksEntry
-	18, // 5: raftkv.sidecar.peer.StandResponse.membership:type_name -> consensus.Membership
-	19, // 6: raftkv.sidecar.peer.PeerChangeResponse.response:type_name -> consensus.ChangeResponse
-	20, // 7: raftkv.sidecar.peer.ProbeResponse.last:type_name -> consensus.Position
-	17, // 8: raftkv.sidecar.peer.ProbeResponse.marks:type_name -> raftkv.sidecar.peer.ProbeResponse.MarksEntry
-	6,  // 9: raftkv.sidecar.peer.SavedMarks.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
-	6,  // 10: raftkv.sidecar.peer.ProbeResponse.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
-	8,  // 11: raftkv.sidecar.peer.Beginning.Stand:input_type -> raftkv.sidecar.peer.StandRequest
-	10, // 12: raftkv.sidecar.peer.Peer.Forward:input_type -> raftkv.sidecar.peer.ForwardRequest
-	21, // 13: raftkv.sidecar.peer.Peer.ReadIndex:input_type -> consensus.ReadIndexRequest
-	11, // 14: raftkv.sidecar.peer.Peer.Confirm:input_type -> raftkv.sidecar.peer.ConfirmRequest
-	22, // 15: raftkv.sidecar.peer.Peer.Change:input_type -> consensus.ChangeRequest
-	23, // 16: raftkv.sidecar.peer.Peer.ListMembers:input_type -> consensus.ListMembersRequest
-	14, // 17: raftkv.sidecar.peer.Peer.Probe:input_type -> raftkv.sidecar.peer.ProbeRequest
-	24, // 18: raftkv.sidecar.peer.Peer.Describe:input_type -> consensus.DescribeRequest
-	9,  // 19: raftkv.sidecar.peer.Beginning.Stand:output_type -> raftkv.sidecar.peer.StandResponse
-	25, // 20: raftkv.sidecar.peer.Peer.Forward:output_type -> consensus.SubmitResponse
-	26, // 21: raftkv.sidecar.peer.Peer.ReadIndex:output_type -> consensus.ReadIndexResponse
-	12, // 22: raftkv.sidecar.peer.Peer.Confirm:output_type -> raftkv.sidecar.peer.ConfirmResponse
-	13, // 23: raftkv.sidecar.peer.Peer.Change:output_type -> raftkv.sidecar.peer.PeerChangeResponse
-	27, // 24: raftkv.sidecar.peer.Peer.ListMembers:output_type -> consensus.ListMembersResponse
-	15, // 25: raftkv.sidecar.peer.Peer.Probe:output_type -> raftkv.sidecar.peer.ProbeResponse
-	28, // 26: raftkv.sidecar.peer.Peer.Describe:output_type -> consensus.Description
-	19, // [19:27] is the sub-list for method output_type
-	11, // [11:19] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	17, // 4: raftkv.sidecar.peer.SavedMarks.marks:type_name -> raftkv.sidecar.peer.SavedMarks.MarksEntry
+	19, // 5: raftkv.sidecar.peer.StandResponse.membership:type_name -> consensus.Membership
+	20, // 6: raftkv.sidecar.peer.PeerChangeResponse.response:type_name -> consensus.ChangeResponse
+	21, // 7: raftkv.sidecar.peer.Candidacy.last:type_name -> consensus.Position
+	21, // 8: raftkv.sidecar.peer.ProbeResponse.last:type_name -> consensus.Position
+	18, // 9: raftkv.sidecar.peer.ProbeResponse.marks:type_name -> raftkv.sidecar.peer.ProbeResponse.MarksEntry
+	6,  // 10: raftkv.sidecar.peer.SavedMarks.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
+	6,  // 11: raftkv.sidecar.peer.ProbeResponse.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
+	8,  // 12: raftkv.sidecar.peer.Beginning.Stand:input_type -> raftkv.sidecar.peer.StandRequest
+	10, // 13: raftkv.sidecar.peer.Peer.Forward:input_type -> raftkv.sidecar.peer.ForwardRequest
+	22, // 14: raftkv.sidecar.peer.Peer.ReadIndex:input_type -> consensus.ReadIndexRequest
+	11, // 15: raftkv.sidecar.peer.Peer.Confirm:input_type -> raftkv.sidecar.peer.ConfirmRequest
+	23, // 16: raftkv.sidecar.peer.Peer.Change:input_type -> consensus.ChangeRequest
+	24, // 17: raftkv.sidecar.peer.Peer.ListMembers:input_type -> consensus.ListMembersRequest
+	15, // 18: raftkv.sidecar.peer.Peer.Probe:input_type -> raftkv.sidecar.peer.ProbeRequest
+	14, // 19: raftkv.sidecar.peer.Peer.ConfirmLoss:input_type -> raftkv.sidecar.peer.Candidacy
+	25, // 20: raftkv.sidecar.peer.Peer.Describe:input_type -> consensus.DescribeRequest
+	9,  // 21: raftkv.sidecar.peer.Beginning.Stand:output_type -> raftkv.sidecar.peer.StandResponse
+	26, // 22: raftkv.sidecar.peer.Peer.Forward:output_type -> consensus.SubmitResponse
+	27, // 23: raftkv.sidecar.peer.Peer.ReadIndex:output_type -> consensus.ReadIndexResponse
+	12, // 24: raftkv.sidecar.peer.Peer.Confirm:output_type -> raftkv.sidecar.peer.ConfirmResponse
+	13, // 25: raftkv.sidecar.peer.Peer.Change:output_type -> raftkv.sidecar.peer.PeerChangeResponse
+	28, // 26: raftkv.sidecar.peer.Peer.ListMembers:output_type -> consensus.ListMembersResponse
+	16, // 27: raftkv.sidecar.peer.Peer.Probe:output_type -> raftkv.sidecar.peer.ProbeResponse
+	14, // 28: raftkv.sidecar.peer.Peer.ConfirmLoss:output_type -> raftkv.sidecar.peer.Candidacy
+	29, // 29: raftkv.sidecar.peer.Peer.Describe:output_type -> consensus.Description
+	21, // [21:30] is the sub-list for method output_type
+	12, // [12:21] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_peer_proto_init() }
@@ -1135,7 +1222,7 @@ func file_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_peer_proto_rawDesc), len(file_peer_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   17,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

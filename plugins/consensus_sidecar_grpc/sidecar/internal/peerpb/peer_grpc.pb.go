@@ -130,6 +130,7 @@ const (
 	Peer_Change_FullMethodName      = "/raftkv.sidecar.peer.Peer/Change"
 	Peer_ListMembers_FullMethodName = "/raftkv.sidecar.peer.Peer/ListMembers"
 	Peer_Probe_FullMethodName       = "/raftkv.sidecar.peer.Peer/Probe"
+	Peer_ConfirmLoss_FullMethodName = "/raftkv.sidecar.peer.Peer/ConfirmLoss"
 	Peer_Describe_FullMethodName    = "/raftkv.sidecar.peer.Peer/Describe"
 )
 
@@ -148,6 +149,8 @@ type PeerClient interface {
 	Change(ctx context.Context, in *consensuspb.ChangeRequest, opts ...grpc.CallOption) (*PeerChangeResponse, error)
 	ListMembers(ctx context.Context, in *consensuspb.ListMembersRequest, opts ...grpc.CallOption) (*consensuspb.ListMembersResponse, error)
 	Probe(ctx context.Context, in *ProbeRequest, opts ...grpc.CallOption) (*ProbeResponse, error)
+	// Asks whether this member has lost the leader of the caller's term too. Release 0.1.4 lacks this call.
+	ConfirmLoss(ctx context.Context, in *Candidacy, opts ...grpc.CallOption) (*Candidacy, error)
 	// Returns StateMachine.Describe of this member's node. Release 0.1.2 lacks this call.
 	Describe(ctx context.Context, in *consensuspb.DescribeRequest, opts ...grpc.CallOption) (*consensuspb.Description, error)
 }
@@ -220,6 +223,16 @@ func (c *peerClient) Probe(ctx context.Context, in *ProbeRequest, opts ...grpc.C
 	return out, nil
 }
 
+func (c *peerClient) ConfirmLoss(ctx context.Context, in *Candidacy, opts ...grpc.CallOption) (*Candidacy, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Candidacy)
+	err := c.cc.Invoke(ctx, Peer_ConfirmLoss_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *peerClient) Describe(ctx context.Context, in *consensuspb.DescribeRequest, opts ...grpc.CallOption) (*consensuspb.Description, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(consensuspb.Description)
@@ -245,6 +258,8 @@ type PeerServer interface {
 	Change(context.Context, *consensuspb.ChangeRequest) (*PeerChangeResponse, error)
 	ListMembers(context.Context, *consensuspb.ListMembersRequest) (*consensuspb.ListMembersResponse, error)
 	Probe(context.Context, *ProbeRequest) (*ProbeResponse, error)
+	// Asks whether this member has lost the leader of the caller's term too. Release 0.1.4 lacks this call.
+	ConfirmLoss(context.Context, *Candidacy) (*Candidacy, error)
 	// Returns StateMachine.Describe of this member's node. Release 0.1.2 lacks this call.
 	Describe(context.Context, *consensuspb.DescribeRequest) (*consensuspb.Description, error)
 	mustEmbedUnimplementedPeerServer()
@@ -274,6 +289,9 @@ func (UnimplementedPeerServer) ListMembers(context.Context, *consensuspb.ListMem
 }
 func (UnimplementedPeerServer) Probe(context.Context, *ProbeRequest) (*ProbeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Probe not implemented")
+}
+func (UnimplementedPeerServer) ConfirmLoss(context.Context, *Candidacy) (*Candidacy, error) {
+	return nil, status.Error(codes.Unimplemented, "method ConfirmLoss not implemented")
 }
 func (UnimplementedPeerServer) Describe(context.Context, *consensuspb.DescribeRequest) (*consensuspb.Description, error) {
 	return nil, status.Error(codes.Unimplemented, "method Describe not implemented")
@@ -407,6 +425,24 @@ func _Peer_Probe_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Peer_ConfirmLoss_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Candidacy)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).ConfirmLoss(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_ConfirmLoss_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).ConfirmLoss(ctx, req.(*Candidacy))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Peer_Describe_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(consensuspb.DescribeRequest)
 	if err := dec(in); err != nil {
@@ -455,6 +491,10 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Probe",
 			Handler:    _Peer_Probe_Handler,
+		},
+		{
+			MethodName: "ConfirmLoss",
+			Handler:    _Peer_ConfirmLoss_Handler,
 		},
 		{
 			MethodName: "Describe",

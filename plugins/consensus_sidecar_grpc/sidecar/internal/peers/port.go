@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"maps"
 	"net"
 	"net/netip"
 	"os"
@@ -41,9 +40,13 @@ type Port struct {
 	ctx      context.Context // cancels outgoing connection attempts
 	end      context.CancelFunc
 	clones   clones
+	spares   spares
+
+	// HungUp is poked when an accepted connection of Raft ends.
+	HungUp chan struct{}
 
 	mu     sync.Mutex
-	open   map[net.Conn]string // the process at the other end, if known
+	open   map[*trackedConnection]otherEnd
 	closed bool
 	said   map[string]string    // addresses that members give for themselves, by node id
 	saidAt map[string]time.Time // when each refusal was last logged
@@ -65,8 +68,9 @@ func Listen(c *config.Config, greeter *Greeter, logger *slog.Logger) (*Port, err
 	p := &Port{
 		config: c, greeter: greeter, logger: logger, listener: listener, tls: secured,
 		timeout: config.Milliseconds(c.PeerTimeoutMS), lines: map[peerpb.Kind]*line{},
-		greeting: make(chan struct{}, greetingsMax), open: map[net.Conn]string{}, said: map[string]string{},
-		saidAt: map[string]time.Time{},
+		greeting: make(chan struct{}, greetingsMax), open: map[*trackedConnection]otherEnd{}, said: map[string]string{},
+		saidAt: map[string]time.Time{}, HungUp: make(chan struct{}, 1),
+		spares: spares{ready: map[Address][]*greeted{}, opening: map[Address]int{}},
 		clones: clones{residents: map[string]resident{}, refusals: map[string]cloneRefusal{}},
 	}
 	greeter.checkClone = p.checkClone
@@ -164,8 +168,9 @@ func (p *Port) receive(connection net.Conn) {
 		p.sayRefused(connection.RemoteAddr(), p.hinted(err))
 		return
 	}
-	p.noteProcess(tracked, greeting.GetIntroduction().GetProcess())
-	if greeting.GetKind() == peerpb.Kind_KIND_RAFT {
+	isRaft := greeting.GetKind() == peerpb.Kind_KIND_RAFT
+	p.noteOtherEnd(tracked, otherEnd{greeting.GetNodeId(), greeting.GetIntroduction().GetProcess(), isRaft})
+	if isRaft {
 		accepted = &raftConnection{Conn: accepted, patience: p.timeout}
 	}
 	waiting := p.lines[greeting.GetKind()]
@@ -234,8 +239,16 @@ func (p *Port) MissedBy() string {
 // Dial tries all known addresses of a member at once. The handshake proves the member's identity, so the first
 // success is the right one.
 func (p *Port) Dial(ctx context.Context, address Address, kind peerpb.Kind) (net.Conn, error) {
+	connection, err := p.dialAny(ctx, address, kind)
+	if err != nil {
+		return nil, err
+	}
+	return connection.Conn, nil
+}
+
+func (p *Port) dialAny(ctx context.Context, address Address, kind peerpb.Kind) (*greeted, error) {
 	type answer struct {
-		connection net.Conn
+		connection *greeted
 		err        error
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -297,10 +310,11 @@ func (p *Port) note(address raft.ServerAddress) {
 type greeted struct {
 	net.Conn
 	welcome *peerpb.Welcome
+	tracked *trackedConnection
 }
 
 // dialMember connects to one address, unless the process there is a clone.
-func (p *Port) dialMember(ctx context.Context, address Address, kind peerpb.Kind) (net.Conn, error) {
+func (p *Port) dialMember(ctx context.Context, address Address, kind peerpb.Kind) (*greeted, error) {
 	began := time.Now()
 	connection, err := p.dialAt(ctx, address, kind)
 	if err != nil {
@@ -312,7 +326,7 @@ func (p *Port) dialMember(ctx context.Context, address Address, kind peerpb.Kind
 			return nil, errors.Join(err, connection.Close())
 		}
 	}
-	return connection.Conn, nil
+	return connection, nil
 }
 
 // dialAt connects to one address and runs the handshake.
@@ -365,8 +379,8 @@ func (p *Port) dial(ctx context.Context, address Address, kind peerpb.Kind, encr
 		_ = connection.Close()
 		return nil, p.hinted(err)
 	}
-	p.noteProcess(tracked, welcome.GetIntroduction().GetProcess())
-	return &greeted{connection, welcome}, nil
+	p.noteOtherEnd(tracked, otherEnd{nodeID: address.NodeID, process: welcome.GetIntroduction().GetProcess()})
+	return &greeted{connection, welcome, tracked}, nil
 }
 
 // tune makes unacknowledged data end a connection sooner; by default that takes a quarter of an hour.
@@ -392,7 +406,7 @@ func (p *Port) HangUp() {
 	p.mu.Lock()
 	p.closed = true
 	open := p.open
-	p.open = map[net.Conn]string{}
+	p.open = map[*trackedConnection]otherEnd{}
 	p.mu.Unlock()
 	for connection := range open {
 		_ = connection.Close()
@@ -409,45 +423,45 @@ func (p *Port) Close() {
 
 type trackedConnection struct {
 	net.Conn
-	port *Port
+	socket net.Conn
+	port   *Port
 }
 
 func (c *trackedConnection) Close() error {
 	c.port.mu.Lock()
+	if c.port.open[c].sendsRaft {
+		poke(c.port.HungUp)
+	}
 	delete(c.port.open, c)
 	c.port.mu.Unlock()
 	return c.Conn.Close()
 }
 
-func (p *Port) track(connection net.Conn) (net.Conn, bool) {
-	tracked := &trackedConnection{sockets.Wrap(connection), p}
+func (p *Port) track(connection net.Conn) (*trackedConnection, bool) {
+	tracked := &trackedConnection{sockets.Wrap(connection), connection, p}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {
 		_ = connection.Close()
 		return nil, false
 	}
-	p.open[tracked] = ""
+	p.open[tracked] = otherEnd{}
 	return tracked, true
 }
 
-func (p *Port) noteProcess(tracked net.Conn, process string) {
+func (p *Port) noteOtherEnd(tracked *trackedConnection, other otherEnd) {
+	p.dropStuck(other.nodeID)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if _, isOpen := p.open[tracked]; isOpen {
-		p.open[tracked] = process
+		p.open[tracked] = other
 	}
 }
 
 // hangUpOn closes all connections with one process.
 func (p *Port) hangUpOn(process string) {
-	p.mu.Lock()
-	open := maps.Clone(p.open)
-	p.mu.Unlock()
-	for connection, other := range open {
-		if other == process {
-			_ = connection.Close()
-		}
+	for _, connection := range p.connections(func(other otherEnd) bool { return other.process == process }) {
+		_ = connection.Close()
 	}
 }
 
@@ -521,6 +535,9 @@ func (r *RaftLayer) Dial(address raft.ServerAddress, timeout time.Duration) (net
 	decoded, err := Decode(address)
 	if err != nil {
 		return nil, err
+	}
+	if spare := r.port.spares.take(decoded); spare != nil {
+		return &patientConnection{Conn: spare.Conn}, nil
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()

@@ -71,10 +71,27 @@ func (t *Transport) heard(id raft.ServerID, target raft.ServerAddress, request *
 	t.tell(id, member)
 }
 
-// noteLeader records the commit index of an incoming message. A leader commits only what it has synced.
+// Heard is the last message from the leader of the highest term.
+type Heard struct {
+	Leader raft.ServerAddress
+	Term   uint64
+	At     time.Time
+}
+
+// LastHeard also knows the heartbeats that Raft's thread was too busy for.
+func (t *Transport) LastHeard() Heard {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.lastHeard
+}
+
+// noteLeader records sender and commit index of an incoming message. A leader commits only what it has synced.
 func (t *Transport) noteLeader(request *raft.AppendEntriesRequest) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if request.Term >= t.lastHeard.Term {
+		t.lastHeard = Heard{t.DecodePeer(request.Addr), request.Term, time.Now()}
+	}
 	if request.LeaderCommitIndex > t.leaderCommitted {
 		t.leader, t.leaderCommitted = t.DecodePeer(request.Addr), request.LeaderCommitIndex
 	}

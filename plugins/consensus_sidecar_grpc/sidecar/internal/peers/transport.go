@@ -9,7 +9,6 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -40,6 +39,7 @@ type Transport struct {
 	committed       uint64
 	leader          raft.ServerAddress // the sender of the highest commit index that has arrived
 	leaderCommitted uint64
+	lastHeard       Heard
 
 	// OnInstall is called with the length of an incoming stream.
 	OnInstall func(bytes int64)
@@ -162,6 +162,7 @@ func (t *Transport) heartbeat(message raft.RPC) {
 		message.Respond(&raft.AppendEntriesResponse{Term: term, Success: term <= request.Term}, nil)
 		return
 	}
+	t.noteLeader(request)
 	select {
 	case t.checked <- message:
 	case <-time.After(t.Patience):
@@ -186,7 +187,7 @@ func (t *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 	}
 	if isHeartbeat(request) {
 		began := time.Now()
-		err := t.NetworkTransport.AppendEntries(id, target, request, answer)
+		err := pastClosed(func() error { return t.NetworkTransport.AppendEntries(id, target, request, answer) })
 		t.note(id, err == nil, err == nil && answer.Success, time.Since(began))
 		return err
 	}
@@ -292,11 +293,10 @@ func (t *Transport) RequestVote(id raft.ServerID, target raft.ServerAddress, req
 const pooledMax = 3 + QuestionsMax
 
 // pastClosed repeats a request while it meets connections that a member closed when it restarted. Raft asks for each
-// vote only once, so each of them would cost an election.
+// vote only once, so each of them would cost an election; and it pauses after each heartbeat that fails.
 func pastClosed(ask func() error) (err error) {
 	for range pooledMax + 1 {
-		if err = ask(); !errors.Is(err, io.EOF) && !errors.Is(err, syscall.ECONNRESET) && !errors.Is(err, syscall.EPIPE) &&
-			!errors.Is(err, net.ErrClosed) {
+		if err = ask(); !isHangUp(err) && !errors.Is(err, net.ErrClosed) {
 			break
 		}
 	}
@@ -316,6 +316,18 @@ func (t *Transport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, requ
 		return err
 	case <-time.After(t.TakeOver):
 		return fmt.Errorf("%s did not answer in %v", id, t.TakeOver)
+	}
+}
+
+// Campaign makes this member stand for election at once, as if the leader had handed over. If Raft's thread is busy, it
+// does nothing: the reason may have passed by then.
+func (t *Transport) Campaign() {
+	request := &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}
+	answered := make(chan raft.RPCResponse, 1)
+	select {
+	case t.checked <- raft.RPC{Command: request, RespChan: answered}:
+		<-answered
+	case <-time.After(t.Patience):
 	}
 }
 
@@ -349,6 +361,7 @@ func (t *Transport) note(id raft.ServerID, answered, accepted bool, took time.Du
 	back := t.absent[id]
 	switch {
 	case answered && back != nil:
+		t.port.dropStuck(string(id))
 		close(back)
 		delete(t.absent, id)
 	case !answered && back == nil:

@@ -10,7 +10,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"sync"
 	"time"
 
@@ -75,7 +74,7 @@ func Try(c *config.Config, members map[string]string) (map[string]string, error)
 	}
 	p := &Port{
 		config: c, greeter: greeter, logger: quiet, tls: secured, ctx: context.Background(),
-		timeout: min(trialTimeMax, config.Milliseconds(c.PeerTimeoutMS)), open: map[net.Conn]string{},
+		timeout: min(trialTimeMax, config.Milliseconds(c.PeerTimeoutMS)), open: map[*trackedConnection]otherEnd{},
 	}
 	failed := map[string]string{}
 	var mu sync.Mutex

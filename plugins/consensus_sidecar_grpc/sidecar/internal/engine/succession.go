@@ -1,0 +1,125 @@
+package engine
+
+// When a majority has lost the leader, the member with the best log stands at once, without Raft's random wait. That
+// skips the pre-vote, so the members first ask each other here. It is safe at any time, as reads rely on no lease.
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"raftkv/sidecar/internal/config"
+	"raftkv/sidecar/internal/peerpb"
+	"raftkv/sidecar/internal/peers"
+)
+
+// othersGrace is the time for further members to answer once a majority has. One of them may have a better log.
+const othersGrace = 10 * time.Millisecond
+
+// watchLeader looks at the leader when a connection ends, when it has been silent for too long, or when a member asks.
+func (e *Engine) watchLeader(ctx context.Context, running *running) {
+	timeout := config.Milliseconds(e.config.HeartbeatTimeoutMS)
+	for {
+		wait := timeout - time.Since(running.transport.LastHeard().At)
+		if wait <= 0 {
+			wait = timeout
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-e.port.HungUp:
+		case <-e.preferred:
+		case <-time.After(wait):
+		}
+		own := e.candidacy(running)
+		if own.GetMayLead() && e.missesLeader(running, own.GetTerm()) && e.wouldWin(ctx, running, own) &&
+			e.missesLeader(running, own.GetTerm()) {
+			e.logger.Info("a majority has lost the leader, so this member stands at once", "term", own.GetTerm())
+			running.transport.Campaign()
+		}
+	}
+}
+
+func (e *Engine) candidacy(running *running) *peerpb.Candidacy {
+	votes := slices.ContainsFunc(voters(running.raft), func(each raft.Server) bool { return each.ID == e.me })
+	return &peerpb.Candidacy{
+		NodeId: e.config.NodeID, Term: running.raft.CurrentTerm(), Last: e.position(running.raft.LastIndex()),
+		MayLead: votes && e.mayLead() && running.raft.State() == raft.Follower,
+	}
+}
+
+// missesLeader reports whether the leader of the current term is silent, or has closed all its connections.
+func (e *Engine) missesLeader(running *running, term uint64) bool {
+	heard := running.transport.LastHeard()
+	leader, err := peers.Decode(heard.Leader)
+	return err == nil && heard.Term == term && running.raft.CurrentTerm() == term &&
+		(e.isSilent(heard) || !e.port.IsCalledBy(leader.NodeID))
+}
+
+func (e *Engine) isSilent(heard peers.Heard) bool {
+	return time.Since(heard.At) >= config.Milliseconds(e.config.HeartbeatTimeoutMS)
+}
+
+// confirmLoss answers a candidate, which may be this member. Closed connections alone prove nothing: a proxy may have
+// restarted. So it calls the leader anew for each question.
+func (e *Engine) confirmLoss(ctx context.Context, running *running, asker *peerpb.Candidacy) *peerpb.Candidacy {
+	heard := running.transport.LastHeard()
+	leader, err := peers.Decode(heard.Leader)
+	isGone := err == nil && heard.Term == asker.GetTerm() && (e.isSilent(heard) || e.port.IsClosed(ctx, leader))
+	own := e.candidacy(running)
+	own.HasLostLeader = isGone && e.missesLeader(running, asker.GetTerm())
+	if own.GetHasLostLeader() && isBetter(own, asker) { // it may have asked before the other one had noticed
+		poke(e.preferred)
+	}
+	return own
+}
+
+// wouldWin reports whether a majority has lost the leader and could vote for this member, and none of them is better.
+func (e *Engine) wouldWin(ctx context.Context, running *running, own *peerpb.Candidacy) bool {
+	ctx, cancel := context.WithTimeout(ctx, config.Milliseconds(e.config.ElectionTimeoutMS))
+	defer cancel()
+	members := voters(running.raft)
+	answers := make(chan *peerpb.Candidacy, len(members))
+	leader, _ := peers.Decode(running.transport.LastHeard().Leader)
+	for _, member := range members {
+		go func() {
+			var answer *peerpb.Candidacy // nil counts as no, as from a member of release 0.1.4
+			if member.ID == e.me {
+				answer = e.confirmLoss(ctx, running, own)
+			} else if address, err := peers.Decode(member.Address); err == nil && address.NodeID != leader.NodeID {
+				if peer, err := e.calls.Peer(address); err == nil {
+					answer, _ = peer.ConfirmLoss(ctx, own)
+				}
+			}
+			answers <- answer
+		}()
+	}
+	lacking := len(members)/2 + 1
+	for range members {
+		select {
+		case <-ctx.Done():
+		case answer := <-answers:
+			if answer.GetHasLostLeader() && isBetter(answer, own) {
+				return false
+			}
+			if answer.GetHasLostLeader() && compareLogs(answer, own) <= 0 {
+				if lacking--; lacking == 0 {
+					time.AfterFunc(othersGrace, cancel)
+				}
+			}
+		}
+	}
+	return lacking <= 0
+}
+
+func isBetter(one, other *peerpb.Candidacy) bool {
+	return one.GetMayLead() && cmp.Or(compareLogs(one, other), cmp.Compare(other.GetNodeId(), one.GetNodeId())) > 0
+}
+
+func compareLogs(one, other *peerpb.Candidacy) int {
+	a, b := one.GetLast(), other.GetLast()
+	return cmp.Or(cmp.Compare(a.GetTerm(), b.GetTerm()), cmp.Compare(a.GetIndex(), b.GetIndex()))
+}

@@ -1,0 +1,81 @@
+package peers
+
+// What the kernel knows about the connections with a member. Their readers may be busy, and notice an end only later.
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"slices"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"raftkv/sidecar/internal/peerpb"
+)
+
+// stuckRetransmits without an answer take over a second. TCP then doubles its pauses, up to minutes.
+const stuckRetransmits = 3
+
+// otherEnd is what the handshake of a connection has shown.
+type otherEnd struct {
+	nodeID, process string
+	sendsRaft       bool // it has opened the connection, for messages of Raft
+}
+
+// state returns zeros for a connection that this process has closed.
+func (c *trackedConnection) state() (found unix.TCPInfo) {
+	if tcp, ok := c.socket.(*net.TCPConn); ok {
+		if raw, err := tcp.SyscallConn(); err == nil {
+			_ = raw.Control(func(descriptor uintptr) {
+				info, err := unix.GetsockoptTCPInfo(int(descriptor), unix.IPPROTO_TCP, unix.TCP_INFO)
+				if found.State = unix.BPF_TCP_ESTABLISHED; err == nil { // a kernel that cannot tell proves no end
+					found = *info
+				}
+			})
+		}
+	}
+	return found
+}
+
+func (c *trackedConnection) isOpen() bool { return c.state().State == unix.BPF_TCP_ESTABLISHED }
+
+func (p *Port) connections(wanted func(otherEnd) bool) (found []*trackedConnection) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for connection, other := range p.open {
+		if wanted(other) {
+			found = append(found, connection)
+		}
+	}
+	return found
+}
+
+// IsCalledBy reports whether a member has an open connection on which it can send messages of Raft.
+func (p *Port) IsCalledBy(nodeID string) bool {
+	its := p.connections(func(other otherEnd) bool { return other.sendsRaft && other.nodeID == nodeID })
+	return slices.ContainsFunc(its, (*trackedConnection).isOpen)
+}
+
+// IsClosed reports whether a new connection to a member is refused, or ends without an answer.
+func (p *Port) IsClosed(ctx context.Context, address Address) bool {
+	connection, err := p.Dial(ctx, address, peerpb.Kind_KIND_ASK)
+	if err == nil {
+		_ = connection.Close()
+	}
+	return errors.Is(err, syscall.ECONNREFUSED) || isHangUp(err)
+}
+
+func isHangUp(err error) bool {
+	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
+}
+
+// dropStuck ends the connections that still wait out a cut, once their member has answered on another one.
+func (p *Port) dropStuck(nodeID string) {
+	for _, connection := range p.connections(func(other otherEnd) bool { return other.nodeID == nodeID }) {
+		if connection.state().Retransmits >= stuckRetransmits {
+			_ = connection.Close()
+		}
+	}
+}

@@ -1,0 +1,66 @@
+"""Gathers the renewals that one caller's streams send in one turn of the event loop into one command."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import Final
+
+from raftkv_core import commands
+from raftkv_core.values import raise_for_status
+from raftkv_server.auth import Forbidden, LimitedStore
+
+__all__ = ["Renewals"]
+
+LEASES_MAX: Final = 1_000
+
+_Renewed = tuple[int, dict[int, int]]
+"""The revision, and each lease's time to live in ms; 0 if it has ended."""
+
+
+class _Group:
+    def __init__(self) -> None:
+        self.leases: set[int] = set()
+        self.waiters: list[asyncio.Future[_Renewed | None]] = []
+
+
+class Renewals:
+    def __init__(self) -> None:
+        self._gathering: dict[LimitedStore, _Group] = {}
+
+    async def renew(self, store: LimitedStore, leases: Collection[int]) -> _Renewed:
+        """Raises RequestError. If the common command fails for any reason, each stream gets its own outcome alone."""
+        if (group := self._gathering.get(store)) is None:
+            renewed = await self._lead(store, leases)
+        elif len(group.leases) + len(leases) <= LEASES_MAX:
+            group.leases.update(leases)
+            group.waiters.append(waiter := asyncio.get_running_loop().create_future())
+            renewed = await waiter
+        else:
+            renewed = None
+        return renewed or await _propose(store, leases)
+
+    async def _lead(self, store: LimitedStore, leases: Collection[int]) -> _Renewed | None:
+        group = self._gathering[store] = _Group()
+        renewed = None
+        try:
+            group.leases.update(leases)
+            try:
+                await asyncio.sleep(0)
+            finally:
+                del self._gathering[store]
+            if group.waiters:
+                renewed = await _propose(store, group.leases)
+        except Forbidden:  # perhaps for another stream's lease
+            return None
+        finally:
+            for waiter in group.waiters:
+                if not waiter.done():
+                    waiter.set_result(renewed)
+        return renewed
+
+
+async def _propose(store: LimitedStore, leases: Collection[int]) -> _Renewed:
+    store.begin_request()
+    outcome = raise_for_status(await store.propose(commands.lease_keepalive([*leases])))
+    return outcome.revision, dict(zip(leases, outcome.payload, strict=True))
