@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Outcome
@@ -12,6 +12,7 @@ from raftkv_server.fsm.parts import Command
 __all__ = ["Checks", "checks_of"]
 
 
+@runtime_checkable
 class Checks(Protocol):
     """`frontend/write_checks.py` implements this."""
 
@@ -40,4 +41,5 @@ class _NoChecks:
 
 def checks_of(store: Store) -> Checks:
     """Only a worker's store has `checks`."""
-    return getattr(store, "checks", None) or _NoChecks(store)
+    checks = getattr(store, "checks", None)
+    return checks if checks is not None and isinstance(checks, Checks) else _NoChecks(store)

@@ -61,7 +61,8 @@ class Meter:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
-        for task in (tasks := [*self._reports, *filter(None, [self._survey])]):
+        others = [self._survey, *(caller.watches.ending for caller in self._callers.values())]
+        for task in (tasks := [*self._reports, *filter(None, others)]):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 

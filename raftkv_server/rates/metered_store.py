@@ -58,13 +58,13 @@ class MeteredStore:
         self._store = store
         self._accountant = cast(Accountant, store)
         self.tally = tally
-        self._watches = WatchCount(self._accountant, tally, worker)
+        self.watches = WatchCount(self._accountant, tally, worker)
         self.allowance: Allowance | None = None
 
     def set_limits(self, limits: Mapping[str, int]) -> None:
         if limits != (self.allowance.limits if self.allowance else {}):
             self.allowance = Allowance(self._accountant, self.tally.name, limits) if limits else None
-            self._watches.set_limit(limits.get("watches"))
+            self.watches.set_limit(limits.get("watches"))
 
     def charge(self, key: bytes, writes: int = 0, write_bytes: int = 0, reads: int = 0, scans: int = 0) -> None:
         self.tally.add(key, writes, write_bytes, reads + scans)
@@ -259,10 +259,10 @@ class MeteredStore:
                 await self._refuse(allowance)
                 raise refusal
             allowance.charge(reads=1)
-        if (watch := await self._watches.open(allowance)) is None:
+        if (watch := await self.watches.open(allowance)) is None:
             assert allowance is not None
             await self._refuse(allowance)
-            raise self._watches.refusal()
+            raise self.watches.refusal()
         return watch
 
     async def watch(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:

@@ -55,12 +55,12 @@ class WatchCount:
         self._open: dict[OpenWatch, None] = {}
         """Oldest first."""
         self._most: int | None = None
-        self._ending: asyncio.Task[None] | None = None
+        self.ending: asyncio.Task[None] | None = None
 
     def set_limit(self, most: int | None) -> None:
         self._most = most
-        if most is not None and self._open and (self._ending is None or self._ending.done()):
-            self._ending = asyncio.ensure_future(self._end_surplus())
+        if most is not None and self._open and (self.ending is None or self.ending.done()):
+            self.ending = asyncio.ensure_future(self._end_surplus())
 
     async def open(self, allowance: Allowance | None) -> OpenWatch | None:
         """Return None if the caller has all the watches that it may have."""

@@ -2,10 +2,11 @@
 
 import asyncio
 
+from raftkv_transport_etcd.services.renewals import Renewals
+
 from raftkv_core import commands
 from raftkv_server.auth import Access, Administration, Forbidden
 from raftkv_testing.machine_store import MachineStore
-from raftkv_transport_etcd.services.renewals import Renewals
 
 
 def test_each_stream_keeps_its_own_outcome():
