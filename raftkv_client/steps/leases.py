@@ -51,7 +51,7 @@ class Hold:
         self.in_use = threading.Lock()
         self.is_taken = False
         self.refusal = ""
-        """Why a node refused the token of the last renewal."""
+        """Why a node refused the token of the last renewal, to end a message with."""
 
     @property
     def until(self) -> float:
@@ -123,7 +123,7 @@ def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
         renewed = yield from attempts(operations.nodes, call, 0.0, clock)
     except Unauthorized as error:
         for hold in leases.values():
-            hold.refusal = str(error)
+            hold.refusal = f". Its renewal was refused: {error}"
         raise
     for lease, hold in leases.items():
         hold.refusal = ""
@@ -291,8 +291,9 @@ class Handle:
 
     def _lost_error(self) -> Lost:
         """Return the error for a block that lost its lease or lock before the end."""
-        why = self._hold.refusal and f". Its renewal was refused: {self._hold.refusal}"
-        return Lost(f"{self._hold.what} was lost while the block ran: others may have held it since{why}")
+        return Lost(
+            f"{self._hold.what} was lost while the block ran: others may have held it since{self._hold.refusal}"
+        )
 
 
 class FencedHandle(Handle):

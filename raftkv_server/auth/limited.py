@@ -378,9 +378,9 @@ class LimitedStore:
                 raise
             if outcome.status < _FORBIDDEN:
                 return outcome
-            if outcome.status == Status.FORBIDDEN:
+            if outcome.status == Status.FORBIDDEN and caller.name:
                 raise self._refusal(caller.lacks("lease", outcome.payload))
-            if outcome.status != Status.RIGHTS_CHANGED:
+            if outcome.status != Status.RIGHTS_CHANGED or not caller.name:
                 self._count_if_refused(outcome.status)
                 return outcome
             await self._await_new_rights(caller)  # nothing was applied: check the command against the new rights

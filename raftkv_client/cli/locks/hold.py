@@ -116,6 +116,6 @@ def _run_while(held: Lock, name: str, ttl: float, command: list[str], *, keep: b
             typer.echo(f"raftkv: {printable(str(error))}", err=True)
         raise typer.Exit(HELD) from None
     except Lost as error:
-        rest = str(error).rpartition("while the block ran")[2]
-        raise Lost(f"{name!r} was lost while the command ran{rest}") from error
+        why = held._hold.refusal
+        raise Lost(f"{name!r} was lost while the command ran: others may have held it since{why}") from error
     raise typer.Exit(status)
