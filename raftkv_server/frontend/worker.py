@@ -94,7 +94,7 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     config = resolved_config(resolved_path)
     registry = node_registry(config.disabled)
     store = _open(config, registry)
-    store.checks = add_checks(store, config, registry)
+    add_checks(store, config, registry)
     await store.start()
     return store
 
@@ -107,7 +107,7 @@ async def local_store(config: Config) -> AsyncIterator[Store]:
     if "write_check" in config.extensions:
         registry = Registry.discover(config.disabled)
         registry.add_files(config.plugin_files)
-        store.checks = add_checks(store, config, registry)
+        add_checks(store, config, registry)
     await store.start()
     try:
         yield store
@@ -127,7 +127,7 @@ def add_checks(store: Any, config: Config, registry: Registry) -> WriteChecks | 
     if selected := config.extensions_of("write_check", registry):
         checks = {plugin.name: registry.load(plugin)(store, settings) for plugin, settings in selected}
         running = WriteChecks(store, checks, store.recall, timeout_s=config.limits.request_timeout_s)
-        store.propose = running.propose
+        store.checks, store.propose = running, running.propose
         return running
     return None
 

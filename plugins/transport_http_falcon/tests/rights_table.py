@@ -27,6 +27,8 @@ class Row(NamedTuple):
     content_type: str = "application/json"
     waits: str = ""
     """What to append to the target, so that the request waits."""
+    statuses: tuple[int, ...] = (200, 204)
+    """For a caller that has the right."""
 
 
 def _claims(kind: str, places: str = "") -> dict[str, Row]:
@@ -58,6 +60,8 @@ ROWS = {
     **_claims("elections"),
     **_claims("semaphores", "holders=1"),
     "http POST /v1/txn": Row("write", "/v1/txn", {"then": [{"op": "put", "key": "TEAM/a", "value": "new"}]}),
+    "http POST /v1/check": Row("read", "/v1/check", {"then": [{"op": "put", "key": "TEAM/a", "value": "new"}]}),
+    "http POST /v1/exchange": Row("token", "/v1/exchange", statuses=(409,)),  # ours are not exchanged
     "http GET /v1/watch": Row("read", "/v1/watch?prefix=TEAM/"),
     "http GET /v1/changes": Row("read", "/v1/changes?prefix=TEAM/", waits="&wait_s=60"),
     "http GET /v1/history/{key}": Row("read", "/v1/history/TEAM/a"),

@@ -81,7 +81,7 @@ def test_the_right_is_enough(fresh: Teams, name: str) -> None:
     callers = {"token": "nobody", "read": "reader", "metrics": "monitor", "backup": "archive", "admin": "boss"}
     least = callers.get(row.needs, "red")
     answer = fresh.ask(name, row, {} if row.needs == "nothing" else fresh.tokens[least])
-    assert answer.status in (200, 204), answer
+    assert answer.status in row.statuses, answer
     assert answer.body != b"error"
 
 
