@@ -213,10 +213,13 @@ class SignInPlugin(ExtensionPlugin):
     kind = "sign_in"
 
 
+@dataclass(frozen=True, slots=True)
 class WriteCheckPlugin(ExtensionPlugin):
     """A check of puts. `load` names a subclass of `WriteCheck`."""
 
     kind = "write_check"
+    rules_prefix: bytes = b""
+    """That of the class, so that the doctor finds stored rules while the check is not selected."""
 
 
 Configurable = StoragePlugin | ConsensusPlugin | TransportPlugin | ExtensionPlugin

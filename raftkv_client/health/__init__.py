@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from raftkv_client.health import backups, cluster_checks, node_checks, reported
+from raftkv_client.health import backups, cluster_checks, node_checks, reported, shared_options
 from raftkv_client.health.copies import copy_to
 from raftkv_client.health.older_releases import add_findings
 from raftkv_client.health.survey import SEVERITIES, Finding, Member, Survey, figure, log_syncs, size
@@ -26,7 +26,7 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
     findings = [*more]
     if survey.statuses:
         survey = add_findings(survey)
-        made = [each for part in (cluster_checks, node_checks, backups) for each in part.findings(survey)]
+        made = [each for part in (cluster_checks, node_checks, shared_options) for each in part.findings(survey)]
         findings[:0] = [*made, *reported.findings(survey, made)]
     if needs_all:
         findings = [each._replace(severity="warning") if each.check == "not_checked" else each for each in findings]

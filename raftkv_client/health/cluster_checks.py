@@ -18,7 +18,7 @@ NEWEST_FORMAT: Final = 7
 
 def findings(survey: Survey) -> Iterator[Finding]:
     """Run all checks of this module."""
-    for check in (_quorum, _absences, _spare_members, _lag, _digests, _releases, _configured_members, _write_checks):
+    for check in (_quorum, _absences, _spare_members, _lag, _digests, _releases, _configured_members):
         yield from check(survey)
     yield from _zones(survey)
 
@@ -180,21 +180,3 @@ def _configured_members(survey: Survey) -> Iterator[Finding]:
             summary = f"cluster.members of {node_id} has {listed(faults)}"
             remedy = "Write the right address into cluster.members of every node that lists it, and restart those"
             yield Finding("configured_members", "warning", node_id, summary, remedy)
-
-
-def _write_checks(survey: Survey) -> Iterator[Finding]:
-    """Each member checks only the puts of its own clients."""
-    running = {node_id: status.get("write_checks", {}) for node_id, status in survey.answers.items()}
-    for name in sorted({name for checks in running.values() for name in checks}):
-        groups: defaultdict[str | None, list[str]] = defaultdict(list)
-        for node_id, checks in running.items():
-            groups[checks.get(name)].append(node_id)
-        if lacking := groups.pop(None, None):
-            summary = f"the write check {name!r} does not run on {listed(lacking)}, so puts there pass it by"
-            remedy = f"Add {name!r} to [write_check] use there, and restart. It needs release 0.1.4 or newer"
-            yield Finding("write_checks", "warning", None, summary, remedy)
-        if len(groups) > 1:
-            sides = " versus ".join(map(listed, groups.values()))
-            summary = f"the write check {name!r} has different settings or versions: {sides}"
-            remedy = f"Give all members the same plugin and the same [write_check.{name}], and restart them"
-            yield Finding("write_checks", "warning", None, summary, remedy)

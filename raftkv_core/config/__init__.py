@@ -274,6 +274,10 @@ class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
             "backups and refusals. Empty: none."
         ),
     ] = ""
+    audit_bytes_max: Annotated[
+        int,
+        Meta(description="At this size, audit_file gets the ending .1, in place of an older one. 0: never.", ge=0),
+    ] = 0
     audit_prefixes: Annotated[
         list[str], Meta(description="Changes of keys with these prefixes also go to audit_file; values never do.")
     ] = msgspec.field(default_factory=list)

@@ -463,6 +463,7 @@ class LimitedStore:
         status.pop("usage", None)  # that is for `top`
         if caller.is_admin:
             return status
+        status.pop("shared_options", None)
         hidden = {"digest": "", "warnings": [], "exposed_listeners": []}
         findings = status.get("findings", ())
         alarms = [each for each in findings if each.get("listed_in") == "alarms"]

@@ -78,6 +78,7 @@ class Follower:
         """The ids of the unversioned rows that the chain has. While it is empty, the next cut brings all of them."""
         self._full: BackupPosition | None = None
         """The newest full backup, until an increment ends after it."""
+        self._members: list[bytes] | None = None
         self._cutting = asyncio.Lock()
 
     @asynccontextmanager
@@ -146,6 +147,7 @@ class Follower:
             return
         yield (b"" if has_begun else begin_increment(after)) + encode_frame(end)
         self.position = end.position
+        self._members = [key for table, key, _row in end.rows if table == "members"]
 
     async def _cut(self, request: PageRequest, has_begun: bool) -> Page:
         """Read a page that ends the increment if it can. An `end` without rows means that nothing changed."""
@@ -155,6 +157,7 @@ class Follower:
             # A change that was undone since the last cut may be in the full backup.
             is_like_full = full is None or (full.revision, full.rows_digest) == (after.revision, after.rows_digest)
             request.cut, request.known, request.times_from = True, self._known, after.revision
+            request.members = self._members
             request.idle_digest = after.rows_digest if is_like_full and not has_begun else ""
             began_s = time.time()
             page = await self._read(request)

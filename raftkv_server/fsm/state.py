@@ -44,7 +44,7 @@ from raftkv_server.fsm.storage.compaction import (
     without_forgotten_preimages,
 )
 from raftkv_server.fsm.storage.meta import ENGINE_KEY, STATE_KEY, Meta, State, read_meta
-from raftkv_server.fsm.storage.reads import change_of
+from raftkv_server.fsm.storage.reads import change_of, range_rows
 
 __all__ = ["AppliedEntry", "StateMachine"]
 
@@ -176,6 +176,10 @@ class StateMachine(Applier):
         """Snapshot bytes of the changes above the compacted revision."""
         state = self.state
         return state.history_total - total_before(self._buffer.get, state, state.compacted + 1)
+
+    def has_folder(self, prefix: bytes) -> bool:
+        """Whether a committed key begins with `prefix`, which ends with a slash."""
+        return bool(range_rows(self._buffer.txn, prefix, prefix[:-1] + b"0", limit=1, keys_only=True)[0])
 
     def changed_since(self, revision: int) -> list[tuple[int, bytes]]:
         """Return revision and key of each change above `revision`, in order. Call this before a commit begins,

@@ -23,6 +23,7 @@ from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server._util.resolved import node_registry
 from raftkv_server.node.damage.crashes import recording_crashes
 from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.node.systemd import report_start
 from raftkv_server.process.children import follow_supervisor, notify_ready
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.observability import configure_logging, get_logger, keep_logging
@@ -41,6 +42,7 @@ def main(resolved: Path) -> int:
     try:
         registry = node_registry(config.disabled)
         load_selected(config, registry)  # a plugin that fails to load must not be recorded in the directory
+        report_start(config, registry)
         with DataDirectory.open(config) as data, recording_crashes(data.crashes_file):
             uvloop.run(_serve(NodeRuntime(config, registry, data)))
     except RaftkvError as error:

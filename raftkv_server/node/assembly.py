@@ -63,7 +63,8 @@ from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.server import NodeServer, Services
-from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin, write_checks
+from raftkv_server.node.shared_options import shared_options, unenforced_rules, write_checks
+from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin
 from raftkv_server.node.storage.checks import (
     check_core_log,
     check_engine,
@@ -456,6 +457,8 @@ class Assembly:
                 config.node.leader_priority, self.engine, self.env.clock, self.env.logger
             ),
             write_checks=write_checks(config, self.env.registry),
+            shared_options=shared_options(config, self.env.registry),
+            unenforced_rules=lambda: unenforced_rules(config, self.env.registry, machine),
             warnings=[*config_warnings(config, self.env.registry)],
             metrics={
                 "proposer": self.proposer.metrics,

@@ -85,6 +85,7 @@ class AuditLog:
     def __init__(self, settings: SecuritySettings, machine: StateMachine, node_id: str, logger: Any) -> None:
         """Raises ConfigError for an unusable file or prefix."""
         self._path = settings.audit_file
+        self._bytes_max = settings.audit_bytes_max
         self._machine = machine
         self._node_id = node_id
         self._logger = logger
@@ -151,6 +152,9 @@ class AuditLog:
         now = timestamp()
         lines = "".join(json.dumps({"time": now, "node": self._node_id, **event}) + "\n" for event in events)
         try:
+            with suppress(FileNotFoundError):
+                if 0 < self._bytes_max <= Path(self._path).stat().st_size:
+                    Path(self._path).replace(f"{self._path}.1")
             _append(self._path, lines.encode())
         except OSError as error:
             if not self._failure:

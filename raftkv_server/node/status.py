@@ -7,14 +7,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from raftkv_core import __version__
-from raftkv_core._util.schema import is_secret
 from raftkv_core.addresses import Address
 from raftkv_core.commands.principal import LABELS_FORMAT
 from raftkv_core.config import Config, read_tokens
@@ -23,7 +21,6 @@ from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.limits import FORMATS_REPORTED
 from raftkv_core.registry import Registry
-from raftkv_core.registry.loading import CORE
 from raftkv_core.values import Finding
 from raftkv_server.fsm.apply import SEALED
 from raftkv_server.fsm.sizes import largest, reported
@@ -45,7 +42,7 @@ from raftkv_server.process.python_build import this_python
 from raftkv_server.rates.ledger import Ledger
 from raftkv_server.tls.monitor import TlsMonitor
 
-__all__ = ["NodeStatus", "exposed_listeners", "needs_named_admin", "write_checks"]
+__all__ = ["NodeStatus", "exposed_listeners", "needs_named_admin"]
 
 ADMIN_NOTICE_S: Final = 14 * 86_400
 
@@ -84,24 +81,6 @@ def _has_token(file: str | None) -> bool:
     return False
 
 
-def write_checks(config: Config, registry: Registry) -> dict[str, str]:
-    """Return a fingerprint of each selected write check, which members compare: of its settings other than secrets,
-    and of its version unless it comes with RaftKV."""
-    found = {}
-    for selected in config.extensions.get("write_check", ()):
-        row = registry.find("write_check", selected.name)
-        version = row.version if row is not None and row.distribution != CORE else ""
-        facts = msgspec.json.encode([version, _without_secrets(selected.settings)], order="sorted")
-        found[selected.name] = sha256(facts).hexdigest()[:8]
-    return found
-
-
-def _without_secrets(table: Any) -> Any:
-    if not isinstance(table, dict):
-        return table
-    return {key: _without_secrets(value) for key, value in table.items() if not is_secret(key)}
-
-
 @dataclass
 class NodeStatus:
     """Collects the status on each call."""
@@ -117,6 +96,8 @@ class NodeStatus:
     insecure_listeners: Sequence[str]
     exposed_listeners: Sequence[Mapping[str, Any]]
     write_checks: Mapping[str, str]
+    shared_options: Mapping[str, Mapping[str, str]]
+    unenforced_rules: Callable[[], Iterable[Finding]]
     warnings: Sequence[str]
     """Risks of the configuration."""
     metrics: Mapping[str, Callable[[], Mapping[str, int | float]]]
@@ -243,7 +224,17 @@ class NodeStatus:
         """Return the status for a look at the whole cluster, and begin a check for a restart if one is due."""
         self.restart_check.ask()
         # A member of 0.1.3 would pass the prefixes on to users who may only monitor.
-        return {**self(), "usage": self.ledger.usage(with_prefixes=not self._older_members(LABELS_FORMAT))}
+        return self.extended(self(), with_prefixes=not self._older_members(LABELS_FORMAT))
+
+    def extended(self, status: dict[str, Any], *, with_prefixes: bool = True) -> dict[str, Any]:
+        """Add what only a look at the whole cluster needs."""
+        if status["ready"]:
+            status["findings"] += [each._asdict() for each in self.unenforced_rules()]
+        return {
+            **status,
+            "usage": self.ledger.usage(with_prefixes=with_prefixes),
+            "shared_options": self.shared_options,
+        }
 
     def __call__(self) -> dict[str, Any]:
         machine, status, config = self.machine, self.engine.status(), self.config

@@ -153,12 +153,12 @@ class LocalStore(ReadingStore):
     async def status(self) -> dict[str, Any]:
         return {**self._status(), "limited_names": self._status.ledger.limited_names()}
 
-    async def _status_with_usage(self) -> dict[str, Any]:
-        return {**await self.status(), "usage": self._status.ledger.usage()}
+    async def _extended_status(self) -> dict[str, Any]:
+        return self._status.extended(await self.status())
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
         self._status.restart_check.ask()
-        return await ask_members(self._engine, self._status.config.node.id, self._status_with_usage)
+        return await ask_members(self._engine, self._status.config.node.id, self._extended_status)
 
     async def scrub(self) -> None:
         self._status.repair.scrubber.request()

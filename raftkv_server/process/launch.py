@@ -24,6 +24,7 @@ from raftkv_server.process.incidents import IncidentPipe
 from raftkv_server.process.join_credentials import check_join_files
 
 __all__ = [
+    "NOTIFY_SOCKET",
     "RESOLVED",
     "SERVICE_FAILED",
     "SERVICE_STOP_S",
@@ -36,6 +37,8 @@ __all__ = [
 NODE_LABEL: Final = "raftkv_core.node"
 """An argument that the node ignores. Scripts and test kits of earlier releases find its process by this word."""
 
+NOTIFY_SOCKET: Final = "NOTIFY_SOCKET"
+"""systemd's variable. Only the node gets it: gunicorn would report a start before any worker serves."""
 SERVICE_FAILED: Final = 75
 """Exit status of a service's process that has reported its failure to the node."""
 SERVICE_STOP_S: Final = 5
@@ -84,6 +87,8 @@ class Launch:
     @property
     def node_environ(self) -> dict[str, str]:
         handed_down = {} if self.lock is None else {LOCK_FD: str(self.lock.descriptor)}
+        if NOTIFY_SOCKET in os.environ:
+            handed_down[NOTIFY_SOCKET] = os.environ[NOTIFY_SOCKET]
         return {**self.environ, **handed_down}
 
     @property
@@ -131,7 +136,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
         ),
         transports=transports,
         environ={
-            **os.environ,
+            **{name: value for name, value in os.environ.items() if name != NOTIFY_SOCKET},
             **incidents.environ,
             RESOLVED: str(layout.resolved_file),
             FILES: ",".join(config.plugin_files),

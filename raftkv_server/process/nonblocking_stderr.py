@@ -12,6 +12,7 @@ from __future__ import annotations
 import atexit
 import io
 import os
+import re
 import signal
 import stat
 import sys
@@ -29,6 +30,8 @@ END_S: Final = 1.0
 """Seconds to write the last lines when the process ends."""
 WRITER: Final = "output"
 """The name of the thread."""
+_LEVEL: Final = re.compile(r'\S+Z \[(\w+) *\] |\{"timestamp": ?"[^"]*", ?"level": ?"(\w+)"')
+_PRIORITIES: Final = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical": 2}
 
 
 def make_nonblocking(log: Callable[..., object], stream: Literal["stderr", "stdout"] = "stderr") -> None:
@@ -39,12 +42,21 @@ def make_nonblocking(log: Callable[..., object], stream: Literal["stderr", "stdo
         setattr(sys, stream, NonblockingWriter(own.fileno(), log))
 
 
+def _with_priority(event: str) -> str:
+    """Mark each line of an event with its level, as systemd's journal expects."""
+    if (found := _LEVEL.match(event)) and (priority := _PRIORITIES.get(found[1] or found[2])):
+        return re.sub(r"(?m)^(?=.)", f"<{priority}>", event)
+    return event
+
+
 class NonblockingWriter(io.TextIOBase):
     """Writes to a descriptor in a separate thread, also in processes that this one forks."""
 
     def __init__(self, number: int, log: Callable[..., object]) -> None:
         self._number = number
         self._log = log
+        stream = os.fstat(number)
+        self._is_journal = os.environ.get("JOURNAL_STREAM") == f"{stream.st_dev}:{stream.st_ino}"
         self._begin()
         os.register_at_fork(after_in_child=self._begin)
         atexit.register(self._finish)
@@ -85,7 +97,8 @@ class NonblockingWriter(io.TextIOBase):
         while True:
             piece = self._waiting.get()
             if isinstance(piece, str):
-                self._write_out(piece.encode(errors="backslashreplace"))
+                text = _with_priority(piece) if self._is_journal else piece
+                self._write_out(text.encode(errors="backslashreplace"))
             if self._dropped > self._reported and (isinstance(piece, Event) or self._waiting.empty()):
                 lines, self._reported = self._dropped - self._reported, self._dropped
                 self._log("lines of the log were dropped, as nobody read them", lines=lines)

@@ -16,6 +16,7 @@ SCHEMA: Final = WriteCheckPlugin(
     "raftkv_check_schema.check:SchemaCheck",
     summary="refuses values that break the JSON Schema of their prefix",
     requires={"jsonschema_rs": "raftkv[schema]"},
+    rules_prefix=SCHEMAS.encode(),
 )
 
 

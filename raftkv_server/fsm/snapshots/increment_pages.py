@@ -59,6 +59,8 @@ class PageRequest(msgspec.Struct, array_like=True):
     """For a cut: the revision from which on the times are wanted."""
     digest_at: int | None = None
     """Asks only for the `keys_digest` of this revision."""
+    members: list[bytes] | None = None
+    """For a cut: the members' ids in the follower's last increment. With other members, the store is not idle."""
 
 
 class Page(msgspec.Struct, array_like=True):
@@ -159,7 +161,9 @@ def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, row
             added[each] = row
             size += len(each) + sum(map(len, row))
     position = position_of(meta, add_ids(ids))
-    if position.rows_digest == request.idle_digest and not (rows.records or rows.deleted):
+    members = [("members", key, row) for key, row in txn.scan("members")]
+    has_same_members = request.members in (None, [key for _table, key, _row in members])
+    if position.rows_digest == request.idle_digest and has_same_members and not (rows.records or rows.deleted):
         return End(position, [])
     rows.is_reset, rows.added, rows.removed = not request.known, added, [*request.known - ids]
     if len(request.known) + len(added) - len(rows.removed) < len(ids):
@@ -167,5 +171,4 @@ def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, row
     own = txn.get_many("meta", [ENGINE_KEY, STATE_KEY]).items()
     first_time = TIMES_START + request.times_from.to_bytes(8, "big")
     times = txn.scan("meta", first_time, TIMES_END, reverse=True, limit=TIMES_MAX)
-    members = [("members", key, row) for key, row in txn.scan("members")]
     return End(position, [("meta", key, row) for key, row in (*own, *times)] + members)

@@ -16,6 +16,7 @@ from raftkv_server.fsm.snapshots.epochs import base_revision, begin_new_epoch
 from raftkv_server.fsm.snapshots.labels import read_label
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.times import time_of
+from raftkv_server.node.storage.backup import read_members
 from tests.server.backups.following import DrivenStore, promised, take_full, take_increment
 from tests.server.fsm.harness import Node, genesis
 
@@ -64,6 +65,17 @@ async def test_an_idle_store_yields_nothing(node, store):
     assert await take_increment(Follower(store, before)) == b""
     assert follower.position.index == before.index
     assert follower.position.complete_s > before.complete_s
+
+
+async def test_an_idle_store_uploads_that_a_member_has_gone(node, store, tmp_path):
+    """Otherwise a restore would count a replaced node among the backup's members."""
+    follower, full = await begin(store)
+    do(node, c.put(b"a", b"1"), *(c.report(name, [5], low_space=False) for name in ("old", "new")))
+    during = await take_increment(follower)
+    do(node, c.report("old", [5], low_space=False, gone=True))
+    merged(tmp_path, full, during, await take_increment(follower))
+    assert read_members(tmp_path / "merged") == ["new"]
+    assert await take_increment(follower) == b""
 
 
 @pytest.mark.parametrize(

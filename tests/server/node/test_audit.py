@@ -49,6 +49,17 @@ def logged(file: Path) -> list[tuple[str, str]]:
     return [(each["event"], each["key"]) for each in lines if each["event"] != "format_raise"]
 
 
+def test_a_limit_keeps_only_the_newest_lines(entries: list[Any], tmp_path: Path, logger: Any) -> None:
+    """They are in two files, without a gap."""
+    machine, file = StateMachine(MemoryStorage(tmp_path, None)), tmp_path / "audit"
+    settings = SecuritySettings(audit_file=str(file), audit_prefixes=["red/"], audit_bytes_max=1_000)
+    AuditLog(settings, machine, "node1", logger)
+    machine.apply(0, entries)
+    kept = logged(tmp_path / "audit.1") + logged(file)
+    assert 50 <= len(kept) <= 100
+    assert kept == EXPECTED[-len(kept) :]
+
+
 def test_apply_pauses_between_the_parts(entries: list[Any], tmp_path: Path, logger: Any) -> None:
     """Every change is logged in order, before the entry counts as applied."""
     file = tmp_path / "audit"

@@ -1,0 +1,70 @@
+"""Compares the members' plugins, their versions and their options, by the checksums in each status."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Final, Literal
+
+from raftkv_client.health.survey import Finding, Status, Survey, listed
+
+__all__ = ["findings"]
+
+STARTING_S: Final = 30.0
+"""A node that has run for less may not have heard from its services yet."""
+_KINDS: Final = {
+    "service": ("{}_members", "service", ", so its work may stop while such a member leads"),
+    "sign_in": ("sign_ins", "sign-in", ", so its tokens are refused there"),
+    "write_check": ("write_checks", "write check", ", so puts there pass it by"),
+}
+"""The kinds of plugins that must be alike: the name of the check, their own, and what follows if one is missing."""
+
+Tables = Mapping[str, Mapping[str, str]]
+
+
+def findings(survey: Survey) -> Iterator[Finding]:
+    """Other tables may differ on purpose, so they only get a note."""
+    told = {node_id: status.get("shared_options", {}) for node_id, status in survey.answers.items()}
+    compared: tuple[str, ...] = ()
+    if not all(told.values()):
+        compared = ("service.", "write_check.")
+        yield from _compare({node_id: _checks(status) for node_id, status in survey.answers.items()})
+        yield from _compare(
+            {
+                node_id: services
+                for node_id, status in survey.answers.items()
+                if (services := _services(status)) or status.get("uptime_s", 0) > STARTING_S
+            }
+        )
+    yield from _compare({node_id: tables for node_id, tables in told.items() if tables}, compared)
+
+
+def _checks(status: Status) -> Tables:
+    """This and the names of its services are all that release 0.1.4 tells, and all that others than admins see."""
+    return {f"write_check.{name}": {"": each} for name, each in status.get("write_checks", {}).items()}
+
+
+def _services(status: Status) -> Tables:
+    return {f"service.{name}": {} for name in status.get("figures", {}).get("services", ())}
+
+
+def _compare(members: Mapping[str, Tables], skipped: tuple[str, ...] = ()) -> Iterator[Finding]:
+    for table in sorted({name for tables in members.values() for name in tables if not name.startswith(skipped)}):
+        kind, _, name = table.partition(".")
+        check, noun, effect = _KINDS.get(kind, ("shared_options", kind, ""))
+        severity: Literal["warning", "note"] = "warning" if kind in _KINDS else "note"
+        subject = f"the {noun} {name!r}" if name else f"[{table}]"
+        having = {node_id: tables[table] for node_id, tables in members.items() if table in tables}
+        if lacking := [node_id for node_id in members if node_id not in having]:
+            summary = f"{subject} does not run on {listed(lacking)}{effect}"
+            remedy = f"Add {name!r} to [{kind}] use there, and restart"
+            yield Finding(check.format(name), severity, None, summary, remedy)
+        known = set.intersection(*map(set, having.values()))  # a newer release may have more options
+        if keys := sorted(key for key in known if len({options[key] for options in having.values()}) > 1):
+            sides = defaultdict(list)
+            for node_id, options in having.items():
+                sides[tuple(options[key] for key in keys)].append(node_id)
+            versus = " versus ".join(map(listed, sides.values()))
+            summary = f"{subject} has different settings or versions: {versus}" + f", in {listed(keys)}" * all(keys)
+            remedy = f"Give all members the same plugins and the same [{table}], and restart them"
+            yield Finding(check.format(name), severity, None, summary, remedy)

@@ -1,0 +1,92 @@
+"""What members must agree on, in a form that the doctor can compare without learning a value."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from raftkv_core._util.schema import is_secret
+from raftkv_core.config import Config
+from raftkv_core.hookspecs import WriteCheckPlugin
+from raftkv_core.registry import Registry
+from raftkv_core.registry.loading import CORE
+from raftkv_core.values import Finding
+from raftkv_server.fsm.state import StateMachine
+
+__all__ = ["shared_options", "unenforced_rules", "write_checks"]
+
+_DIGITS: Final = 4
+"""Enough to notice a difference, and too few to confirm a guess at a password within a URL."""
+
+
+def shared_options(config: Config, registry: Registry) -> dict[str, dict[str, str]]:
+    """Return a checksum of each option, by table. A plugin's version counts as one of its options."""
+    tables = {"security": msgspec.to_builtins(config.security), "limits": msgspec.to_builtins(config.limits)}
+    for kind, plugins in {
+        "consensus": [config.consensus],
+        "transport": config.transports,
+        **config.extensions,
+    }.items():
+        for each in plugins:
+            tables[f"{kind}.{each.name}"] = {
+                **each.settings,
+                "the version": _version(config, registry, kind, each.name),
+            }
+    return {name: dict(_checksums(table)) for name, table in tables.items()}
+
+
+def _checksums(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Addresses are left out. Of a secret or a path, it only counts whether there is one."""
+    for key, value in table.items():
+        if not key.endswith(("bind", "advertise")):
+            is_hidden = is_secret(key) or key.endswith(("_file", "_dir"))
+            yield key, _checksum(bool(value) if is_hidden else _without_secrets(value))[:_DIGITS]
+
+
+def _version(config: Config, registry: Registry, kind: str, name: str) -> str | bytes:
+    """A plugin of RaftKV has none of its own, and that of a one-file plugin is its text."""
+    if (row := registry.find(kind, name)) is None or row.distribution == CORE:
+        return ""
+    for path in map(Path, config.plugin_files):
+        if path.stem == row.entry_point:
+            with suppress(FileNotFoundError):  # it has gone since it was loaded
+                return path.read_bytes()
+    return row.version
+
+
+def write_checks(config: Config, registry: Registry) -> dict[str, str]:
+    """Return the selected write checks, each with the checksum that release 0.1.4 compares."""
+    found = {}
+    for selected in config.extensions.get("write_check", ()):
+        row = registry.find("write_check", selected.name)
+        version = row.version if row is not None and row.distribution != CORE else ""
+        found[selected.name] = _checksum([version, _without_secrets(selected.settings)])[:8]
+    return found
+
+
+def unenforced_rules(config: Config, registry: Registry, machine: StateMachine) -> Iterator[Finding]:
+    """Find stored rules of a write check that is installed, but not selected."""
+    selected = {each.name for each in config.extensions.get("write_check", ())}
+    for plugin in (row.descriptor for row in registry.rows if row.name not in selected):
+        if isinstance(plugin, WriteCheckPlugin) and plugin.rules_prefix and machine.has_folder(plugin.rules_prefix):
+            summary = f"the store has rules for the write check {plugin.name!r}, which this node does not enforce"
+            remedy = (
+                f"Add {plugin.name!r} to [write_check] use on all members, or delete the keys under "
+                f"{plugin.rules_prefix.decode(errors='replace')}"
+            )
+            yield Finding("unenforced_rules", "warning", summary, remedy)
+
+
+def _checksum(value: Any) -> str:
+    return sha256(msgspec.json.encode(value, order="sorted")).hexdigest()
+
+
+def _without_secrets(table: Any) -> Any:
+    if not isinstance(table, dict):
+        return table
+    return {key: _without_secrets(value) for key, value in table.items() if not is_secret(key)}

@@ -1,0 +1,75 @@
+"""Tells systemd when the node has started: once it serves, or only waits for its peers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import resource
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from threading import Thread
+from typing import Any, Final
+
+from raftkv_core.addresses import Address
+from raftkv_core.config import Config
+from raftkv_core.errors import RequestError
+from raftkv_core.registry import Registry
+from raftkv_server.ipc.calls import StatusCall
+from raftkv_server.ipc.client import NodeClient
+from raftkv_server.process.addresses import bind_error, bound
+from raftkv_server.process.datadir import Layout
+from raftkv_server.process.launch import NOTIFY_SOCKET
+
+__all__ = ["report_start"]
+
+_PATIENCE_S: Final = 90
+"""How long a start may make no progress."""
+_PEERS_S: Final = 5.0
+"""A node that answers, but has not got on for this long, waits for its peers."""
+_POLL_INTERVAL_S: Final = 0.2
+
+
+def report_start(config: Config, registry: Registry) -> None:
+    """Call this before the transports listen. It uses a thread, as opening a large store blocks the node's loop."""
+    if os.environ.get(NOTIFY_SOCKET):
+        listeners = [each.address for each in bound(config, registry) if each.transport and each.address.port > 0]
+        if not any(map(bind_error, listeners)):  # else another program would answer, or only this process is new
+            Thread(target=asyncio.run, args=(_report(config, listeners),), name="systemd", daemon=True).start()
+
+
+async def _report(config: Config, listeners: Sequence[Address]) -> None:
+    client = NodeClient(Layout(config.node.data_dir).node_socket, config.node.id, pending_max=1)
+    await client.start(wait_s=0.0)
+    last, advanced_at = None, time.monotonic()
+    while True:
+        status: dict[str, Any] = {}
+        with suppress(RequestError):  # it does not listen yet
+            status = await client.call(StatusCall(), _PEERS_S)
+        usage = resource.getrusage(resource.RUSAGE_SELF)
+        if (progress := status.get("applied_index", (usage.ru_inblock, int(usage.ru_utime)))) != last:
+            last, advanced_at = progress, time.monotonic()
+            _notify(f"EXTEND_TIMEOUT_USEC={_PATIENCE_S * 1_000_000}")
+        if status and (status["ready"] or time.monotonic() - advanced_at > _PEERS_S) and all(map(_serves, listeners)):
+            break
+        await asyncio.sleep(_POLL_INTERVAL_S)
+    _notify("READY=1")
+    await client.close()
+
+
+def _serves(address: Address) -> bool:
+    """Whether a worker takes connections. The kernel accepts one earlier, but only a worker closes it."""
+    try:
+        with socket.create_connection(address, _PEERS_S) as connection:
+            connection.shutdown(socket.SHUT_WR)
+            connection.recv(1)
+    except OSError:
+        return False
+    return True
+
+
+def _notify(message: str) -> None:
+    path = os.environ[NOTIFY_SOCKET]
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        sender.sendto(message.encode(), f"\0{path[1:]}" if path.startswith("@") else path)
