@@ -63,6 +63,7 @@ class Wheel(bdist_wheel):
         built = Path(self.get_finalized_command("build").build_lib)
         shutil.rmtree(built, ignore_errors=True)
         self._add_client(built)
+        shutil.copytree(ROOT / "constraints", built / "raftkv_ops" / "constraints")  # for install.sh
         if self.root_is_pure:
             self.warn(f'without the program of the consensus engine "sidecar": {self.distribution.missing()[0]}')
             self._add_sources(built / PACKAGE / "source")

@@ -16,17 +16,28 @@ from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import BackupSource
 from raftkv_ops.init.backups import check_key, credential_steps, key_advice, set_target
 from raftkv_ops.init.certificates import Authority, new_key
-from raftkv_ops.init.cluster import BACKUP_KEY, CREDENTIALS, ROOT_KEY, Choices, Cluster, Files
+from raftkv_ops.init.cluster import (
+    BACKUP_KEY,
+    CONFIGURATION,
+    CREDENTIALS,
+    ROOT_KEY,
+    Choices,
+    Cluster,
+    Files,
+    template,
+)
+from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.machines import Machines
+from raftkv_ops.init.options import edit
 from raftkv_ops.init.restore import BACKUP, Restore
 from raftkv_ops.init.signing import check_authority, load_authority, trusted_authority
-from raftkv_ops.init.steps import become_admin, print_steps, target_of, validity, warn
+from raftkv_ops.init.steps import become_admin, print_steps, save, target_of, validity, warn
 from raftkv_server.cli.backup import fewer_members
 from raftkv_server.cli.config_text import consensus_engines
 from raftkv_server.cli.lazy import installed_plugins
 from raftkv_server.process.signals import exiting_on_sigterm
 
-__all__ = ["BackupOptions", "begin_cluster", "new_cluster", "reopen_cluster"]
+__all__ = ["BackupOptions", "begin_cluster", "choose_storage", "new_cluster", "reopen_cluster"]
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _TLS_OPTIONS: Final = {"tls_certificate_file", "tls_key_file", "tls_authority_file"}
@@ -55,7 +66,7 @@ def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Fil
             f"{choices.name!r} cannot name a cluster; choose a folder whose name has up to 64 letters, digits, "
             "dots, dashes and underscores, and begins with a letter or digit"
         )
-    brought = (BACKUP_KEY, CREDENTIALS, BACKUP)
+    brought = (BACKUP_KEY, CREDENTIALS, BACKUP, CONFIGURATION, "plugins")
     if folder.exists() and (not folder.is_dir() or any(each.name not in brought for each in folder.iterdir())):
         raise ConfigError(
             f"{folder} exists and is not an empty folder; nothing was changed. Choose another name, or use --add, "
@@ -70,11 +81,27 @@ def reopen_cluster(
     cluster: Cluster, wanted: Choices, given: set[str], ca: Path | None, ca_key: Path | None
 ) -> tuple[Cluster, Authority, Files]:
     """Like `new_cluster`, for the folder of a lost cluster. Only the options that were given replace its choices."""
+    draft = Draft(cluster)
+    target_of(cluster).update(draft)  # what all the former nodes had goes into the shared file
+    draft.print_notes()
     changed = {name: getattr(wanted, name) for name in given & {"consensus", "etcd", "http_port", "namespace"}}
     if bool(wanted.namespace) != bool(cluster.choices.namespace):
         changed |= {"namespace": wanted.namespace, "http_port": wanted.http_port}
     cluster.choices = msgspec.structs.replace(cluster.choices, **changed)
-    return cluster, trusted_authority(cluster, ca, ca_key), {}
+    return (
+        cluster,
+        trusted_authority(cluster, ca, ca_key),
+        {name: each for name, each in draft.changes.items() if each is not None},
+    )
+
+
+def choose_storage(cluster: Cluster, written: Files, storage: str) -> Files:
+    """Return the shared file with this engine. The hosts check its name if it may come from the folder's plugins."""
+    draft = Draft(cluster, written)
+    if not draft.plugins():
+        installed_plugins().storage(storage)
+    text = draft.get(CONFIGURATION) or template(CONFIGURATION).encode()
+    return {CONFIGURATION: edit(text, {("storage", "use"): storage})}
 
 
 def begin_cluster(
@@ -118,7 +145,7 @@ def _or_own(given: Path | None, own: Path) -> Path | None:
 
 def _write(cluster: Cluster, authority: Authority, written: Files, image: str, restore: Restore | None) -> None:
     target, count = target_of(cluster, image), len(cluster.hosts)
-    cluster.write(written | target.create(authority, restore) | cluster.own_files())
+    save(cluster, written | target.create(authority, restore) | cluster.own_files(), [*cluster.hosts], image)
     cluster.folder.chmod(0o700)
     if restore is not None and isinstance(target, Machines):
         target.fill(restore)

@@ -8,7 +8,7 @@
     D/backup.key              reads the backups, and goes to no node
     D/backup.env              credentials for the backups' target, copied to each node
 
-`machines.py` adds a folder for each node, or `kubernetes.py` the manifests.
+`machines.py` adds a folder for each node, or `kubernetes.py` the manifests; `sharing.py` fills in what nodes share.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ from raftkv_core.config.sources import File
 from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import CREDENTIALS_VARIABLE, KEY_VARIABLE, SERVICE
 from raftkv_ops.init.certificates import new_key
-from raftkv_ops.init.hosts import address
+from raftkv_ops.init.hosts import address, is_loopback
+from raftkv_ops.init.options import ETC
 from raftkv_ops.up.layout import HTTP_PORT
 from raftkv_server.auth.tokens import make_token
 from raftkv_server.cli.config_text import SECRET_FILE, toml_value
@@ -37,8 +38,10 @@ from raftkv_server.process.preflight import BY_INIT
 
 __all__ = [
     "BACKUP_KEY",
+    "CERTIFICATES",
     "CHAIN",
     "CHOICES",
+    "CONFIGURATION",
     "CREDENTIALS",
     "KEY",
     "ROOT",
@@ -54,6 +57,8 @@ ROOT: Final = "ca.pem"
 ROOT_KEY: Final = "ca.key"
 CHAIN: Final = "node.pem"
 KEY: Final = "node.key"
+CERTIFICATES: Final = (ROOT, CHAIN, KEY)
+CONFIGURATION: Final = "raftkv.toml"
 BACKUP_KEY: Final = "backup.key"
 CREDENTIALS: Final = "backup.env"
 _ENVIRONMENT: Final = "admin.env"
@@ -138,6 +143,16 @@ class Cluster:
         cluster.remove([node_id for node_id, host in hosts.items() if not host])
         return cluster
 
+    @property
+    def current(self) -> dict[str, str]:
+        """Like `hosts`, without the nodes that a later one on the same host replaces."""
+        newest = {host: node_id for node_id, host in self.hosts.items()}
+        return {node_id: host for host, node_id in newest.items()}
+
+    @property
+    def is_trial(self) -> bool:
+        return all(map(is_loopback, self.hosts.values()))
+
     def add(self, host: str) -> str:
         """Give a host a new node id, and return it."""
         node_id = f"node{max(map(_number, [*self.hosts, *self.removed]), default=0) + 1}"
@@ -171,8 +186,8 @@ class Cluster:
 
     def own_files(self) -> Files:
         """Return the files that belong to no node."""
-        ignored = b"# Everything here is secret, or of no use without the secrets.\n*\n"
-        return {".gitignore": ignored, **self.shared, **self.record_hosts(), **self.record_choices(".")}
+        ignored = {} if (self.folder / ".gitignore").exists() else {".gitignore": template("gitignore").encode()}
+        return {**ignored, **self.shared, **self.record_hosts(), **self.record_choices(".")}
 
     def write(self, contents: Files) -> None:
         """Write files and their folders, for their owner only."""
@@ -220,17 +235,23 @@ class Cluster:
         if self.choices.etcd:
             tables["transport.etcd"] = {**listens("", ports.etcd), **guarded}
         title = f"{node_id} at {host}, {BY_INIT}. `raftkv config show` lists all options."
-        return self.with_backups(_toml(title, tables), at=at)
+        return _toml(title, tables) + self._backup_tables(at)
 
-    def with_backups(self, configuration: str, *, at: str = "") -> str:
-        """Return a node's raftkv.toml with the tables for backups at its end, unless it has them or needs none."""
-        if not self.choices.backup or f"[service.{SERVICE}]" in configuration:
-            return configuration
-        if re.search(r"^\[?service\b", configuration, re.MULTILINE):
-            raise ConfigError(f"a node's file has services already; add {SERVICE!r} and its table there by hand")
+    def _backup_tables(self, at: str) -> str:
+        if not self.choices.backup:
+            return ""
         credentials = {"credentials_file": at + CREDENTIALS} if CREDENTIALS in self.shared else {}
         settings = {"target": self.choices.backup, "recipients": [self.choices.backup_recipient], **credentials}
-        return configuration + _tables({"service": {"use": [SERVICE]}, f"service.{SERVICE}": settings})
+        return _tables({"service": {"use": [SERVICE]}, f"service.{SERVICE}": settings})
+
+    def host_environment(self, host: str) -> bytes:
+        """Return the variables for commands on a host."""
+        ports = self.choices.ports
+        return (
+            f"RAFTKV_URL=https://{address(host, ports.http)}\n"
+            f"RAFTKV_MANAGEMENT_URL=https://{address(host, ports.management)}\n"
+            f"RAFTKV_CA_FILE={ETC}{ROOT}\nRAFTKV_TOKEN_FILE={ETC}{_TOKEN}\n"
+        ).encode()
 
     def _admin_environment(self, variables: str) -> Files:
         """Set those variables of admin.env in which this pattern is found. The operator's other lines stay."""

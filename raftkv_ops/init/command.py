@@ -11,8 +11,8 @@ import typer
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import At, CredentialsFile, Epoch, KeyFile
-from raftkv_ops.init.begin import BackupOptions, begin_cluster, new_cluster, reopen_cluster
-from raftkv_ops.init.changes import add_node, remove_host, renew_certificates, set_backups
+from raftkv_ops.init.begin import BackupOptions, begin_cluster, choose_storage, new_cluster, reopen_cluster
+from raftkv_ops.init.changes import add_node, remove_host, renew_certificates, set_backups, update_nodes
 from raftkv_ops.init.cluster import CHOICES, Choices, Cluster, Ports
 from raftkv_ops.init.hosts import parse_hosts
 from raftkv_ops.init.kubernetes import WORKLOAD, check_names, check_workload, pod_names
@@ -28,12 +28,13 @@ _NEEDS: Final = {
     **dict.fromkeys(("key_file", "credentials_file"), ("restore", "backup")),
 }
 """Options that need one of some others."""
-_TO_BEGIN: Final = {"consensus", "etcd", "ca", "ca_key", "backup", "restore", *_NEEDS}
+_TO_BEGIN: Final = {"consensus", "storage", "etcd", "ca", "ca_key", "backup", "restore", *_NEEDS}
 _OPTIONS: Final = {
     "hosts": {*_TO_BEGIN, "http_port"},
     "kubernetes": {*_TO_BEGIN, "nodes", "namespace", "image"},
     "add": {"ca", "ca_key"},
     "remove": set(),
+    "update": {"image"},
     "renew": {"ca", "ca_key"},
     "backup": {"key_file", "credentials_file"},
 }
@@ -56,6 +57,10 @@ def init(
         str, typer.Option(metavar="HOST", help="Forget a host, or one node id, that is no member any more.")
     ] = "",
     renew: Annotated[bool, typer.Option("--renew", help="Replace the certificates, for another year.")] = False,
+    update: Annotated[
+        bool,
+        typer.Option("--update", help="Copy the shared options and plugins into the nodes' files, as deploy does."),
+    ] = False,
     backup: Annotated[
         str | None,
         typer.Option(
@@ -81,6 +86,9 @@ def init(
     consensus: Annotated[
         str, typer.Option(help="Consensus engine.", autocompletion=names_of("consensus"))
     ] = "sidecar",
+    storage: Annotated[
+        str, typer.Option(help="Storage engine. Default: lmdb.", autocompletion=names_of("storage"))
+    ] = "",
     http_port: Annotated[
         int, typer.Option(help="Port for clients; all other ports shift with it.", min=_PORT_MIN, max=_PORT_MAX)
     ] = HTTP_PORT,
@@ -108,6 +116,8 @@ def init(
     for path in (folder, *(file.resolve() for file in (ca, ca_key) if file)):
         if not str(path).isprintable():
             raise ConfigError(f"the path {str(path)!r} has letters that cannot be printed or saved; rename it")
+    if update:
+        return update_nodes(Cluster.read(folder), image)
     if renew:
         return renew_certificates(Cluster.read(folder), ca, ca_key)
     if action == "add":
@@ -134,6 +144,8 @@ def init(
             check_workload(folder, cluster.choices, nodes, image)
     else:
         cluster, authority, written = new_cluster(folder, choices)
+    if storage:
+        written |= choose_storage(cluster, written, storage)
     if kubernetes:
         image = image or f"raftkv:{version('raftkv')}"
         check_names(cluster.choices.name, cluster.choices.namespace, image)
@@ -150,7 +162,7 @@ def _action(given: set[str]) -> str:
     if len(asked) != 1:
         raise ConfigError(
             "give one of --hosts and --kubernetes to begin a cluster, also with --restore; or one of --add, "
-            "--remove, --renew and --backup for an existing one"
+            "--remove, --renew, --update and --backup for an existing one"
         )
     (action,) = asked
     for name in sorted(given - {action}):

@@ -2,9 +2,9 @@
 
     D/kubernetes/workload.yaml     the StatefulSet, its Services and its disruption budget; yours to edit
     D/kubernetes/nodes.yaml        a ConfigMap with the raftkv.toml of each pod
-    D/kubernetes/credentials.yaml  a Secret with the cluster's secret, the admin's token and backup.env
+    D/kubernetes/credentials.yaml  a Secret with the cluster's secret, the admin's token and the other shared files
     D/kubernetes/tls.yaml          a Secret with the certificates and the key
-    D/kustomization.yaml           for a restore: all of these, with pods that only wait
+    D/kustomization.yaml           for a restore or recovery: all of these, with pods that only wait
 
 All pods of a StatefulSet mount the same Secrets, so they share one certificate. A pod keeps its name for good, but
 one that lost its volume needs a new node id: so its file sets the id, and `--add` gives the pod a new file.
@@ -14,30 +14,32 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from string import Template
 from typing import Any, Final
 
 import yaml
 
+from raftkv_core import __version__
 from raftkv_core.errors import ConfigError
 from raftkv_ops.init.certificates import Authority, new_key
-from raftkv_ops.init.cluster import CHAIN, KEY, ROOT, Choices, Cluster, Files, template
+from raftkv_ops.init.cluster import CHAIN, CONFIGURATION, KEY, ROOT, Choices, Cluster, Files, template
+from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.hosts import ANY_ADDRESS, address
+from raftkv_ops.init.options import ETC, parse
 from raftkv_ops.init.restore import BACKUP, Restore
+from raftkv_ops.init.sharing import merge_files, merge_options, shared_files
 
-__all__ = ["WORKLOAD", "Kubernetes", "check_names", "check_workload", "pod_names"]
+__all__ = ["MANIFESTS", "NODES", "WORKLOAD", "Kubernetes", "check_names", "check_workload", "pod_names"]
 
 _NAME: Final = re.compile(r"[a-z]([a-z0-9-]{0,50}[a-z0-9])?")
 """At most 52 letters: Kubernetes appends 11 to a StatefulSet's name in a label."""
 _NAMESPACE: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _IMAGE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:/@-]*")
-_MOUNT: Final = "/etc/raftkv/"
 _WAITING: Final = "kustomization.yaml"
-WORKLOAD, _NODES, _CREDENTIALS, _TLS = (
-    f"kubernetes/{name}.yaml" for name in ("workload", "nodes", "credentials", "tls")
-)
+MANIFESTS: Final = tuple(f"kubernetes/{name}.yaml" for name in ("nodes", "credentials", "tls", "workload"))
+NODES, _CREDENTIALS, _TLS, WORKLOAD = MANIFESTS
 
 
 def check_names(name: str, namespace: str, image: str) -> None:
@@ -75,30 +77,20 @@ class Kubernetes:
 
     def __init__(self, cluster: Cluster, image: str = "") -> None:
         self._cluster = cluster
-        self._image = image
+        self._image = image or f"raftkv:{__version__}"
         self._name, self._namespace = cluster.choices.name, cluster.choices.namespace
         self._domain = f"{self._name}-members.{self._namespace}.svc"
         self._kubectl = f"kubectl --namespace {self._namespace}"
-        self._wait = f"{self._kubectl} rollout status statefulset/{self._name}"
+        self._deploy = f"raftkv deploy {cluster.argument('')}"
 
-    def create(self, authority: Authority, restore: Restore | None) -> Files:
+    def create(self, authority: Authority, _restore: Restore | None) -> Files:
         cluster, key = self._cluster, new_key()
         members = {node_id: f"{pod}.{self._domain}" for node_id, pod in cluster.hosts.items()}
         nodes = {f"{pod}.toml": self._configuration(node_id, members) for node_id, pod in cluster.hosts.items()}
-        workload = Template(template("workload.yaml")).safe_substitute(
-            name=self._name,
-            namespace=self._namespace,
-            image=self._image,
-            replicas=len(members),
-            etcd_port="\n    - {name: etcd, port: 2379}" if cluster.choices.etcd else "",
-        )
         return {
-            **({} if (cluster.folder / WORKLOAD).exists() else {WORKLOAD: workload.encode()}),
-            _NODES: self._manifest("ConfigMap", "nodes", nodes),
-            _CREDENTIALS: self._credentials(),
+            NODES: self._manifest("ConfigMap", "nodes", nodes),
             _TLS: self._certificates(authority, key),
             KEY: key,
-            **({_WAITING: template(_WAITING).encode()} if restore else {}),
         }
 
     def create_steps(self, restore: Restore | None) -> list[str]:
@@ -106,8 +98,7 @@ class Kubernetes:
             f"docker build -t {self._image} .    # in RaftKV's repository; then push it to your registry",
             *self._folder_steps(),
             *(self._restore_steps(restore) if restore else ()),
-            self._apply("kubernetes"),
-            self._wait,
+            self._deploy,
             f"{self._kubectl} port-forward service/{self._name} 8080 6000{' 2379' * self._cluster.choices.etcd} &",
         ]
 
@@ -115,9 +106,11 @@ class Kubernetes:
         """Each step, and the one that follows them, runs only if all before it have succeeded."""
         cluster, copy = self._cluster, f"/data/{BACKUP}"
         stop = f"{self._kubectl} delete statefulset {self._name} --ignore-not-found --cascade=foreground"
-        steps = [stop, f"kubectl apply -k {cluster.argument('')}", self._wait]
+        ready = f"'--for=jsonpath={{.status.readyReplicas}}={len(cluster.hosts)}'"
+        wait = f"{self._kubectl} wait statefulset/{self._name} {ready} --timeout=10m"
+        steps = [stop, f"kubectl apply -k {cluster.argument('')}", wait]
         for pod in cluster.hosts.values():
-            command = " ".join(["raftkv restore", copy, f"--config {_MOUNT}{pod}.toml", *restore.options])
+            command = " ".join(["raftkv restore", copy, f"--config {ETC}{pod}.toml", *restore.options])
             script = f"cat >{copy}; {command}; rm {copy}"
             steps.append(f"{self._kubectl} exec -i {pod} -- sh -ec '{script}' <{cluster.argument(BACKUP)}")
         about = "# restore each volume in a pod that only waits; volumes outlast their StatefulSet"
@@ -134,31 +127,49 @@ class Kubernetes:
 
     def add(self, _authority: Authority, node_id: str) -> Files:
         """Set the pod's entry of the ConfigMap; the other entries stay as the operator left them."""
-        entry = {f"{self._cluster.hosts[node_id]}.toml": self._configuration(node_id, {})}
-        return self._edit_nodes(lambda entries: entries | entry)
+        nodes = self._read_nodes(Draft(self._cluster))
+        nodes["data"][f"{self._cluster.hosts[node_id]}.toml"] = self._configuration(node_id, {})
+        return {NODES: _yaml(nodes)}
 
-    def add_steps(self, node_id: str) -> list[str]:
-        pods, pod = list(self._cluster.hosts.values()), self._cluster.hosts[node_id]
-        if pods.count(pod) > 1:
-            return [self._apply(_NODES), f"{self._kubectl} delete pod {pod}"]
-        return self._scale()
+    def add_steps(self, _node_id: str) -> list[str]:
+        return [self._deploy]
 
     def remove_steps(self, pod: str, _node_id: str) -> list[str]:
         """Raises ConfigError if a later pod stays, as a StatefulSet shrinks from its end."""
         pods = set(self._cluster.hosts.values())
         if pods != set(pod_names(self._name, len(pods))):
             raise ConfigError(f"a StatefulSet can only lose its last pod; to replace {pod}, use --add {pod}")
-        return [] if pod in pods else [*self._scale(), f"{self._kubectl} delete persistentvolumeclaim data-{pod}"]
+        return (
+            [self._deploy]
+            if pod in pods
+            else [self._deploy, f"{self._kubectl} delete persistentvolumeclaim data-{pod}"]
+        )
 
-    def set_backups(self) -> Files:
-        def add_tables(entries: dict[str, str]) -> dict[str, str]:
-            return {name: self._cluster.with_backups(text, at=_MOUNT) for name, text in entries.items()}
+    def update(self, draft: Draft, new: Collection[str] = ()) -> None:
+        """Give the manifests what the cluster shares. The `new` nodes have not run yet. Raises ConfigError."""
+        nodes, entries = self._read_nodes(draft), {each: f"{pod}.toml" for each, pod in self._cluster.current.items()}
+        texts = {each: nodes["data"][name].encode() for each, name in entries.items() if name in nodes["data"]}
+        generated = {each: parse(self._configuration(each, {}).encode(), each) for each in texts}
+        if (merged := merge_options(draft, texts, generated, new, "")) != texts:
+            nodes["data"] |= {entries[each]: text.decode() for each, text in merged.items()}
+            draft.changes[NODES] = _yaml(nodes)
+        files = {name.removeprefix("plugins/"): content for name, content in shared_files(draft).items()}
+        if nested := [name for name in files if "/" in name]:
+            raise ConfigError(f"a Secret has no folders; put {nested[0]} beside {CONFIGURATION}")
+        mounted = {name: content for name, content in files.items() if not name.endswith(".whl")}
+        credentials = Path(_CREDENTIALS)
+        if draft.get(f"{credentials.parent}/.written") is None and self._holds_only(draft, mounted):
+            draft.changes[_CREDENTIALS] = None  # an earlier release wrote it, and kept no record
+        merge_files(draft, str(credentials.parent), {credentials.name: self._secret("credentials", mounted)})
+        fixed = {
+            WORKLOAD: self._workload(),
+            _WAITING: template(_WAITING),
+            "plugins/Dockerfile": template("Dockerfile"),
+        }
+        draft.changes |= {name: text.encode() for name, text in fixed.items() if draft.get(name) is None}
 
-        return self._edit_nodes(add_tables) | {_CREDENTIALS: self._credentials()}
-
-    def backup_steps(self) -> list[str]:
-        restart = f"{self._kubectl} rollout restart statefulset/{self._name}"
-        return [*self._folder_steps(), self._apply("kubernetes"), restart]
+    def update_steps(self) -> list[str]:
+        return [*self._folder_steps(), self._deploy]
 
     def raft_address(self, node_id: str) -> str:
         return address(f"{self._cluster.hosts[node_id]}.{self._domain}", self._cluster.choices.ports.raft)
@@ -170,32 +181,36 @@ class Kubernetes:
     def renew_steps(self) -> list[str]:
         return [self._apply(_TLS)]
 
-    def _scale(self) -> list[str]:
-        replicas = len(set(self._cluster.hosts.values()))
-        return [f"# set `replicas: {replicas}` in {self._cluster.argument(WORKLOAD)}", self._apply("kubernetes")]
+    def _workload(self) -> str:
+        return Template(template("workload.yaml")).safe_substitute(
+            name=self._name,
+            namespace=self._namespace,
+            image=self._image,
+            replicas=len(self._cluster.current),
+            etcd_port="\n    - {name: etcd, port: 2379}" if self._cluster.choices.etcd else "",
+        )
 
     def _folder_steps(self) -> list[str]:
         folder, workload = self._cluster.choices.backup_folder, self._cluster.argument(WORKLOAD)
         return [f"# in {workload}, mount one shared volume at {folder}"] if folder else []
 
-    def _edit_nodes(self, change: Callable[[dict[str, str]], dict[str, str]]) -> Files:
-        path = self._cluster.folder / _NODES
+    def _read_nodes(self, draft: Draft) -> Any:
         try:
-            nodes = yaml.safe_load(path.read_bytes())
-            nodes["data"] = change({**nodes["data"]})
+            nodes = yaml.safe_load(draft.get(NODES) or b"")
+            return nodes | {"data": {**nodes["data"]}}
         except (yaml.YAMLError, KeyError, TypeError) as error:
-            raise ConfigError(f"{path} must hold one ConfigMap with `data`: {error}") from error
-        return {_NODES: _yaml(nodes)}
+            raise ConfigError(
+                f"{self._cluster.folder / NODES} must hold one ConfigMap with `data`: {error}"
+            ) from error
 
-    def _credentials(self) -> bytes:
-        return self._secret(
-            "credentials", {name: each for name, each in self._cluster.shared.items() if name != ROOT}
-        )
+    def _holds_only(self, draft: Draft, files: Files) -> bool:
+        """Whether the Secret with the credentials has no line beyond those for these files."""
+        return {*(draft.get(_CREDENTIALS) or b"").splitlines()} <= {*self._secret("credentials", files).splitlines()}
 
     def _configuration(self, node_id: str, members: Mapping[str, str]) -> str:
         host = f"{self._cluster.hosts[node_id]}.{self._domain}"
         return self._cluster.configuration(
-            node_id, members, host=host, bind=ANY_ADDRESS, data_dir=f"/data/{node_id}", at=_MOUNT
+            node_id, members, host=host, bind=ANY_ADDRESS, data_dir=f"/data/{node_id}", at=ETC
         )
 
     def _certificates(self, authority: Authority, key: bytes) -> bytes:

@@ -3,7 +3,7 @@
 D/node1/raftkv.toml                 names the other files by relative paths, so the folder runs where it lies
 D/node1/node.pem, node.key, ca.pem  for clients and members alike
 D/node1/cluster.secret, admin.token
-D/node1/raftkv.service, raftkv.logrotate, install.sh
+D/node1/raftkv.service, raftkv.logrotate, host.env, install.sh
 D/node1/backup.env or backup.conf   credentials for the backups' target, or the unit's right to write to it
 D/node1/restore                     ids of the cluster and of this restore, the checksum of D/restore.backup, options
 """
@@ -13,19 +13,24 @@ from __future__ import annotations
 import re
 import secrets
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from raftkv_core.errors import ConfigError
+from raftkv_ops.backup_source import SERVICE
 from raftkv_ops.init.certificates import Authority, new_key
-from raftkv_ops.init.cluster import CHAIN, CREDENTIALS, KEY, ROOT, Cluster, Files, template
+from raftkv_ops.init.cluster import CHAIN, CONFIGURATION, KEY, ROOT, Cluster, Files, template
+from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.hosts import ANY_ADDRESS, address, check_together, ip_of, is_loopback, parse_host
-from raftkv_ops.init.restore import BACKUP, Restore
+from raftkv_ops.init.options import Options, parse
+from raftkv_ops.init.restore import Restore
+from raftkv_ops.init.sharing import merge_files, merge_options, record_of, shared_files
 from raftkv_server.process.datadir import Layout
 
-__all__ = ["Machines"]
+__all__ = ["BEGUN", "Machines"]
 
-_CONFIGURATION: Final = "raftkv.toml"
+BEGUN: Final = "begun"
+_FIXED: Final = ("raftkv.service", "raftkv.logrotate", "install.sh")
 
 
 class Machines:
@@ -33,7 +38,8 @@ class Machines:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._is_trial = all(map(is_loopback, cluster.hosts.values()))
+        self._is_trial = cluster.is_trial
+        self._deploy = f"raftkv deploy {cluster.argument('')}"
 
     def create(self, authority: Authority, restore: Restore | None) -> Files:
         hosts = self._cluster.hosts
@@ -51,10 +57,10 @@ class Machines:
     def fill(self, restore: Restore) -> None:
         """Restore the nodes that will run on this machine. `install.sh` does it for the others."""
         for node_id in self._cluster.hosts if self._is_trial else ():
-            restore.fill(self._cluster.folder / node_id / _CONFIGURATION)
+            restore.fill(self._cluster.folder / node_id / CONFIGURATION)
 
-    def create_steps(self, restore: Restore | None) -> list[str]:
-        return self._start(list(self._cluster.hosts), [self._cluster.argument(BACKUP)] if restore else [])
+    def create_steps(self, _restore: Restore | None) -> list[str]:
+        return self._start(list(self._cluster.hosts))
 
     def parse(self, text: str) -> str:
         """Return the host of a new node. Raises ConfigError if it is bad."""
@@ -68,29 +74,40 @@ class Machines:
         return self._node(authority, node_id, {})
 
     def add_steps(self, node_id: str) -> list[str]:
-        return self._start([node_id], [])
+        return self._start([node_id])
 
-    def remove_steps(self, host: str, node_id: str) -> list[str]:
+    def remove_steps(self, _host: str, node_id: str) -> list[str]:
         """`node_id` is the newest of the nodes that were removed."""
-        is_in_use = self._is_trial or host in self._cluster.hosts.values()
-        stop = f"# stop {node_id}" if is_in_use else f"ssh root@{host} systemctl disable --now raftkv"
-        return [f"{stop}    # if it still runs", f"rm -rf {self._cluster.argument(node_id)}"]
+        by_hand = [f"raftkv members remove {node_id}    # if it is still a member", f"# stop {node_id}"]
+        return [
+            *(by_hand if self._is_trial else [f"{self._deploy}    # or: raftkv members remove {node_id}"]),
+            f"rm -rf {self._cluster.argument(node_id)}",
+        ]
 
-    def set_backups(self) -> Files:
-        """Return each node's files for backups, and the `install.sh` that knows them."""
-        changed: Files = {}
-        for node_id in self._present():
-            configuration = (self._cluster.folder / node_id / _CONFIGURATION).read_text("utf-8")
-            own = {_CONFIGURATION: self._cluster.with_backups(configuration).encode(), **self._backup_files()}
-            own["install.sh"] = template("install.sh").encode()
-            changed |= {f"{node_id}/{name}": content for name, content in own.items()}
-        return changed
+    def generated(self, node_id: str) -> Options:
+        """Return the options that `init` sets for a node."""
+        return parse(self._configuration(node_id, {}), node_id)
 
-    def backup_steps(self) -> list[str]:
-        if self._is_trial:
-            return [*self._folder_steps(), "# restart the nodes that run, one at a time"]
-        restart = "# on one host at a time: systemctl daemon-reload && systemctl restart raftkv"
-        return [*self._install(self._newest(), [], "--backup"), *self._folder_steps(), restart]
+    def update(self, draft: Draft, new: Collection[str] = ()) -> None:
+        """Give each node's folder what the cluster shares. The `new` nodes have not run yet. Raises ConfigError."""
+        cluster = self._cluster
+        texts = {each: text for each in cluster.current if (text := draft.get(f"{each}/{CONFIGURATION}"))}
+        for node_id in texts:
+            if node_id not in new and draft.get(record_of(node_id)) is None:  # an earlier release wrote it
+                draft.changes[f"{node_id}/{BEGUN}"] = b""
+        merged = merge_options(draft, texts, {each: self.generated(each) for each in texts}, new, "plugins/")
+        shared = shared_files(draft) | {name: template(name).encode() for name in _FIXED}
+        for node_id, text in merged.items():
+            draft.changes[f"{node_id}/{CONFIGURATION}"] = text
+            own = {
+                "host.env": cluster.host_environment(cluster.hosts[node_id]),
+                **_backup_right(parse(text, node_id)),
+            }
+            merge_files(draft, node_id, shared | own)
+
+    def update_steps(self) -> list[str]:
+        restart = "# restart the nodes that run, one at a time" if self._is_trial else self._deploy
+        return [*self._folder_steps(), restart]
 
     def raft_address(self, node_id: str) -> str:
         return address(self._cluster.hosts[node_id], self._cluster.choices.ports.raft)
@@ -105,7 +122,7 @@ class Machines:
         return renewed
 
     def renew_steps(self) -> list[str]:
-        return [] if self._is_trial else self._install(self._newest(), [], "")
+        return [] if self._is_trial else [self._deploy]
 
     def _present(self) -> list[str]:
         """Return the nodes whose folders are here. Raises ConfigError if there are none."""
@@ -113,55 +130,41 @@ class Machines:
             return present
         raise ConfigError(f"{self._cluster.folder} has no node's folder; copy them back from the hosts")
 
-    def _newest(self) -> list[str]:
-        """Return the last node of each host, which has replaced the others."""
-        return list({self._cluster.hosts[node_id]: node_id for node_id in self._present()}.values())
-
-    def _node(self, authority: Authority, node_id: str, members: dict[str, str]) -> Files:
-        host, key = self._cluster.hosts[node_id], new_key()
+    def _configuration(self, node_id: str, members: dict[str, str]) -> bytes:
+        host = self._cluster.hosts[node_id]
         # On its own machine, a name often stands for a loopback address, at which nobody else could connect.
         bind = host if ip_of(host) or is_loopback(host) else ANY_ADDRESS
-        configuration = self._cluster.configuration(node_id, members, host=host, bind=bind, data_dir="data")
+        return self._cluster.configuration(node_id, members, host=host, bind=bind, data_dir="data").encode()
+
+    def _node(self, authority: Authority, node_id: str, members: dict[str, str]) -> Files:
+        key = new_key()
         own = {
-            **self._cluster.shared,
+            ROOT: self._cluster.shared[ROOT],
             KEY: key,
-            CHAIN: authority.issue(node_id, [host], key),
-            **{name: template(name).encode() for name in ("raftkv.service", "raftkv.logrotate", "install.sh")},
-            **self._backup_files(),
-            _CONFIGURATION: configuration.encode(),
+            CHAIN: authority.issue(node_id, [self._cluster.hosts[node_id]], key),
+            CONFIGURATION: self._configuration(node_id, members),
         }
         return {f"{node_id}/{name}": content for name, content in own.items()}
-
-    def _backup_files(self) -> Files:
-        if folder := self._cluster.choices.backup_folder:
-            quoted = re.sub(r'["\\]', r"\\\g<0>", folder).replace("%", "%%")
-            # With the dash, the node also starts while the folder is missing.
-            return {
-                "backup.conf": f'[Unit]\nAfter=remote-fs.target\n\n[Service]\nReadWritePaths="-{quoted}"\n'.encode()
-            }
-        return {name: content for name, content in self._cluster.shared.items() if name == CREDENTIALS}
 
     def _folder_steps(self) -> list[str]:
         if not (folder := self._cluster.choices.backup_folder):
             return []
         if self._is_trial:
             return [f"mkdir -p {shlex.quote(folder)}"]
-        return [f"# mount one shared {folder} on all hosts before their nodes start, writable for their user raftkv"]
+        return [f"# mount one shared {folder} on all hosts before their nodes start"]
 
-    def _start(self, node_ids: Sequence[str], more: Sequence[str]) -> list[str]:
+    def _start(self, node_ids: Sequence[str]) -> list[str]:
         if self._is_trial:
-            starts = [f"raftkv serve {self._cluster.argument(f'{each}/{_CONFIGURATION}')} &" for each in node_ids]
+            starts = [f"raftkv serve {self._cluster.argument(f'{each}/{CONFIGURATION}')} &" for each in node_ids]
         else:
-            starts = self._install(node_ids, [*more, "dist/raftkv-*.whl"], "'raftkv-*.whl'")
-            starts.insert(0, "make dist    # in RaftKV's repository")
+            starts = ["make dist    # in RaftKV's repository", f"{self._deploy} --wheel dist/"]
         return [*self._folder_steps(), *starts]
 
-    def _install(self, node_ids: Sequence[str], more: Sequence[str], argument: str) -> list[str]:
-        """Copy each node's folder and `more` files to its host, and run `install.sh` there."""
-        steps = []
-        for node_id in node_ids:
-            host = self._cluster.hosts[node_id]
-            target = shlex.quote(f"root@[{host}]:" if ":" in host else f"root@{host}:")
-            copy = " ".join(["scp -r", self._cluster.argument(node_id), *more, target])
-            steps.append(f"{copy} && ssh root@{host} sh {node_id}/install.sh {argument}".rstrip())
-        return steps
+
+def _backup_right(options: Options) -> Files:
+    """Return the addition to the unit that lets the node write its backups, if they go to a folder."""
+    if not (folder := str(options.get(("service", SERVICE, "target"), ""))).startswith("/"):
+        return {}
+    quoted = re.sub(r'["\\]', r"\\\g<0>", folder).replace("%", "%%")
+    # With the dash, the node also starts while the folder is missing.
+    return {"backup.conf": f'[Unit]\nAfter=remote-fs.target\n\n[Service]\nReadWritePaths="-{quoted}"\n'.encode()}

@@ -7,15 +7,24 @@ from collections.abc import Sequence
 import typer
 
 from raftkv_ops.init.certificates import Authority
-from raftkv_ops.init.cluster import Cluster
+from raftkv_ops.init.cluster import Cluster, Files
+from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.kubernetes import Kubernetes
 from raftkv_ops.init.machines import Machines
 
-__all__ = ["become_admin", "print_steps", "target_of", "validity", "warn"]
+__all__ = ["become_admin", "print_steps", "save", "target_of", "validity", "warn"]
 
 
 def target_of(cluster: Cluster, image: str = "") -> Machines | Kubernetes:
     return Kubernetes(cluster, image) if cluster.choices.namespace else Machines(cluster)
+
+
+def save(cluster: Cluster, written: Files, new: Sequence[str] = (), image: str = "") -> None:
+    """Write these files, and give each node what the cluster shares. `new` has the nodes that were just made."""
+    draft = Draft(cluster, written)
+    target_of(cluster, image).update(draft, new)
+    draft.save()
+    (cluster.folder / "plugins").mkdir(mode=0o700, exist_ok=True)
 
 
 def validity(authority: Authority) -> str:

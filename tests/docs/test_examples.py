@@ -13,8 +13,10 @@ from tools.testing.needs import PLUGINS
 
 ELSEWHERE = {
     "docs/plugins.md": "tests/packaging/test_outside_plugin.py",
-    "docs/recovery.md": "tests/packaging/test_recovery_page.py",
-    "docs/setup.md": "tests/packaging/test_setup_page.py",
+    "docs/recovery.md": "tests/hosts/test_recovery_page.py",
+    "docs/setup.md": "tests/hosts/test_setup_page.py",
+    "docs/deploying-plugins.md": "tests/hosts/test_setup_page.py",
+    "docs/upgrades.md": "tests/hosts/test_setup_page.py",
 }
 """Pages that install things, and who follows them."""
 

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.install, pytest.mark.timeout(1200)]
 CLONED = (
     *("pyproject.toml", "setup.py", "README.md", "LICENSE"),
     *("raftkv_client", "raftkv_core", "raftkv_ops", "raftkv_server", "raftkv_testing"),
-    *("plugins", "tools", "docs/examples"),
+    *("plugins", "tools", "constraints", "docs/examples"),
 )
 
 

@@ -55,7 +55,16 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
     copy.mkdir()
     for name in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, copy)
-    for name in ("raftkv_client", "raftkv_core", "raftkv_ops", "raftkv_server", "raftkv_testing", "plugins", "tools"):
+    for name in (
+        "raftkv_client",
+        "raftkv_core",
+        "raftkv_ops",
+        "raftkv_server",
+        "raftkv_testing",
+        "plugins",
+        "tools",
+        "constraints",
+    ):
         shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info", "tests"))
     return copy
 

@@ -41,7 +41,7 @@ ROOT = Path(__file__).resolve().parents[2]
 WORK = ROOT / ".tox"
 REPORTS = WORK / "reports"
 CHECKS = (
-    *("robustness", "kubernetes", "etcd", "console", "systems", "example", "races"),
+    *("hosts", "robustness", "kubelet", "kubernetes", "etcd", "console", "systems", "example", "races"),
     *("go", "install", "lowest", "types", "docs", "lint"),
 )
 """Checks of the matrix, the longest first, so that it does not end up running alone."""

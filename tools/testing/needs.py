@@ -89,6 +89,19 @@ MACHINE: Mapping[str, Need] = {
     ),
     "overlays": Need("needs overlay file systems", lambda: _runs("unshare", "--mount", "sh", "-ec", _OVERLAY)),
     "systemd": Need("needs systemd-analyze", lambda: shutil.which("systemd-analyze") is not None),
+    "hosts": Need(
+        "needs debootstrap, systemd-nspawn, ssh and cgroup v1",
+        lambda: (
+            all(map(shutil.which, ("debootstrap", "systemd-nspawn", "ssh")))
+            and Path("/sys/fs/cgroup/cpu/cpu.shares").exists()
+        ),
+    ),
+    "hosts_python": Need(
+        "needs python3.11 with pip, as the hosts have", lambda: _runs("python3.11", "-m", "pip", "--version")
+    ),
+    "kubelet": Need(
+        "needs kubelet, coredns and apt-get", lambda: all(map(shutil.which, ("kubelet", "coredns", "apt-get")))
+    ),
     "strace": Need("needs strace", lambda: _runs("strace", "-e", "trace=none", "true")),
     "age": Need("needs age and zstd", lambda: all(map(shutil.which, ("age", "zstd")))),
     "curl": Need("needs curl", lambda: shutil.which("curl") is not None),

@@ -1,4 +1,4 @@
-# Written by `raftkv init --restore`: the cluster with pods that only wait, so that their volumes can be restored.
+# The cluster with pods that only wait, so that their volumes can be restored or recovered.
 resources:
   - kubernetes/workload.yaml
   - kubernetes/nodes.yaml

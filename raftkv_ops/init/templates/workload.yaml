@@ -1,5 +1,5 @@
-# Written by `raftkv init`, which never changes it again. Adapt the resources and the volume's size and class.
-# Do not lower `replicas` before `raftkv members remove`: the remaining members may have no majority.
+# Written by `raftkv init`, and yours to edit. Adapt the resources and the volume's size and class.
+# `raftkv deploy` sets `replicas`. Lower it only that way: the remaining members may have no majority.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -12,6 +12,8 @@ spec:
   replicas: ${replicas}
   serviceName: ${name}-members
   podManagementPolicy: Parallel # no pod is ready before a majority runs
+  # `raftkv deploy` replaces the pods. A rolling update would stop one while another is down.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: *labels
   template:
@@ -51,6 +53,15 @@ spec:
             - {name: RAFTKV_CONSENSUS__USE, value: ""}
             - {name: RAFTKV_TRANSPORT__HTTP__BIND, value: ""}
             - {name: RAFTKV_TRANSPORT__HTTP__MANAGEMENT_BIND, value: ""}
+            - {name: RAFTKV_SECURITY__AUDIT_BYTES_MAX, value: 100MiB}
+            # For commands in the pod, such as `raftkv status`.
+            - {name: RAFTKV_URL, value: "https://localhost:8080"}
+            - {name: RAFTKV_MANAGEMENT_URL, value: "https://localhost:6000"}
+            - {name: RAFTKV_CA_FILE, value: /etc/raftkv/ca.pem}
+            - {name: RAFTKV_TOKEN_FILE, value: /etc/raftkv/admin.token}
+          lifecycle:
+            preStop: # it serves until the Service has dropped it
+              exec: {command: [sleep, "5"]}
           startupProbe:
             httpGet: &alive {scheme: HTTPS, port: 8080, path: /livez}
             periodSeconds: 5

@@ -179,7 +179,7 @@ def test_a_printed_path_stays_a_path(parent: str, tmp_path: Path, monkeypatch: p
     """scp would take the one for an option, and the other for a host."""
     monkeypatch.chdir(tmp_path)
     steps = said_here("init", f"./{parent}/c", "--hosts", HOSTS).stdout
-    assert f"scp -r ./{parent}/c/node1 " in steps
+    assert f"raftkv deploy ./{parent}/c " in steps
     assert f"source ./{parent}/c/admin.env" in steps
 
 

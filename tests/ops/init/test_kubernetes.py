@@ -35,7 +35,7 @@ def cluster(tmp_path: Path) -> Path:
 
 
 def objects(cluster: Path) -> dict[str, Any]:
-    found = [each for path in (cluster / "kubernetes").iterdir() for each in yaml.safe_load_all(path.read_text())]
+    found = [each for path in cluster.glob("kubernetes/*.yaml") for each in yaml.safe_load_all(path.read_text())]
     return {f"{each['kind']}/{each['metadata']['name']}": each for each in found}
 
 
@@ -58,9 +58,9 @@ def test_a_pod_is_replaced_under_a_new_id(cluster: Path) -> None:
     third = objects(cluster)
     assert changed(second, third) == {"Secret/kv-tls"}
     assert changed(second["Secret/kv-tls"]["data"], third["Secret/kv-tls"]["data"]) == {"node.pem"}
-    assert "`replicas: 4`" in said_here("init", cluster, "--add", "kv-3").stdout
+    assert "raftkv deploy" in said_here("init", cluster, "--add", "kv-3").stdout
     assert "only lose its last pod" in said_here("init", cluster, "--remove", "kv-2").stderr
-    assert "`replicas: 3`" in said_here("init", cluster, "--remove", "kv-3").stdout
+    assert "delete persistentvolumeclaim data-kv-3" in said_here("init", cluster, "--remove", "kv-3").stdout
 
 
 def restore_steps(cluster: Path) -> list[str]:

@@ -1,5 +1,5 @@
 """`raftkv init --restore` and `--backup`: the files that they write, and what they refuse. The recipes on real
-machines are in tests/packaging/test_recovery_page.py."""
+machines are in tests/hosts/test_recovery_page.py."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_core import commands
+from raftkv_ops.init.options import parse
 from raftkv_testing.ports import free_http_port
 from tests.ops.init.test_init import configuration, contents
 from tests.ops.init.test_kubernetes import objects
@@ -44,7 +45,7 @@ def test_the_old_folder_keeps_what_clients_have(tmp_path: Path) -> None:
     done = init(folder, "--restore", BACKUP, "--hosts", "new1,kv2,new3", "--min-revision", "77")
     assert "without node1, node2, node3" in done.stderr
     assert "of another cluster" in done.stderr
-    assert f"scp -r {folder}/node4 {folder}/restore.backup " in done.stdout
+    assert f"raftkv deploy {folder} --wheel " in done.stdout
     init(folder, "--add", "new4")
     after = contents(folder)
     assert {name for name in before if before[name] != after[name]} == {
@@ -138,7 +139,9 @@ def test_nodes_get_the_credentials_and_never_the_private_key(tmp_path: Path, pla
         manifests = objects(folder)
         files |= {name: b64decode(text) for name, text in manifests["Secret/kv-credentials"]["data"].items()}
         texts, copies = list(manifests["ConfigMap/kv-nodes"]["data"].values()), [files["backup.env"]]
-        assert all('credentials_file = "/etc/raftkv/backup.env"' in text for text in texts)
+        assert all(
+            parse(text.encode(), "")["service", "backup", "credentials_file"] == "backup.env" for text in texts
+        )
     else:
         texts, copies = ([files[f"node{n}/{name}"] for n in "1234"] for name in ("raftkv.toml", "backup.env"))
         (service,) = configuration(folder / "node1").extensions["service"]

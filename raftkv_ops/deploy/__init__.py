@@ -1,0 +1,1 @@
+"""`raftkv deploy`: makes a cluster follow the folder that `raftkv init` wrote."""

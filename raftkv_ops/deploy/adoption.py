@@ -1,0 +1,68 @@
+"""Takes what was edited on a host into the node's folder, so that a deployment drops none of it."""
+
+from __future__ import annotations
+
+from cryptography import x509
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.deploy.host import PLACES, Host
+from raftkv_ops.init.cluster import CHAIN, CONFIGURATION, ROOT
+from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.options import ETC, Options, describe, differing, edit, is_founding, parse
+from raftkv_ops.init.sharing import first_options, is_released
+
+__all__ = ["adopt_edits"]
+
+
+def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
+    """`generated` has what `init` sets for this node. Raises ConfigError if the folder has changed the same thing."""
+    _adopt_options(draft, host, generated)
+    for name, content in host.files.items():
+        path, recorded = f"{host.id}/{name}", host.recorded.get(name)
+        ours = draft.get(path)
+        if name == CONFIGURATION or content in (recorded, ours) or is_released(content):
+            continue
+        if recorded is None and ours and name in (CHAIN, ROOT) and _is_renewal(content, ours):
+            continue
+        where = f"{host.place}:{PLACES.get(name, ETC + name)}"
+        if ours != recorded:
+            raise ConfigError(
+                f"{where} differs from {draft.cluster.folder / path}, and may have been edited; nothing was changed. "
+                "Copy the right one over the other"
+            )
+        draft.changes[path] = content
+        draft.notes.append(f"{where} was edited, so it goes into {path}")
+
+
+def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
+    path, recorded = f"{host.id}/{CONFIGURATION}", host.recorded.get(CONFIGURATION, b"")
+    ours, text = draft.options(path), draft.get(path) or b""
+    founding = {key: value for key, value in ours.items() if is_founding(key)}
+    deployed = parse(recorded, host.place) or first_options(generated, host.options) | founding
+    edits = {key: value for key, value in differing(deployed, host.options).items() if value != ours.get(key)}
+    for key, value in edits.items():
+        if ours.get(key) != deployed.get(key):
+            raise ConfigError(
+                f"{host.place} has {describe(key, value)} from an edit there, but the folder has "
+                f"{describe(key, ours.get(key))}; nothing was changed. Make them equal"
+            )
+        draft.notes.append(f"{host.place} has {describe(key, value)} from an edit there, so it goes into {path}")
+    lines = [line for line in host.files[CONFIGURATION].splitlines() if line.lstrip().startswith(b"#")]
+    comments = b"".join(b"\n" + line for line in lines if line not in text and line not in recorded)
+    draft.changes[path] = edit(text, edits) + (comments and comments + b"\n")
+
+
+def _is_renewal(old: bytes, new: bytes) -> bool:
+    """Whether each certificate in `old` has a successor in `new`."""
+    try:
+        before, after = map(x509.load_pem_x509_certificates, (old, new))
+    except ValueError:
+        return False
+    return all(
+        any(
+            (each.issuer, each.public_key()) == (former.issuer, former.public_key())
+            and each.not_valid_after_utc >= former.not_valid_after_utc
+            for each in after
+        )
+        for former in before
+    )

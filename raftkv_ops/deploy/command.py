@@ -1,0 +1,58 @@
+"""`raftkv deploy`: its options."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.deploy.machines import deploy_machines
+from raftkv_ops.deploy.pods import deploy_pods
+from raftkv_ops.init.cluster import Cluster
+
+__all__ = ["deploy"]
+
+
+def deploy(
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The folder that `raftkv init` wrote.")],
+    *,
+    wheel: Annotated[
+        Path | None,
+        typer.Option(help="RaftKV's wheel, or a folder with one for each processor. Default: keep the release."),
+    ] = None,
+    user: Annotated[
+        str, typer.Option(help="Log in as this user: root, or one with sudo. Default: as ssh does.")
+    ] = "",
+    start: Annotated[
+        list[str] | None, typer.Option(metavar="NODE", help="Also start this node, which was stopped; repeatable.")
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask, not even before an outage.")] = False,
+) -> None:
+    """Make a cluster follow its folder: options, plugins, certificates, members and release.
+
+    This shows its plan and asks. It checks the new files on every host, and then
+    restarts one node at a time, the leader last. It needs ssh, or kubectl for a
+    cluster on Kubernetes. An interrupted run can be repeated.
+    """
+    cluster = Cluster.read(folder)
+    if cluster.choices.namespace:
+        if wheel or user or start:
+            raise ConfigError("--wheel, --user and --start are for machines; set the image in workload.yaml")
+        return deploy_pods(cluster, dry_run=dry_run, yes=yes)
+    if cluster.is_trial:
+        raise ConfigError(
+            f"a trial has no hosts; run `raftkv init {cluster.argument('')} --update`, and restart its nodes"
+        )
+    if unknown := sorted({*(start or ())} - cluster.current.keys()):
+        raise ConfigError(f"--start {unknown[0]}: the nodes are {', '.join(cluster.current)}")
+    return deploy_machines(cluster, _wheels(wheel) if wheel else [], user, start or [], dry_run=dry_run, yes=yes)
+
+
+def _wheels(path: Path) -> list[Path]:
+    found = [each for each in (path, *path.glob("*")) if each.is_file() and each.match("raftkv-*.whl")]
+    if not found:
+        raise ConfigError(f"--wheel {path}: there is no raftkv-*.whl; `make dist` builds them")
+    return found

@@ -1,0 +1,114 @@
+"""A node on a machine: what is installed there, and the calls of `install.sh` that change it."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import Final
+
+from raftkv_ops.deploy.rollout import CommandFailed, Node, say
+from raftkv_ops.deploy.ssh import UPLOADS, Ssh
+from raftkv_ops.init.cluster import CONFIGURATION, Files
+from raftkv_ops.init.options import ETC, Options, named_files, parse
+
+__all__ = ["PLACES", "Host"]
+
+PLACES: Final = {
+    "raftkv.service": "/etc/systemd/system/raftkv.service",
+    "backup.conf": "/etc/systemd/system/raftkv.service.d/backup.conf",
+    "raftkv.logrotate": "/etc/logrotate.d/raftkv",
+    "host.env": f"{ETC}host.env",
+}
+"""Where `install.sh` puts the files that no option names."""
+_RECORD: Final = f"{ETC}.deployed/"
+_PROGRAM: Final = "/opt/raftkv/bin/raftkv"
+_FACTS: Final = """uname -m
+systemctl show --value --property SubState raftkv
+for each in /etc/raftkv.switching {data}/identity.json; do [ -e "$each" ] && echo yes || echo no; done
+[ ! -d /opt/raftkv/wheels ] || {{ cd /opt/raftkv/wheels; sha256sum -- *; }}"""
+
+
+class Host(Node):
+    """Files have the names and paths that they have in a node's folder."""
+
+    def __init__(self, node_id: str, place: str, address: str, ssh: Ssh) -> None:
+        super().__init__(node_id, place, address)
+        self.ssh = ssh
+        self.files: Files = {}
+        self.recorded: Files = {}
+        """The files as they were deployed; none on a host of an earlier release."""
+        self.options: Options = {}
+        self.wheels: dict[str, str] = {}
+        """Checksums of the release's wheels, by name."""
+        self.processor = ""
+        self.is_stopped = self.is_switching = self.has_data = False
+        self.uploads: dict[str, bytes | Path] = {}
+        self.store_format = 0
+
+    @property
+    def installed(self) -> str:
+        """The id of the node that is installed there, if any."""
+        return str(self.options.get(("node", "id"), ""))
+
+    def inspect(self, data_dir: str) -> None:
+        """Read the host's state. `data_dir` is the one in the node's folder."""
+        found = self.ssh.download([ETC + CONFIGURATION, _RECORD])
+        self.recorded = {path.removeprefix(_RECORD): each for path, each in found.items() if path.startswith(_RECORD)}
+        options = parse(found.get(ETC + CONFIGURATION, b""), f"{self.place}:{ETC}{CONFIGURATION}")
+        places = {name: ETC + name for name in (CONFIGURATION, *named_files(options))} | PLACES
+        found = self.ssh.download([*places.values()])
+        self.files = {name: found[path] for name, path in places.items() if path in found}
+        own = f"/var/lib/raftkv/{self.id}"
+        for files in (self.files, self.recorded):
+            if CONFIGURATION in files:
+                text = files[CONFIGURATION].replace(f'\ndata_dir = "{own}"'.encode(), b'\ndata_dir = "data"')
+                files[CONFIGURATION] = text.replace(
+                    b'\naudit_file = "/var/log/raftkv/audit.jsonl"', b'\naudit_file = "audit.jsonl"'
+                )
+        self.options = parse(self.files.get(CONFIGURATION, b""), self.place)
+        if self.installed == self.id:
+            data_dir = options.get(("node", "data_dir"), data_dir)
+        facts = self.ssh.run(_FACTS.format(data=shlex.quote(own if data_dir == "data" else data_dir)))
+        self.processor, state, is_switching, has_data, *wheels = facts.decode().splitlines()
+        self.is_switching, self.has_data = is_switching == "yes", has_data == "yes"
+        self.wheels = {name: checksum for checksum, name in (line.split(maxsplit=1) for line in wheels)}
+        self.is_stopped = state.startswith(("stop", "final")) or state in ("dead", "failed")
+        self.running = self.installed if self.ask() or state == "running" else ""
+
+    def read_status(self) -> bytes:
+        return self.ssh.run(f"{_PROGRAM} status --json --config {ETC}{CONFIGURATION}")
+
+    def raftkv(self, *words: str) -> bytes:
+        variables = self.uploads.get(f"{self.id}/host.env", b"")
+        assert isinstance(variables, bytes)
+        return self.ssh.run(shlex.join(["env", *variables.decode().split(), _PROGRAM, *words]))
+
+    def check(self) -> bool:
+        """Upload and try the new files and release, and return whether they are good. The node goes on."""
+        try:
+            self.ssh.upload(self.uploads)
+            self._install("--check", *self._new_wheels)
+        except CommandFailed as error:
+            say(error, f"{self.id}: ")
+            return False
+        return True
+
+    def apply(self) -> None:
+        said = self._install("--apply", *self._new_wheels) if self.needs_start else self._install()
+        self.has_data = True
+        say("\n".join(said.splitlines()[:-1]), "  ")
+
+    def give_up(self) -> None:
+        say(self.ssh.run("journalctl --quiet --unit raftkv --lines 40 --output cat").decode(errors="replace"), "  ")
+        if self.installed == self.id:
+            say(self._install("--undo"))
+
+    @property
+    def _new_wheels(self) -> list[str]:
+        return [name for name in self.uploads if name.startswith("raftkv-")]
+
+    def _install(self, *words: str) -> str:
+        """The installer writes to a file, so that it also finishes if the connection breaks."""
+        command = f"OVERWRITE=yes FORMAT={self.store_format} sh {self.id}/install.sh {shlex.join(words)}"
+        script = f"cd {UPLOADS}; {command} >output 2>&1 || {{ cat output >&2; exit 1; }}; cat output"
+        return self.ssh.run(script).decode(errors="replace")

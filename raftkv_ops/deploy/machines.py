@@ -1,0 +1,191 @@
+"""Deploys to machines: compares each host with its node's folder, and hands the differences to a `Rollout`.
+
+D/deployments   the id of each run that changed something; a host with another id is ahead of this folder
+D/node1/begun   the node has been a member, so it must never start without its data
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+from raftkv_core.addresses import Address
+from raftkv_core.errors import ConfigError
+from raftkv_ops.deploy.adoption import adopt_edits
+from raftkv_ops.deploy.differences import check_peers, check_rolling, describe_changes
+from raftkv_ops.deploy.host import PLACES, Host
+from raftkv_ops.deploy.rollout import CommandFailed, Rollout, on_all, say
+from raftkv_ops.deploy.ssh import Ssh
+from raftkv_ops.init.cluster import CERTIFICATES, CONFIGURATION, Cluster, Files, template
+from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.machines import BEGUN, Machines
+from raftkv_ops.init.options import ETC, named_files
+from raftkv_ops.init.restore import BACKUP
+
+__all__ = ["deploy_machines"]
+
+_DEPLOYMENTS: Final = "deployments"
+
+
+def deploy_machines(
+    cluster: Cluster, wheels: Sequence[Path], user: str, start: Sequence[str], *, dry_run: bool, yes: bool
+) -> None:
+    draft, machines = Draft(cluster), Machines(cluster)
+    for node_id in cluster.current:
+        if draft.get(f"{node_id}/{CONFIGURATION}") is None:
+            raise ConfigError(f"{cluster.folder / node_id} is missing; put it back, or use `raftkv init --remove`")
+    machines.update(draft)
+    hosts = [Host(each, at, machines.raft_address(each), Ssh(at, user)) for each, at in cluster.current.items()]
+    with ExitStack() as stack:
+        for host in hosts:  # in one order, so that one of two deployments gets all locks
+            try:
+                stack.enter_context(closing(host.ssh)).lock()
+            except CommandFailed as error:
+                host.obstacle = f"it cannot be reached as root ({error}); mend that, or use `raftkv init --remove`"
+        reached = [host for host in hosts if not host.obstacle]
+        on_all(lambda host: _inspect(draft, host), reached)
+        for host in reached:
+            if host.installed == host.id:
+                adopt_edits(draft, host, machines.generated(host.id))
+        machines.update(draft, [host.id for host in reached if host.installed != host.id])
+        rollout = Rollout(cluster, hosts)
+        for host in reached:
+            host.obstacle = _obstacle(draft, host, hosts, rollout.voters, start)
+            if not host.obstacle:
+                _compare(draft, host, hosts)
+                _compare_release(draft, host, wheels)
+        draft.print_notes()
+        if rollout.confirm(dry_run=dry_run, yes=yes):
+            _carry_out(draft, rollout, hosts, user)
+        if not dry_run:
+            _record_members(draft, rollout, hosts)
+            rollout.finish()
+
+
+def _inspect(draft: Draft, host: Host) -> None:
+    """Raises ConfigError if the host does not belong to this folder."""
+    cluster, options = draft.cluster, draft.options(f"{host.id}/{CONFIGURATION}")
+    host.inspect(str(options.get(("node", "data_dir"), "data")))
+    host.may_join = draft.get(f"{host.id}/{BEGUN}") is None and ("cluster", "members", host.id) not in options
+    if host.installed and host.options.get(("cluster", "id")) != cluster.choices.id:
+        raise ConfigError(
+            f"{host.place} has a node of another cluster; nothing was changed. To give that up, run there: "
+            "systemctl disable --now raftkv && mv /etc/raftkv /etc/raftkv.old"
+        )
+    last = host.recorded.get("deployment", b"").strip()
+    if last not in (draft.get(_DEPLOYMENTS) or b""):
+        raise ConfigError(
+            f"{host.place} was deployed from a newer copy of this folder; nothing was changed. Update yours. To "
+            f"overrule that deployment, add the line {last.decode()} to {cluster.folder / _DEPLOYMENTS}"
+        )
+    if host.installed not in ("", *cluster.hosts, *cluster.removed):
+        raise ConfigError(f"{host.place} has {host.installed}, which this folder does not know; update your copy")
+
+
+def _obstacle(draft: Draft, host: Host, hosts: Sequence[Host], voters: Sequence[str], start: Sequence[str]) -> str:
+    """Return why a node must not be started."""
+    init, has_begun = f"raftkv init {draft.cluster.argument('')}", draft.get(f"{host.id}/{BEGUN}") is not None
+    has_leader = any(each.status.get("leader") for each in hosts)
+    if not host.has_data and (has_begun or (has_leader and host.id in voters)):
+        return (
+            f"its data is gone; replace it with `{init} --add {host.place}`, or after a total loss use `{init} "
+            f"--restore`. If it has never run, delete {host.id}/{BEGUN}"
+        )
+    if not (host.has_data or host.may_join or all(each.processor for each in hosts)):
+        return "a cluster begins only when all its hosts can be reached"
+    if host.may_join and not any(each.has_data and not each.may_join for each in hosts):
+        return f"no member is there to admit it; after a total loss, use `{init} --restore`"
+    if has_leader and host.id not in voters and not host.may_join:
+        return f"it is no member; forget it with `{init} --remove {host.id}`, or admit it with `raftkv members add`"
+    if host.installed == host.id and host.is_stopped and not host.is_switching and host.id not in start:
+        return f"it was stopped, or stopped itself; read its log, and pass --start {host.id} if it shall run"
+    return ""
+
+
+def _compare(draft: Draft, host: Host, hosts: Sequence[Host]) -> None:
+    """Note which files the host needs. Raises ConfigError for a change that would split the cluster."""
+    files = _read(draft, host, [CONFIGURATION, *PLACES, *named_files(draft.options(f"{host.id}/{CONFIGURATION}"))])
+    if host.installed == host.id:
+        if host.has_data:
+            check_rolling(host.id, host.files, files)
+        # An edit on the host may not be in effect yet, so it counts as a change too.
+        changes = [*describe_changes(host.files, files), *describe_changes(host.files | host.recorded, files)]
+        host.changes = list(dict.fromkeys(changes))
+        if host.is_switching or not host.running:
+            host.changes.append("its last start was not completed" if host.running else "it does not run")
+    else:
+        host.changes = [
+            f"in place of {host.installed}, whose files and data stay" if host.installed else "a new node"
+        ]
+    if peers := [each for each in hosts if each is not host and each.status.get("ready")]:
+        check_peers(host.id, files, peers[0].files)
+    host.needs_start = not {*host.changes} <= {*CERTIFICATES}
+    host.store_format = max(each.status.get("format", 0) for each in hosts)
+    files |= _read(draft, host, [BEGUN, "restore", *CERTIFICATES]) | {"install.sh": template("install.sh").encode()}
+    host.uploads |= {f"{host.id}/{name}": content for name, content in files.items()}
+    if "restore" in files and host.installed != host.id and (draft.cluster.folder / BACKUP).exists():
+        host.uploads[BACKUP] = draft.cluster.folder / BACKUP
+
+
+def _compare_release(draft: Draft, host: Host, wheels: Sequence[Path]) -> None:
+    endings = (f"_{host.processor}.whl", "-any.whl")
+    own = {path.name: path.read_bytes() for path in wheels if path.name.endswith(endings)}
+    if len(own) != 1 and (wheels or not (host.installed or host.wheels)):
+        raise ConfigError(f"{host.place} needs --wheel with exactly one wheel for {host.processor}; see `make dist`")
+    plugins = _read(draft, host, [name for name in draft.plugins(f"{host.id}/") if name.endswith(endings)])
+    wanted = {Path(name).name: sha256(content).hexdigest() for name, content in (own | plugins).items()}
+    changes = [name for name, checksum in wanted.items() if host.wheels.get(name) != checksum]
+    changes += [f"no {name}" for name in host.wheels if name not in wanted and not name.startswith("raftkv-")]
+    host.changes += changes
+    host.needs_start |= bool(changes)
+    host.uploads |= own | {f"{host.id}/{name}": content for name, content in plugins.items()}
+
+
+def _read(draft: Draft, host: Host, names: Sequence[str]) -> Files:
+    return {name: content for name in names if (content := draft.get(f"{host.id}/{name}")) is not None}
+
+
+def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str) -> None:
+    deployment = f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())}-{secrets.token_hex(4)}\n".encode()
+    changing = [host for host in hosts if host in rollout.changing]
+    for host in changing:
+        say(f"{host.id}: checking")
+        host.uploads[f"{host.id}/deployment"] = deployment
+    if not all(on_all(Host.check, changing)):
+        raise ConfigError("the check failed, so no node was stopped or changed")
+    draft.changes[_DEPLOYMENTS] = (draft.get(_DEPLOYMENTS) or b"") + deployment
+    _record_members(draft, rollout, hosts)
+    leaving = {each: Address.parse(rollout.members[each]["address"]).host for each in rollout.leaving}
+    try:
+        rollout.carry_out()
+    finally:
+        _record_members(draft, rollout, hosts)
+        for node_id, place in leaving.items():
+            if rollout.members and node_id not in rollout.members and place not in draft.cluster.current.values():
+                _retire(draft.cluster, node_id, Ssh(place, user))
+
+
+def _record_members(draft: Draft, rollout: Rollout, hosts: Sequence[Host]) -> None:
+    for host in hosts:
+        if host.has_data and (not host.may_join or host.id in rollout.voters):
+            draft.changes[f"{host.id}/{BEGUN}"] = b""
+    draft.save()
+
+
+def _retire(cluster: Cluster, node_id: str, ssh: Ssh) -> None:
+    """Stop a former member for good, unless its host has another node by now."""
+    is_there = " && ".join(
+        f"grep -qsx 'id = \"{each}\"' {ETC}{CONFIGURATION}" for each in (cluster.choices.id, node_id)
+    )
+    try:
+        with closing(ssh):
+            ssh.lock()
+            ssh.run(f"if {is_there}; then systemctl disable --now raftkv; fi")
+        say(f"{node_id}: stopped; its data stays")
+    except CommandFailed as error:
+        say(f"{node_id}: not stopped ({error}); if its host returns, run there: systemctl disable --now raftkv")

@@ -1,0 +1,229 @@
+"""Deploys to Kubernetes, through the system's kubectl. The StatefulSet replaces no pod by itself (`OnDelete`), as its
+own rollouts ignore the disruption budget."""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import time
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Sequence
+from copy import deepcopy
+from hashlib import sha256
+from typing import Any, Final
+
+import yaml
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.deploy.differences import check_peers, check_rolling, describe_changes
+from raftkv_ops.deploy.rollout import POLL_INTERVAL_S, CommandFailed, Node, Rollout, on_all, run, say
+from raftkv_ops.init.cluster import CERTIFICATES, CONFIGURATION, Cluster, Files
+from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.kubernetes import MANIFESTS, NODES, WORKLOAD, Kubernetes
+from raftkv_ops.init.options import ETC, parse
+
+__all__ = ["deploy_pods"]
+
+_STAMP: Final = "raftkv/deployed"
+"""Annotation of the pods' template: a checksum of the template and of the files that need a restart."""
+_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
+_BOOTSTRAP: Final = re.compile(rb"(?m)^ *bootstrap = true\n")
+"""This line goes once the cluster has begun, so that pods with empty volumes begin no second one."""
+_WAIT_S: Final = 600.0
+"""For Kubernetes to schedule a pod and to pull its image."""
+
+
+class Kubectl:
+    """Methods raise CommandFailed."""
+
+    def __init__(self, namespace: str) -> None:
+        self.namespace = namespace
+
+    def __call__(self, *words: str, document: Any = None) -> bytes:
+        if document is not None:
+            words += ("--filename=-",)
+        return run(["kubectl", f"--namespace={self.namespace}", *words], json.dumps(document).encode())
+
+    def get(self, name: str) -> dict[str, Any]:
+        """Return an object; empty if there is none."""
+        return dict(json.loads(self("get", name, "--ignore-not-found", "--output=json") or "{}"))
+
+    def wait(self, name: str, is_done: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        deadline = time.monotonic() + _WAIT_S
+        while not ((found := self.get(name)) and is_done(found)):
+            state = json.dumps(found.get("status"))
+            if time.monotonic() > deadline or re.search("ImagePullBackOff|InvalidImageName", state):
+                raise CommandFailed(f"{name} does not get on: {state}")
+            time.sleep(POLL_INTERVAL_S)
+        return found
+
+
+class Pod(Node):
+    def __init__(self, node_id: str, place: str, address: str, kubectl: Kubectl) -> None:
+        super().__init__(node_id, place, address)
+        self._kubectl = kubectl
+        self.found = kubectl.get(f"pod/{place}")
+
+    def read_status(self) -> bytes:
+        return self.raftkv("status", "--json", f"--config={ETC}{self.place}.toml")
+
+    def raftkv(self, *words: str) -> bytes:
+        return self._kubectl("exec", self.place, "--container=raftkv", "--", "raftkv", *words)
+
+    def apply(self) -> None:
+        if not self.needs_start:
+            return  # the kubelet renews mounted files
+        if self.found and _is_ready(self._kubectl.get(f"pod/{self.place}")):
+            self._evict()
+        elif self.found:
+            self._kubectl("delete", "pod", self.place, "--ignore-not-found")
+        old = self.found.get("metadata", {}).get("uid")
+        self._kubectl.wait(
+            f"pod/{self.place}", lambda pod: pod["metadata"]["uid"] != old and pod["status"]["phase"] != "Pending"
+        )
+
+    def give_up(self) -> None:
+        say(self._kubectl("logs", self.place, "--container=raftkv", "--tail=40").decode(errors="replace"), "  ")
+
+    def _evict(self) -> None:
+        """The disruption budget also keeps a drain, or a second deployment, from stopping another pod."""
+        budget = f"poddisruptionbudget/{self.place.rpartition('-')[0]}"
+        self._kubectl.wait(budget, lambda found: found["status"]["disruptionsAllowed"] > 0)
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": self.place}}
+        path = f"/api/v1/namespaces/{self._kubectl.namespace}/pods/{self.place}/eviction"
+        self._kubectl("create", f"--raw={path}", document=eviction)
+
+
+def deploy_pods(cluster: Cluster, *, dry_run: bool, yes: bool) -> None:
+    draft, target, kubectl = Draft(cluster), Kubernetes(cluster), Kubectl(cluster.choices.namespace)
+    target.update(draft)
+    objects, workload = _read_manifests(draft)
+    name, template, new = f"statefulset/{cluster.choices.name}", workload["spec"]["template"], _files(objects)
+    restarting = sorted((file, _BOOTSTRAP.sub(b"", each)) for file, each in new.items() if file not in CERTIFICATES)
+    stamp = sha256(repr((template, restarting)).encode()).hexdigest()[:16]
+    template["metadata"].setdefault("annotations", {})[_STAMP] = stamp
+    live, old = kubectl.get(name), _live_files(kubectl, objects)
+    pods = [Pod(each, pod, target.raft_address(each), kubectl) for each, pod in cluster.current.items()]
+    on_all(Node.ask, pods)
+    for pod in pods:
+        _compare(pod, old, new, (stamp, live.get("status", {}).get("updateRevision")))
+    rollout = Rollout(cluster, pods)
+    draft.print_notes()
+    if rollout.confirm(dry_run=dry_run, yes=yes):
+        _check(kubectl, workload, new, pods)
+        draft.save()
+        workload["spec"]["replicas"] = max(len(pods), live.get("spec", {}).get("replicas", 0))  # until they have left
+        kubectl("apply", document=_list(objects))
+        kubectl.wait(name, lambda found: found["status"].get("observedGeneration") == found["metadata"]["generation"])
+        rollout.carry_out()
+    if not dry_run:
+        rollout.finish()
+        draft.changes[NODES] = _BOOTSTRAP.sub(b"", draft.get(NODES) or b"")
+        objects, workload = _read_manifests(draft)
+        workload["spec"]["template"] = template
+        draft.save()
+        kubectl("apply", document=_list(objects))
+
+
+def _read_manifests(draft: Draft) -> tuple[list[Any], Any]:
+    """Return all objects, and the StatefulSet among them. Raises ConfigError."""
+    path, count = draft.cluster.folder / WORKLOAD, len(draft.cluster.current)
+    draft.changes[WORKLOAD] = re.sub(rb"(?m)^(  replicas: )\d+", b"\\g<1>%d" % count, path.read_bytes(), count=1)
+    try:
+        objects = [each for name in MANIFESTS for each in yaml.safe_load_all(draft.get(name) or b"") if each]
+        (workload,) = (each for each in objects if each["kind"] == "StatefulSet")
+    except (yaml.YAMLError, KeyError, TypeError, ValueError) as error:
+        raise ConfigError(f"{path.parent} must hold manifests with one StatefulSet: {error}") from None
+    if workload["spec"].get("updateStrategy", {}).get("type") != "OnDelete":
+        raise ConfigError(
+            f"{path} lets Kubernetes restart the pods, even without a majority. Move it out of its folder, write a "
+            f"new one with `raftkv init {draft.cluster.argument('')} --update --image IMAGE`, and repeat your edits"
+        )
+    return objects, workload
+
+
+def _files(objects: Sequence[Any]) -> Files:
+    """Return the files that the pods mount."""
+    return {
+        name: b64decode(text) if each["kind"] == "Secret" else text.encode()
+        for each in objects
+        for name, text in each.get("data", {}).items()
+    }
+
+
+def _live_files(kubectl: Kubectl, objects: Sequence[Any]) -> Files:
+    """Raises ConfigError for an edit in Kubernetes that the folder lacks."""
+    live = [kubectl.get(f"{each['kind']}/{each['metadata']['name']}") for each in objects if "data" in each]
+    applied = _files(
+        [json.loads(each["metadata"].get("annotations", {}).get(_APPLIED, "{}")) for each in live if each]
+    )
+    old, new = _files(live), _files(objects)
+    if edited := [name for name in applied if old.get(name) not in (applied[name], new.get(name))]:
+        raise ConfigError(
+            f"{', '.join(edited)} was edited in Kubernetes; nothing was changed. Make the same edit in the folder, "
+            "or drop it with `kubectl apply`"
+        )
+    return old
+
+
+def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -> None:
+    """Note what the pod needs. `newest` has the stamp and the revision of an up-to-date pod."""
+    before, after = (
+        {name: each for name, each in files.items() if not name.endswith(".toml")}
+        | {CONFIGURATION: files.get(f"{pod.place}.toml", b"")}
+        for files in (old, new)
+    )
+    former = parse(before[CONFIGURATION], pod.place).get(("node", "id"))
+    pod.may_join = ("cluster", "members", pod.id) not in parse(after[CONFIGURATION], pod.place)
+    if pod.status or _is_ready(pod.found):
+        pod.running = str(former)
+    if former == pod.id:
+        check_rolling(pod.id, before, after)
+        check_peers(pod.id, after, before)
+        pod.changes = [*describe_changes(before, after)]
+    elif former and not pod.may_join:
+        raise ConfigError("the volumes must be restored first; follow the steps of `raftkv init --restore`")
+    about = pod.found.get("metadata", {})
+    marks = about.get("annotations", {}).get(_STAMP), about.get("labels", {}).get("controller-revision-hash")
+    pod.needs_start = marks != newest
+    pod.changes += ["a new pod"] * pod.needs_start
+
+
+def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -> None:
+    """Try the image with the new files, in a pod without data. Raises ConfigError."""
+    say("checking")
+    name, spec = f"raftkv-check-{secrets.token_hex(4)}", deepcopy(workload["spec"]["template"]["spec"])
+    (own,) = (each for each in spec["containers"] if each["name"] == "raftkv")
+    container = {key: value for key, value in own.items() if not key.endswith(("Probe", "lifecycle", "resources"))}
+    script = "\n".join(f"raftkv config check {ETC}{pod.place}.toml" for pod in pods)
+    spec |= {"restartPolicy": "Never", "containers": [container | {"command": ["sh", "-ec"], "args": [script]}]}
+    spec.get("affinity", {}).pop("podAntiAffinity", None)
+    (volume,) = (each["projected"] for each in spec["volumes"] if each["name"] == "files")
+    ours = [f"{workload['metadata']['name']}-{suffix}" for suffix in ("nodes", "credentials", "tls")]
+    others = [each for each in volume["sources"] if all(source.get("name") not in ours for source in each.values())]
+    volume["sources"] = [*others, {"secret": {"name": name}}]
+    spec["volumes"] += [{"name": each["metadata"]["name"]} for each in workload["spec"]["volumeClaimTemplates"]]
+    head, data = (
+        {"apiVersion": "v1", "metadata": {"name": name}},
+        {n: b64encode(each).decode() for n, each in files.items()},
+    )
+    trial = _list([{**head, "kind": "Secret", "data": data}, {**head, "kind": "Pod", "spec": spec}])
+    try:
+        kubectl("create", document=trial)
+        ended = kubectl.wait(f"pod/{name}", lambda pod: pod["status"]["phase"] in ("Succeeded", "Failed"))
+        if ended["status"]["phase"] == "Failed":
+            say(kubectl("logs", name).decode(errors="replace"), "  ")
+            raise ConfigError("the check failed, so no pod was stopped or changed")
+    finally:
+        kubectl("delete", "--ignore-not-found", "--wait=false", document=trial)
+
+
+def _is_ready(pod: dict[str, Any]) -> bool:
+    return ("Ready", "True") in (
+        (each["type"], each["status"]) for each in pod.get("status", {}).get("conditions", ())
+    )
+
+
+def _list(objects: Sequence[Any]) -> dict[str, Any]:
+    return {"apiVersion": "v1", "kind": "List", "items": objects}

@@ -1,0 +1,278 @@
+"""The order of a deployment and its guards, the same for hosts and for pods."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import IO, Any, Final, TypeVar
+
+import typer
+
+from raftkv_client.cli.printing import printable
+from raftkv_core.errors import ConfigError, RaftkvError
+from raftkv_ops.init.cluster import Cluster
+from raftkv_server.cli.terminal import confirm_by_name
+
+__all__ = ["CommandFailed", "Node", "Rollout", "on_all", "run", "say"]
+
+PATIENCE_S: Final = 90.0
+"""How long a node may make no progress."""
+POLL_INTERVAL_S: Final = 1.0
+_FAILURES: Final = ("service_failed", "crashes")
+"""Findings that show a node to be broken although it is ready."""
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class CommandFailed(RaftkvError):
+    """ssh or kubectl, or the command that it ran, has failed. The message is its output."""
+
+
+def run(command: Sequence[str], stdin: bytes | IO[bytes] = b"") -> bytes:
+    """Return a command's output. Raises CommandFailed."""
+    source: dict[str, Any] = {"input" if isinstance(stdin, bytes) else "stdin": stdin}
+    done = subprocess.run(command, capture_output=True, check=False, **source)  # noqa: S603 - ssh or kubectl
+    if done.returncode:
+        raise CommandFailed(done.stderr.decode(errors="replace").strip() or f"{command[0]} failed")
+    return bytes(done.stdout)
+
+
+def say(text: object, indent: str = "") -> None:
+    for line in str(text).splitlines():
+        typer.echo(indent + printable(line))
+
+
+def on_all(action: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    with ThreadPoolExecutor(9) as pool:
+        return list(pool.map(action, items))
+
+
+class Node(ABC):
+    """One node of the folder, where it runs. Methods raise CommandFailed."""
+
+    def __init__(self, node_id: str, place: str, address: str) -> None:
+        self.id, self.place, self.address = node_id, place, address
+        self.changes: list[str] = []
+        """What a deployment would change; empty if nothing."""
+        self.obstacle = ""
+        """Why it must be left alone, with the remedy."""
+        self.needs_start = True
+        """False if it takes its changes while it runs."""
+        self.running = ""
+        """The id of the node that runs in its place: its own, a predecessor's, or none."""
+        self.may_join = False
+        """It was written by `--add`, and has never been a member."""
+        self.status: dict[str, Any] = {}
+
+    def ask(self) -> dict[str, Any]:
+        """Renew `status`, which is empty unless this very node answers."""
+        self.status = {}
+        with suppress(CommandFailed):
+            if (status := json.loads(self.read_status()))["node_id"] == self.id:
+                self.status = status
+        return self.status
+
+    @abstractmethod
+    def read_status(self) -> bytes:
+        """Return the output of `raftkv status --json`."""
+
+    @abstractmethod
+    def raftkv(self, *words: str) -> bytes:
+        """Run a command there as the cluster's admin."""
+
+    @abstractmethod
+    def apply(self) -> None:
+        """Make the changes."""
+
+    @abstractmethod
+    def give_up(self) -> None:
+        """Show the log of a node that does not get well, and undo its changes if that is possible."""
+
+
+class Rollout:
+    """Create it once the nodes have been asked for their status."""
+
+    def __init__(self, cluster: Cluster, nodes: Sequence[Node]) -> None:
+        self._cluster = cluster
+        self._nodes = nodes
+
+    @property
+    def members(self) -> dict[str, dict[str, Any]]:
+        """By id, as the best informed node knew them when it was last asked; empty if none answered."""
+        return {each["node_id"]: each for each in self._best.status.get("members", ())}
+
+    @property
+    def voters(self) -> list[str]:
+        return [node_id for node_id, member in self.members.items() if member["role"] != "learner"]
+
+    @property
+    def leaving(self) -> list[str]:
+        """The members that the folder has removed or replaced."""
+        former = {*self._cluster.removed, *self._cluster.hosts} - self._cluster.current.keys()
+        return [node_id for node_id in self.members if node_id in former]
+
+    @property
+    def changing(self) -> list[Node]:
+        return [node for node in self._nodes if node.changes and not node.obstacle]
+
+    @property
+    def _joining(self) -> list[Node]:
+        return [node for node in self._nodes if node.may_join and not node.obstacle and node.id not in self.voters]
+
+    @property
+    def _best(self) -> Node:
+        def rank(node: Node) -> tuple[bool, bool, int]:
+            status = node.status
+            return bool(status.get("ready")), status.get("role") == "leader", status.get("applied_index", -1)
+
+        return max(self._nodes, key=rank)
+
+    def confirm(self, *, dry_run: bool, yes: bool) -> bool:
+        """Show the plan, and return whether to carry it out. Raises ConfigError if the operator declines."""
+        if unknown := sorted(self.members.keys() - {*self._cluster.hosts, *self._cluster.removed}):
+            say(f"{', '.join(unknown)}: a member that the folder does not know, and leaves alone")
+        for node in self._nodes:
+            verb = ("restart" if node.running else "start") if node.needs_start else "update"
+            say(f"{node.id} on {node.place}: {node.obstacle or (verb if node.changes else 'up to date')}")
+            say("" if node.obstacle else "\n".join(node.changes), "  ")
+        for line in [*(f"admit {node.id}" for node in self._joining), *(f"remove {each}" for each in self.leaving)]:
+            say(line)
+        stopped = [node for node in self.changing if node.running and node.needs_start]
+        if is_outage := bool(stopped) and len({*self.voters, *(n.id for n in self._joining)} - {*self.leaving}) < 3:
+            say("OUTAGE: too few members are left to serve while a node restarts.")
+        if dry_run or not (self.changing or self._joining or self.leaving):
+            return False
+        if is_outage or yes or not sys.stdin.isatty():
+            confirm_by_name(self._cluster.choices.name, yes=yes)
+        elif not typer.confirm("Go ahead?", err=True):
+            raise ConfigError("nothing was changed")
+        return True
+
+    def carry_out(self) -> None:
+        """Raises RaftkvError at the first node that fails."""
+        for node in self.changing:
+            if not node.needs_start:
+                self._apply(node)
+        # These add nothing to the majority now, and may need each other to get well.
+        dead = [node for node in self.changing if not node.running or not self._votes(node)]
+        if not dead and all(node.status for node in self._nodes) and not self._await_leader():
+            dead = self.changing  # all run, but cannot meet with the files that they have
+        for node in dead:
+            self._apply(node)
+        for node in dead:
+            if not node.may_join:
+                self._watch(node)
+        for node in self._joining:
+            self._admit(node)
+        for node_id in self.leaving:
+            self._members("remove", node_id)
+        while left := self.changing:
+            on_all(Node.ask, self._nodes)
+            node = min(left, key=lambda each: (bool(each.status.get("ready")), each.status.get("role") == "leader"))
+            known = {each["check"] for each in node.status.get("findings", ())}
+            self._await_majority(node)
+            self._apply(node)
+            self._watch(node, [check for check in _FAILURES if check not in known])
+
+    def finish(self) -> None:
+        """Raise RaftkvError unless the whole cluster follows its folder."""
+        if left := [f"{node.id}: {node.obstacle}" for node in self._nodes if node.obstacle]:
+            raise RaftkvError(f"not deployed to {'. '.join(left)}")
+        for node in self._nodes:
+            if not (node.status.get("ready") or self._await_ready(node)):
+                raise RaftkvError(f"{node.id} has the folder's files, but {_trouble(node)}; see `raftkv doctor`")
+        say(f"{self._cluster.choices.name} is up to date")
+
+    def _admit(self, node: Node) -> None:
+        if not self._await_leader():
+            raise RaftkvError(f"{node.id} cannot be admitted, as the cluster has no leader; see `raftkv doctor`")
+        if node.id in self.voters:  # no node could tell that before
+            return
+        if node.changes:  # the member that it replaces still runs there
+            self._await_majority(node, needs_rest=True)
+            self._apply(node)
+        _wait(lambda: [node.ask()], lambda: bool(node.status))
+        old = sorted(self.leaving, key=lambda each: self.members[each]["address"] != node.address)
+        self._members(*(["replace", old[0]] if old else ["add"]), node.id, node.address)
+        self._watch(node)
+
+    def _votes(self, node: Node) -> bool:
+        """Whether the process in this node's place may be a member; in doubt it is, unless it is a predecessor."""
+        return node.running in self.voters or (not self.voters and node.running == node.id)
+
+    def _members(self, *words: str) -> None:
+        say(self._best.raftkv("members", *words).decode())
+        self._await_leader()
+
+    def _apply(self, node: Node) -> None:
+        say(f"{node.id}: {'starting' if node.needs_start else 'updating'}")
+        try:
+            node.apply()
+        except CommandFailed as error:
+            say(error, "  ")
+            raise RaftkvError(f"{node.id} failed, so the deployment stops; remove the cause, and repeat it") from None
+        node.changes = []
+
+    def _await_majority(self, node: Node, *, needs_rest: bool = False) -> None:
+        """Wait until the others can serve without this node. With one or two members, the plan named the outage."""
+        voters = self.voters
+        others = [each for each in self._nodes if each.id in voters and each is not node]
+        needed = len(voters) // 2 + 1 if needs_rest or len(voters) > 2 else len(voters) - 1
+
+        def is_healthy() -> bool:
+            return bool(voters) and sum(bool(each.status.get("ready")) for each in others) >= needed
+
+        is_possible = sum(bool(each.status) or not each.obstacle for each in others) >= needed
+        if not (is_possible and _wait(lambda: on_all(Node.ask, others), is_healthy)):
+            unwell = [
+                f"; {each.id}: {each.obstacle or _trouble(each)}" for each in others if not each.status.get("ready")
+            ]
+            raise RaftkvError(f"{node.running} was not stopped, as the rest is no healthy majority{''.join(unwell)}")
+
+    def _await_leader(self) -> bool:
+        return _wait(lambda: on_all(Node.ask, self._nodes), lambda: any(n.status.get("leader") for n in self._nodes))
+
+    def _await_ready(self, node: Node) -> bool:
+        return _wait(lambda: [node.ask()], lambda: bool(node.status.get("ready")))
+
+    def _watch(self, node: Node, failures: Sequence[str] = ()) -> None:
+        """Wait until a node that was started serves. Raises RaftkvError if it does not."""
+        if self._await_ready(node):
+            trouble = "; ".join(
+                each["summary"] for each in node.status.get("findings", ()) if each["check"] in failures
+            )
+        else:
+            trouble = _trouble(node)
+        if trouble:
+            if node.running == node.id or not node.status:  # a mended node may only lack its peers
+                node.give_up()
+            raise RaftkvError(f"{node.id} failed, so the deployment stops: {trouble}")
+        say(f"{node.id}: ready")
+
+
+def _trouble(node: Node) -> str:
+    return f"it is not ready ({'; '.join(node.status['reasons'])})" if node.status else "it does not answer"
+
+
+def _wait(ask: Callable[[], list[dict[str, Any]]], is_done: Callable[[], bool]) -> bool:
+    """Ask until `is_done`. Return False once no node that is not ready has made progress for `PATIENCE_S`."""
+    seen: set[str] = set()
+    deadline = time.monotonic() + PATIENCE_S
+    while time.monotonic() < deadline:
+        waiting = [status for status in ask() if status and not status["ready"]]
+        if is_done():
+            return True
+        states = {
+            repr((each["applied_index"], [copy["done_bytes"] for copy in each.get("copies", ())])) for each in waiting
+        }
+        if states - seen:
+            seen, deadline = seen | states, time.monotonic() + PATIENCE_S
+        time.sleep(POLL_INTERVAL_S)
+    return False

@@ -1,0 +1,135 @@
+"""A raftkv.toml as flat options, which can be compared and merged, and written back without losing comments."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import PurePosixPath
+from typing import Any, Final
+
+import msgspec
+import tomlkit
+from tomlkit.exceptions import TOMLKitError
+
+from raftkv_core._util.schema import MASK, is_secret
+from raftkv_core.errors import ConfigError
+
+__all__ = [
+    "ETC",
+    "PLUGIN_FILES",
+    "Key",
+    "Options",
+    "describe",
+    "differing",
+    "dump",
+    "edit",
+    "is_founding",
+    "is_local",
+    "named_files",
+    "parse",
+]
+
+Key = tuple[str, ...]
+Options = dict[Key, Any]
+"""Values by path. Files in `ETC` have relative names."""
+
+ETC: Final = "/etc/raftkv/"
+PLUGIN_FILES: Final = ("plugins", "files")
+
+
+def parse(content: bytes, name: object) -> Options:
+    """Raises ConfigError, which begins with `name`."""
+    try:
+        return dict(_leaves(msgspec.toml.decode(content.decode("utf-8-sig")), ()))
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise ConfigError(f"{name} is not valid TOML: {error}") from None
+
+
+def edit(content: bytes, changes: Options) -> bytes:
+    """Return a file with these values. None removes an option."""
+    wanted = {key: value for key, value in (parse(content, "") | changes).items() if value is not None}
+    edited = content
+    with suppress(TOMLKitError, ConfigError, TypeError, ValueError):
+        for key, value in changes.items():
+            edited = _edit_in_place(edited, key, value)
+        if parse(edited, "") == wanted:
+            return edited
+    # tomlkit misplaces some values among dotted keys and scattered tables. Then the file gets a plain layout.
+    comments = (line + b"\n" for line in content.splitlines() if line.lstrip().startswith(b"#"))
+    return b"".join(comments) + dump(wanted)
+
+
+def dump(options: Options) -> bytes:
+    """Return a file with these options, and a header for each table."""
+    tables: dict[Key, str] = {(): ""}
+    for key, value in options.items():
+        before = tables[key[:-1]] if key[:-1] in tables else f"\n[{_name(key[:-1])}]\n"
+        tables[key[:-1]] = f"{before}{_name(key[-1:])} = {_text(value)}\n"
+    return "".join(tables.values()).encode()
+
+
+def differing(old: Options, new: Options) -> Options:
+    """Return the changes that turn `old` into `new`."""
+    return {key: new.get(key) for key in {**old, **new} if old.get(key) != new.get(key)}
+
+
+def describe(key: Key, value: Any) -> str:
+    if value is None:
+        return f"no {'.'.join(key)}"
+    return f"{'.'.join(key)} = {MASK if any(map(is_secret, key)) else _text(value)}"
+
+
+def is_founding(key: Key) -> bool:
+    """Whether an option is one that only a cluster's first members have."""
+    return key[:2] in [("node", "bootstrap"), ("cluster", "members")]
+
+
+def is_local(key: Key) -> bool:
+    """Whether an option says who or where one node is."""
+    return (
+        is_founding(key) or key in [("node", "id"), ("node", "data_dir")] or key[-1].endswith(("bind", "advertise"))
+    )
+
+
+def named_files(options: Options) -> list[str]:
+    """Return the files that the node reads from its configuration's folder."""
+    names = [value for key, value in options.items() if key[-1].endswith("_file") and key[-1] != "audit_file"]
+    paths = [PurePosixPath(name) for name in (*names, *options.get(PLUGIN_FILES, ())) if isinstance(name, str)]
+    return sorted({str(path) for path in paths if path.parts and {"/", "..", "~"}.isdisjoint(path.parts)})
+
+
+def _name(key: Key) -> str:
+    return ".".join(tomlkit.key(part).as_string() for part in key)
+
+
+def _text(value: Any) -> str:
+    line = tomlkit.array()  # within it, tables are inline
+    line.append(value)
+    return line.as_string()[1:-1]
+
+
+def _edit_in_place(content: bytes, key: Key, value: Any) -> bytes:
+    tables: list[Any] = [tomlkit.parse(content)]
+    while len(tables) < len(key) and key[len(tables) - 1] in tables[-1]:
+        tables.append(tables[-1][key[len(tables) - 1]])
+    if value is not None:
+        for part in reversed(key[len(tables) :]):
+            value = {part: value}
+        tables[-1][key[len(tables) - 1]] = value
+    else:
+        for table, part in reversed([*zip(tables, key, strict=False)]):
+            table.pop(part, None)
+            if table:  # an empty one goes too, as that of a plugin that is gone would be refused
+                break
+    return tomlkit.dumps(tables[0]).encode()
+
+
+def _leaves(table: Mapping[str, Any], path: Key) -> Iterator[tuple[Key, Any]]:
+    for name, value in table.items():
+        if isinstance(value, dict):
+            yield from _leaves(value, (*path, name))
+        elif (*path, name) in (PLUGIN_FILES, PLUGIN_FILES[:1]) and isinstance(value, list):
+            yield PLUGIN_FILES, [str(each).removeprefix(ETC).removeprefix("./") for each in value]
+        else:
+            is_file = name.endswith("_file") and isinstance(value, str)
+            yield (*path, name), value.removeprefix(ETC) if is_file else value

@@ -1,0 +1,153 @@
+"""Carries what all nodes share into each node's files, and keeps what was edited there.
+
+D/raftkv.toml        options for all nodes, beyond those that `init` sets; with the files that it names
+D/plugins/           wheels and one-file plugins
+D/hosts/node1.toml   the node's options as they were last written; what differs from them is an edit
+D/node1/.written     the same for its other files, as checksums
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from hashlib import sha256
+from typing import Final
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.backup_source import SERVICE
+from raftkv_ops.init.cluster import CERTIFICATES, CONFIGURATION, Files, template
+from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.options import (
+    PLUGIN_FILES,
+    Options,
+    describe,
+    differing,
+    dump,
+    edit,
+    is_founding,
+    is_local,
+    named_files,
+    parse,
+)
+
+__all__ = ["first_options", "is_released", "merge_files", "merge_options", "record_of", "shared_files"]
+
+_SERVICES: Final = ("service", "use")
+_RELEASED: Final = {
+    "c8d5d14b74a3ab9a",
+    "493a795084bf2b45",
+    "fea93f829a294a3b",
+    "fb1057b14109767c",
+    "a936305c2b7a3066",
+    "8bb4504a7c9114b4",
+}
+"""Checksums of the units, installers and other fixed files of releases 0.1.3 and 0.1.4, which kept no record."""
+
+
+def record_of(node_id: str) -> str:
+    return f"hosts/{node_id}.toml"
+
+
+def is_released(content: bytes) -> bool:
+    return _checksum(content) in _RELEASED
+
+
+def first_options(generated: Options, present: Options) -> Options:
+    """Return what an earlier release wrote into a file that now has the options `present`. It may have written it
+    before there were backups or an audit log."""
+    marks = [("security", "audit_file"), ("service", SERVICE, "target")]
+    later = {mark[0] for mark in marks if mark not in present}
+    return {key: value for key, value in generated.items() if key[0] not in later}
+
+
+def merge_options(
+    draft: Draft, texts: Mapping[str, bytes], generated: Mapping[str, Options], new: Collection[str], plugins_at: str
+) -> Files:
+    """Return the raftkv.toml of each node in `texts`, with the shared options. `generated` has what `init` sets for
+    each. An edit that all nodes have, except the `new` ones, becomes shared. Raises ConfigError."""
+    if draft.get(CONFIGURATION) is None:
+        draft.changes[CONFIGURATION] = template(CONFIGURATION).encode()
+    if is_released(draft.get(".gitignore") or b""):
+        draft.changes[".gitignore"] = template("gitignore").encode()
+    present = {node_id: parse(text, f"{CONFIGURATION} of {node_id}") for node_id, text in texts.items()}
+    before = {each: draft.options(record_of(each)) or first_options(generated[each], present[each]) for each in texts}
+    edits = {node_id: differing(before[node_id], present[node_id]) for node_id in texts}
+    _share_common(draft, {node_id: own for node_id, own in edits.items() if node_id not in new})
+    shared, merged = _shared_options(draft, plugins_at), {}
+    for node_id, text in texts.items():
+        wanted = generated[node_id] | shared
+        options = wanted | edits[node_id]
+        for key in edits[node_id].keys() & {_SERVICES, PLUGIN_FILES}:  # a node's own list still gets new entries
+            added = [each for each in wanted.get(key, ()) if each not in before[node_id].get(key, ())]
+            options[key] = list(dict.fromkeys([*(options[key] or ()), *added])) or options[key]
+        draft.notes += [
+            f"{node_id} alone has {describe(*each)}"
+            for each in differing(wanted, options).items()
+            if not is_founding(each[0])
+        ]
+        merged[node_id] = edit(text, differing(present[node_id], options))
+        draft.changes[record_of(node_id)] = dump(wanted)
+    return merged
+
+
+def shared_files(draft: Draft) -> Files:
+    """Return the files of which each node gets a copy, except certificates. Raises ConfigError."""
+    found = {name: content for name, content in draft.cluster.shared.items() if name not in CERTIFICATES}
+    for name in {*named_files(draft.options(CONFIGURATION)), *draft.plugins()} - {*CERTIFICATES, *found}:
+        if (content := draft.get(name)) is None:
+            raise ConfigError(f"{draft.cluster.folder / CONFIGURATION} names {name}; put that file beside it")
+        found[name] = content
+    return dict(sorted(found.items()))
+
+
+def merge_files(draft: Draft, node_id: str, wanted: Files) -> None:
+    """Give a node's folder these files, and delete those that are no longer wanted. Edited ones stay."""
+    record = f"{node_id}/.written"
+    written = json.loads(draft.get(record) or b"{}")
+    for name in sorted({*written, *wanted}):
+        path = f"{node_id}/{name}"
+        content = draft.get(path)
+        if content is None or _checksum(content) in (written.get(name), *_RELEASED):
+            draft.changes[path] = wanted.get(name)
+        elif content != wanted.get(name):
+            draft.notes.append(f"{node_id} keeps its own {name}; delete {path} to get the cluster's")
+    draft.changes[record] = json.dumps({name: _checksum(each) for name, each in sorted(wanted.items())}).encode()
+
+
+def _shared_options(draft: Draft, plugins_at: str) -> Options:
+    shared, file = draft.options(CONFIGURATION), draft.cluster.folder / CONFIGURATION
+    for key, value in shared.items():
+        if key in (_SERVICES, PLUGIN_FILES) and not isinstance(value, list):
+            raise ConfigError(f"{file}: {'.'.join(key)} must be a list")
+        if is_local(key) and not key[-1].endswith("bind"):
+            raise ConfigError(f"{file}: nodes cannot share {'.'.join(key)}; set it in a node's own file")
+    files = [*shared.get(PLUGIN_FILES, ()), *(name for name in draft.plugins() if name.endswith(".py"))]
+    if files:
+        moved = (
+            plugins_at + name.removeprefix("plugins/") if name.startswith("plugins/") else name for name in files
+        )
+        shared[PLUGIN_FILES] = list(dict.fromkeys(moved))
+    if draft.cluster.choices.backup:
+        shared[_SERVICES] = list(dict.fromkeys([*shared.get(_SERVICES, ()), SERVICE]))
+    return shared
+
+
+def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
+    """Move the edits on which all these nodes agree into the shared file, so that later nodes get them."""
+    shared, common = draft.options(CONFIGURATION), {}
+    for key, value in next(iter(edits.values()), {}).items():
+        if value is None or key in shared or is_local(key) or any(own.get(key) != value for own in edits.values()):
+            continue
+        names = [name for name in named_files({key: value}) if name not in CERTIFICATES]
+        copies = {name: {draft.get(f"{node_id}/{name}") or draft.get(name) for node_id in edits} for name in names}
+        if all(
+            len(each) == 1 and None not in each and draft.get(name) in (None, *each) for name, each in copies.items()
+        ):
+            draft.changes |= {name: each.pop() for name, each in copies.items()}
+            draft.notes.append(f"all nodes have {describe(key, value)}, so it goes into the shared {CONFIGURATION}")
+            common[key] = value
+    draft.changes[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", common)
+
+
+def _checksum(content: bytes) -> str:
+    return sha256(content).hexdigest()[:16]

@@ -1,0 +1,104 @@
+"""The order and the guards of a deployment, on nodes in memory. tests/hosts has real ones."""
+
+from __future__ import annotations
+
+import json
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv_core.errors import ConfigError, RaftkvError
+from raftkv_ops.deploy import rollout
+from raftkv_ops.deploy.rollout import CommandFailed, Node, Rollout
+from raftkv_ops.init.cluster import Choices, Cluster
+
+
+class Member(Node):
+    """node1 leads while a majority runs. After a start, a node replays `entries`, one for each question."""
+
+    def __init__(self, node_id: str, peers: list[Member], events: list[str], *, is_up: bool) -> None:
+        super().__init__(node_id, node_id, node_id)
+        self.peers, self.events, self.is_up, self.changes = peers, events, is_up, ["an option"]
+        self.running, self.entries, self.applied, self.is_broken = node_id * is_up, 0, 1_000, False
+
+    def read_status(self) -> bytes:
+        if not self.is_up:
+            raise CommandFailed("no node runs")
+        has_leader = sum(each.is_up for each in self.peers) > len(self.peers) // 2
+        self.applied += self.applied < self.entries
+        status = {
+            **{"node_id": self.id, "applied_index": self.applied, "reasons": ["waiting"]},
+            **{"ready": has_leader and self.applied >= self.entries, "leader": "node1" if has_leader else None},
+            "role": "leader" if has_leader and self.id == "node1" else "follower",
+            "members": [{"node_id": each.id, "role": "follower"} for each in self.peers],
+        }
+        return json.dumps(status).encode()
+
+    def raftkv(self, *words: str) -> bytes:
+        raise AssertionError(f"the members must not change: {words}")
+
+    def apply(self) -> None:
+        self.events.append(self.id)
+        self.is_up, self.applied = not self.is_broken, 0
+
+    def give_up(self) -> None:
+        self.events.append(f"undo {self.id}")
+
+
+@pytest.fixture(autouse=True)
+def quick_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rollout, "time", SimpleNamespace(monotonic=count(0, 10).__next__, sleep=lambda _s: None))
+
+
+def planned(states: str) -> tuple[Rollout, list[Member], list[str]]:
+    """`states` has + for each node that runs, and - for a dead one."""
+    nodes, events = [], []
+    nodes += [Member(f"node{n}", nodes, events, is_up=state == "+") for n, state in enumerate(states, 1)]
+    for node in nodes:
+        node.ask()
+    cluster = Cluster(Path("c"), Choices(name="c", id="", consensus=""), {node.id: node.id for node in nodes}, {})
+    return Rollout(cluster, nodes), nodes, events
+
+
+@pytest.mark.parametrize(("states", "order"), [("+++", "231"), ("++-", "321"), ("-+-", "132"), ("---", "123")])
+def test_dead_members_come_first_and_the_leader_last(states: str, order: str) -> None:
+    """Also without a majority, and however long a node makes progress."""
+    plan, nodes, events = planned(states)
+    nodes[2].entries = 50
+    plan.carry_out()
+    plan.finish()
+    assert events == [f"node{number}" for number in order]
+
+
+@pytest.mark.parametrize("states", ["++-", "+--"])
+def test_no_node_stops_without_a_healthy_rest(states: str) -> None:
+    """The error says what keeps the others down."""
+    plan, nodes, events = planned(states)
+    for node in nodes:
+        node.obstacle = "" if node.is_up else "it was stopped"
+    with pytest.raises(RaftkvError, match=r"no healthy majority.*node3: it was stopped"):
+        plan.carry_out()
+    assert events == []
+
+
+def test_a_failed_node_goes_back_and_ends_the_run() -> None:
+    """The others keep running."""
+    plan, nodes, events = planned("+++")
+    nodes[1].is_broken = True
+    with pytest.raises(RaftkvError, match="node2 failed"):
+        plan.carry_out()
+    assert events == ["node2", "undo node2"]
+
+
+@pytest.mark.parametrize("states", ["+", "++", "+++"])
+def test_an_outage_is_named_and_needs_consent(states: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """With that, one or two nodes restart too."""
+    plan, _nodes, events = planned(states)
+    assert not plan.confirm(dry_run=True, yes=True)
+    assert ("OUTAGE" in capsys.readouterr().out) == (len(states) < 3)
+    with pytest.raises(ConfigError, match="Pass --yes"):
+        plan.confirm(dry_run=False, yes=False)
+    plan.carry_out()
+    assert len(events) == len(states)

@@ -1,0 +1,144 @@
+"""What the cluster's folder shares reaches every node, and no edit is lost on the way."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from raftkv_ops.init.options import Options, dump, edit, parse
+from tests.ops.init.test_init import contents
+from tests.ops.init.test_kubernetes import mounted, objects
+from tests.ops.init.test_restore import BACKUP, init
+from tests.released.archives import unpack
+from tests.support.commands import said_here
+from tests.support.old_code import RELEASED
+
+pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.backup]
+
+SIGN_IN = '\n[sign_in]\nuse = ["jwt"]\n[sign_in.jwt]\nkeys_file = "issuer.pem"\nnames = { "repo:a.b" = "red" }\n'
+LEVEL = ("logging", "level")
+
+
+def options(folder: Path) -> Options:
+    return parse((folder / "raftkv.toml").read_bytes(), folder)
+
+
+def append(folder: Path, text: str) -> None:
+    with (folder / "raftkv.toml").open("a") as file:
+        file.write(text)
+
+
+def share(folder: Path) -> None:
+    append(folder, SIGN_IN)
+    for name in ("issuer.pem", "plugins/ours.py", "plugins/ours-1-py3-none-any.whl"):
+        (folder / name).write_text(name)
+
+
+def test_later_nodes_get_options_files_and_plugins(tmp_path: Path) -> None:
+    """Another service does not displace the backups, and what the folder drops leaves the nodes."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--storage", "memory", "--backup", "/mnt/b")
+    share(folder)
+    append(folder, '[service]\nuse = ["ours"]\n')
+    init(folder, "--add", "kv2")
+    init(folder, "--restore", BACKUP, "--hosts", "kv3")
+    for node in (folder / f"node{number}" for number in "123"):
+        more = {("service", "use"): ["ours", "backup"], ("plugins", "files"): ["plugins/ours.py"]}
+        assert options(node).items() >= (options(folder) | more | {("storage", "use"): "memory"}).items()
+        assert contents(node).keys() >= {"issuer.pem", "plugins/ours.py", "plugins/ours-1-py3-none-any.whl"}
+    shutil.rmtree(folder / "plugins")
+    (folder / "raftkv.toml").write_text("")
+    init(folder, "--update")
+    assert not [name for name in contents(node) if name.startswith(("plugins", "issuer"))]
+    assert not any(word in (node / "raftkv.toml").read_text() for word in ("sign_in", "ours"))
+
+
+def test_pods_get_them_too(tmp_path: Path) -> None:
+    """Wheels go into the image instead."""
+    init(folder := tmp_path / "kv", "--kubernetes", "--nodes", "1")
+    share(folder)
+    init(folder, "--add", "kv-1")
+    files = dict(mounted(objects(folder)))
+    assert [name for name in files if name.startswith(("issuer", "ours"))] == ["issuer.pem", "ours.py"]
+    for name in ("kv-0.toml", "kv-1.toml"):
+        assert (
+            parse(files[name].encode(), name).items()
+            >= (options(folder) | {("plugins", "files"): ["ours.py"]}).items()
+        )
+
+
+def test_a_node_differs_on_purpose(tmp_path: Path) -> None:
+    """Its edits are shown and kept. A mistake in the shared file changes nothing."""
+    init(folder := tmp_path / "c", "--hosts", "kv1,kv2")
+    append(folder / "node2", '[logging]\nlevel = "debug"  # for now\n')
+    (folder / "node2/raftkv.service").write_text("mine")
+    append(folder, '[logging]\nlevel = "error"\n')
+    said = init(folder, "--update").stderr
+    assert 'node2 alone has logging.level = "debug"' in said
+    assert "node2 keeps its own raftkv.service" in said
+    assert [options(folder / node)[LEVEL] for node in ("node1", "node2")] == ["error", "debug"]
+    before = contents(folder / "node1")
+    for text, cause in [("[", "not valid TOML"), (SIGN_IN, "names issuer.pem"), ('node.id = "x"', "cannot share")]:
+        (folder / "raftkv.toml").write_text(text)
+        assert cause in said_here("init", folder, "--update").stderr
+    assert contents(folder / "node1") == before
+
+
+@pytest.mark.parametrize("code", ["code-6", pytest.param("code-5", marks=pytest.mark.long)])
+def test_an_older_folder_is_adopted(tmp_path: Path, code: str) -> None:
+    """Its nodes count as begun and get today's unit and installer, and their common edits become shared."""
+    init(folder := tmp_path / "c", "--hosts", "kv1")
+    today = contents(folder / "node1")
+    unpack(RELEASED / f"{code}.tar.xz", tmp_path)
+    for name in ("raftkv.toml", "hosts/node1.toml", "node1/.written"):
+        (folder / name).unlink()
+    for name in ("install.sh", "raftkv.service"):
+        shutil.copy(tmp_path / "raftkv_server/cli/init/templates" / name, folder / "node1")
+    append(folder / "node1", SIGN_IN)
+    (folder / "node1/issuer.pem").write_text("keys")
+    assert "goes into the shared" in init(folder, "--add", "kv2").stderr
+    assert {name for name, _ in contents(folder / "node1").items() - today.items()} == {
+        "raftkv.toml",
+        "issuer.pem",
+        "begun",
+        ".written",
+    }
+    assert options(folder / "node2").items() >= parse(SIGN_IN.encode(), "").items()
+    assert (contents(folder / "node2")["issuer.pem"], (folder / "node2/begun").exists()) == (b"keys", False)
+
+
+def test_git_gets_no_secret(tmp_path: Path) -> None:
+    """Nor a file that it does not know, which may hold one."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "s3://bucket")
+    share(folder)
+    listed = subprocess.check_output("git init -q && git ls-files -o --exclude-standard", shell=True, cwd=folder)
+    assert listed.decode().split() == [
+        *(
+            ".gitignore",
+            "ca.pem",
+            "cluster.toml",
+            "hosts/node1",
+            "hosts/node1.toml",
+            "node1/ca.pem",
+            "node1/node.pem",
+        ),
+        *("node1/raftkv.toml", "plugins/ours-1-py3-none-any.whl", "plugins/ours.py", "raftkv.toml"),
+    ]
+
+
+@pytest.mark.parametrize(
+    "text", ["", "a.b.c = 1", "a = { b = { c = 1 } }", "[a]\nx = 1\n[z]\ny = 2\n[a.b]\nc = 1", 'plugins = ["./p.py"]']
+)
+def test_any_spelling_can_be_edited(text: str) -> None:
+    """Dotted keys, inline tables, tables out of order, and the short form of plugins."""
+    changes = {
+        ("a", "use"): ["b"],
+        ("a", "b", "d.e"): [{"f": 'g"\n'}],
+        ("a", "h", "i"): False,
+        ("plugins", "files"): [],
+    }
+    before = parse(text.encode(), "")
+    assert parse(edited := edit(text.encode(), changes), "") == before | changes == parse(dump(before | changes), "")
+    assert parse(edit(edited, dict.fromkeys(before | changes)), "") == {}
