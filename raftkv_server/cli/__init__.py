@@ -42,6 +42,8 @@ def _early_signals(words: list[str]) -> AbstractContextManager[None]:
     """A tool that has renewed a certificate may send SIGHUP while `serve` is still importing its modules."""
     if next((word for word in words if not word.startswith("-")), None) != "serve":
         return nullcontext()
+    from raftkv_core.system import require_linux  # noqa: PLC0415
     from raftkv_server.process.signals import surviving_sighup  # noqa: PLC0415 - other commands do not need it
 
+    require_linux("`raftkv serve`")
     return surviving_sighup()
