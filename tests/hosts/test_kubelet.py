@@ -54,7 +54,7 @@ def begin(lab: Lab) -> None:
 def change(lab: Lab) -> None:
     """A misspelt plugin stops no pod. The right one reaches them, and no read fails meanwhile."""
     before = pods(lab)
-    shutil.copy(ROOT / "docs/examples/raftkv-no-secrets/raftkv_no_secrets.py", lab.home / "store/plugins")
+    shutil.copy(ROOT / "tests/hosts/plugin/raftkv_no_secrets.py", lab.home / "store/plugins")
     assert "Did you mean" in lab.run(f"cat >>store/raftkv.toml; ! {DEPLOY}", '[write_check]\nuse = ["no_secrts"]\n')
     assert pods(lab) == before
     with lab.start(READS) as reader:

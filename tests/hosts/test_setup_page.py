@@ -28,7 +28,7 @@ def make_clone(folder: Path) -> None:
     """The reader's .venv is this test's environment."""
     programs()
     copy_sources(folder)
-    shutil.copytree(ROOT / "docs/examples", folder / "docs/examples")
+    shutil.copy(ROOT / "tests/hosts/plugin/raftkv_no_secrets.py", folder)
     (folder / ".venv").mkdir()
     for name in ("pyvenv.cfg", "lib"):
         (folder / ".venv" / name).symlink_to(Path(sys.prefix, name))

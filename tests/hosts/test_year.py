@@ -55,7 +55,7 @@ def raftkv_register_write_check(register):
 def begin(lab: Lab) -> None:
     """Set the cluster up as the manual of 0.1.4 says, which includes edits on each host."""
     old = shlex.join([*build_released(lab.home / "then", lab.home / "old"), "python", "-m", "raftkv_server.cli"])
-    shutil.copytree(ROOT / "docs/examples/raftkv-no-secrets", lab.home / "plugin")
+    shutil.copytree(ROOT / "tests/hosts/plugin", lab.home / "plugin")
     build_wheel(lab.home / "plugin", lab.home / "ours")
     key = Ed25519PrivateKey.generate()
     claims = {"iss": "https://issuer.example.org", "aud": "raftkv", "sub": "job", "exp": int(time.time()) + 86_400}
