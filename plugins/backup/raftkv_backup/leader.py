@@ -7,6 +7,7 @@ import logging
 import time
 from contextlib import suppress
 from functools import partial
+from math import inf
 from operator import methodcaller
 from typing import Final
 
@@ -60,7 +61,8 @@ class Leader:
         """The folder in the target."""
         self._has_new_key = False
         """The newest cut needs the key of other recipients."""
-        self._inspect_at = 0.0
+        self._inspect_at = inf
+        """A new chain is first inspected after the attempt at its full backup."""
         self._queue = UploadQueue(connection)
         self._follower = Follower(store)
         self._has_begun = asyncio.Event()
@@ -120,7 +122,7 @@ class Leader:
             )
             self._note_gap(self.divergence)
             return
-        self.full, self.saved = full.position, last.position
+        self.full, self.saved, self._inspect_at = full.position, last.position, 0.0
         self._has_new_key = any(each.recipients != self._fingerprints for each in found)
         self._follower, self._needs_full = Follower(self._store, self.saved), False
         self._has_begun.set()
