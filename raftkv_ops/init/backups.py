@@ -17,13 +17,14 @@ __all__ = ["check_key", "credential_steps", "key_advice", "set_target"]
 def set_target(cluster: Cluster, address: str, key_file: Path | None, credentials_file: Path | None) -> Files:
     """Let the cluster back up to `address`, and return the files to write for that.
 
-    A cluster keeps its key. Its first is the one in its folder, else that in `key_file`, else a new one."""
+    A cluster keeps its key, unless its key file has lost it. It then takes the last one there, else the last in
+    `key_file`, else a new one."""
     own_key = cluster.folder / BACKUP_KEY
     address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, {}
-    if not recipient and own_key.exists():
-        recipient = api.public_key(own_key)
+    if own_key.exists() and recipient not in (held := api.public_keys(own_key)):
+        recipient = held[-1]
     elif not recipient and key_file:
-        recipient, written[BACKUP_KEY] = api.public_key(key_file), key_file.read_bytes()
+        recipient, written[BACKUP_KEY] = api.public_keys(key_file)[-1], key_file.read_bytes()
     elif not recipient:
         private_key, recipient = api.make_key()
         written[BACKUP_KEY] = private_key.encode()
@@ -40,8 +41,11 @@ def set_target(cluster: Cluster, address: str, key_file: Path | None, credential
 
 
 def check_key(cluster: Cluster, key_file: Path | None) -> None:
-    if key_file and api.public_key(key_file) != cluster.choices.backup_recipient:
-        raise ConfigError(f"{cluster.folder} has another key for its backups than {key_file}; leave out --key-file")
+    if key_file and cluster.choices.backup_recipient not in api.public_keys(key_file):
+        raise ConfigError(
+            f"{cluster.folder} has another key for its backups than {key_file}; leave out --key-file, or use "
+            "--rotate-backup-key"
+        )
 
 
 def key_advice(cluster: Cluster) -> str:

@@ -55,6 +55,7 @@ class BackupOptions:
     credentials_file: Path | None
     min_revision: int | None
     short_revisions: bool
+    is_drill: bool
 
 
 def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Files]:
@@ -115,6 +116,8 @@ def begin_cluster(
 ) -> None:
     """Give the cluster these hosts in place of its former ones, write its files, and print the next steps."""
     _check_plugins(cluster.choices)
+    if options.is_drill:
+        _check_drill(cluster, options)
     check_authority(cluster, authority)
     cluster.remove(former := list(cluster.hosts))
     for host in hosts:
@@ -128,7 +131,8 @@ def begin_cluster(
     key_file = _or_own(options.key_file, cluster.folder / BACKUP_KEY)
     credentials_file = _or_own(options.credentials_file, cluster.folder / CREDENTIALS)
     source = BackupSource.parse(options.restore, options.at, options.epoch, key_file, credentials_file)
-    if source.address and options.backup is None and cluster.choices.backup in ("", source.address):
+    goes_on = source.address and options.backup is None and not options.is_drill
+    if goes_on and cluster.choices.backup in ("", source.address):
         written |= set_target(cluster, source.address, source.key_file, source.credentials_file)
     with exiting_on_sigterm():
         restore = Restore.prepare(source, cluster.folder, options.min_revision, short=options.short_revisions)
@@ -137,6 +141,15 @@ def begin_cluster(
     if former:
         warn(f"the new cluster begins without {', '.join(former)}; stop any of them that still runs")
     return _write(cluster, authority, written, image, restore)
+
+
+def _check_drill(cluster: Cluster, options: BackupOptions) -> None:
+    if options.backup is not None or cluster.hosts or cluster.removed:
+        raise ConfigError("--drill needs a new folder, and goes without --backup")
+    if any(key[:2] == ("service", "backup") for key in Draft(cluster).options(CONFIGURATION)):
+        raise ConfigError(
+            f"a drill uploads nothing; remove the service `backup` from {cluster.folder / CONFIGURATION}"
+        )
 
 
 def _or_own(given: Path | None, own: Path) -> Path | None:

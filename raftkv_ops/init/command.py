@@ -16,6 +16,7 @@ from raftkv_ops.init.changes import add_node, remove_host, renew_certificates, s
 from raftkv_ops.init.cluster import CHOICES, Choices, Cluster, Ports
 from raftkv_ops.init.hosts import parse_hosts
 from raftkv_ops.init.kubernetes import WORKLOAD, check_names, check_workload, pod_names
+from raftkv_ops.init.rotation import rotate_key
 from raftkv_ops.up.layout import HTTP_PORT
 from raftkv_server.cli.backup import MinRevision, ShortRevisions
 from raftkv_server.cli.config_text import fresh_cluster_id
@@ -24,7 +25,7 @@ from raftkv_server.cli.lazy import names_of
 __all__ = ["init"]
 
 _NEEDS: Final = {
-    **dict.fromkeys(("at", "epoch", "min_revision", "short_revisions"), ("restore",)),
+    **dict.fromkeys(("at", "epoch", "drill", "min_revision", "short_revisions"), ("restore",)),
     **dict.fromkeys(("key_file", "credentials_file"), ("restore", "backup")),
 }
 """Options that need one of some others."""
@@ -34,6 +35,7 @@ _OPTIONS: Final = {
     "kubernetes": {*_TO_BEGIN, "nodes", "namespace", "image"},
     "add": {"ca", "ca_key"},
     "remove": set(),
+    "rotate_backup_key": set(),
     "update": {"image"},
     "renew": {"ca", "ca_key"},
     "backup": {"key_file", "credentials_file"},
@@ -43,7 +45,7 @@ _PORT_MIN: Final = HTTP_PORT - min(Ports()) + 1024
 _PORT_MAX: Final = HTTP_PORT - max(Ports()) + 65_535
 
 
-def init(
+def init(  # noqa: PLR0911, PLR0912 - one for each action
     context: typer.Context,
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Where to write; its name is the cluster's.")],
     *,
@@ -68,6 +70,9 @@ def init(
             help="Back up to s3://BUCKET/PATH, gs://…, az://… or a shared folder. Also for an existing cluster.",
         ),
     ] = None,
+    rotate_backup_key: Annotated[
+        bool, typer.Option("--rotate-backup-key", help="Encrypt future backups with a new key.")
+    ] = False,
     restore: Annotated[
         str | None,
         typer.Option(
@@ -76,6 +81,9 @@ def init(
             "forgets its hosts.",
         ),
     ] = None,
+    drill: Annotated[
+        bool, typer.Option("--drill", help="With --restore: a new cluster that uploads nothing.")
+    ] = False,
     at: At = None,
     epoch: Epoch = None,
     key_file: KeyFile = None,
@@ -118,6 +126,8 @@ def init(
             raise ConfigError(f"the path {str(path)!r} has letters that cannot be printed or saved; rename it")
     if update:
         return update_nodes(Cluster.read(folder), image)
+    if rotate_backup_key:
+        return rotate_key(Cluster.read(folder))
     if renew:
         return renew_certificates(Cluster.read(folder), ca, ca_key)
     if action == "add":
@@ -150,7 +160,9 @@ def init(
         image = image or f"raftkv:{version('raftkv')}"
         check_names(cluster.choices.name, cluster.choices.namespace, image)
     places = pod_names(cluster.choices.name, nodes) if kubernetes else parse_hosts(hosts)
-    options = BackupOptions(backup, restore, at, epoch, key_file, credentials_file, min_revision, short_revisions)
+    options = BackupOptions(
+        backup, restore, at, epoch, key_file, credentials_file, min_revision, short_revisions, drill
+    )
     return begin_cluster(cluster, authority, written, places, image=image, options=options)
 
 
@@ -162,7 +174,7 @@ def _action(given: set[str]) -> str:
     if len(asked) != 1:
         raise ConfigError(
             "give one of --hosts and --kubernetes to begin a cluster, also with --restore; or one of --add, "
-            "--remove, --renew, --update and --backup for an existing one"
+            "--remove, --renew, --update, --backup and --rotate-backup-key for an existing one"
         )
     (action,) = asked
     for name in sorted(given - {action}):
@@ -171,5 +183,5 @@ def _action(given: set[str]) -> str:
             raise ConfigError(f"{option} goes with {' or '.join(f'--{other}' for other in _NEEDS[name])}")
         if name not in _OPTIONS[action]:
             belongs = " or ".join(f"--{other}" for other, options in _OPTIONS.items() if name in options)
-            raise ConfigError(f"{option} goes with {belongs}, not with --{action}")
+            raise ConfigError(f"{option} goes with {belongs}, not with --{action.replace('_', '-')}")
     return action

@@ -34,7 +34,6 @@ __all__ = [
     "fetch",
     "list_epochs",
     "make_key",
-    "public_key",
     "public_keys",
     "require_libraries",
 ]
@@ -52,11 +51,6 @@ def make_key() -> tuple[str, str]:
     from raftkv_backup import encryption
 
     return encryption.make_key()
-
-
-def public_key(key_file: Path) -> str:
-    """Return the public key of the first private key in a file."""
-    return public_keys(key_file)[0]
 
 
 def public_keys(key_file: Path) -> list[str]:

@@ -11,8 +11,9 @@ from msgspec import Meta, Struct
 from raftkv_backup.address import check_address
 from raftkv_core.errors import ConfigError
 
-__all__ = ["BackupSettings", "Rule", "parse_rules"]
+__all__ = ["KEEP", "BackupSettings", "Rule", "parse_rules"]
 
+KEEP: Final = "all for 2 days, daily for a month"
 _UNITS_S: Final = {"hour": 3_600, "day": 86_400, "week": 604_800, "month": 31 * 86_400, "year": 366 * 86_400}
 _PERIODS_S: Final = {"all": 0, "hourly": 3_600, "daily": 86_400, "weekly": 604_800, "monthly": 30 * 86_400}
 _RULE: Final = rf"({'|'.join(_PERIODS_S)}) for (an?|[1-9][0-9]{{0,5}}) ({'|'.join(_UNITS_S)})s?"
@@ -51,7 +52,7 @@ class BackupSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     late_after_s: Annotated[
         float, Meta(description="`raftkv doctor` fails when a change waits longer for its upload", gt=0)
     ] = 300.0
-    keep: Annotated[str, Meta(description="which backups stay, and how long")] = "all for 2 days, daily for a month"
+    keep: Annotated[str, Meta(description="which backups stay, and how long")] = KEEP
 
     def __post_init__(self) -> None:
         try:

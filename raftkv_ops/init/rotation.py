@@ -1,0 +1,55 @@
+"""`raftkv init --rotate-backup-key`: gives the backups a new key, and keeps the old ones for older backups."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta, timezone
+from typing import Final
+
+import msgspec
+import typer
+from raftkv_backup import api
+from raftkv_backup.settings import KEEP, parse_rules
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.init.cluster import BACKUP_KEY, CONFIGURATION, Cluster
+from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.options import edit
+from raftkv_ops.init.steps import become_admin, print_steps, target_of
+
+__all__ = ["rotate_key"]
+
+_RECIPIENTS: Final = ("service", "backup", "recipients")
+_KEEP: Final = ("service", "backup", "keep")
+
+
+def rotate_key(cluster: Cluster) -> None:
+    """Recipients whose keys are not in the folder stay."""
+    if not cluster.choices.backup:
+        raise ConfigError(f"{cluster.folder} makes no backups; set them up with --backup ADDRESS")
+    target, key_file, (private_key, recipient) = target_of(cluster), cluster.folder / BACKUP_KEY, api.make_key()
+    old_keys = key_file.read_bytes().rstrip() + b"\n\n" if key_file.exists() else b""
+    retired = {cluster.choices.backup_recipient, *(api.public_keys(key_file) if old_keys else ())}
+    draft = Draft(cluster, {BACKUP_KEY: old_keys + private_key.encode()})  # saved before any file that names it
+    target.update(draft)  # edits that all nodes have go into the shared file
+    if listed := draft.options(CONFIGURATION).get(_RECIPIENTS):
+        recipients = [recipient, *(each for each in listed if each not in retired)]
+        draft.changes[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", {_RECIPIENTS: recipients})
+    cluster.choices = msgspec.structs.replace(cluster.choices, backup_recipient=recipient)
+    draft.changes.update(cluster.record_choices("BACKUP"))
+    target.update(draft)
+    ages_s = []
+    for name in (CONFIGURATION, *(f"{node_id}/{CONFIGURATION}" for node_id in cluster.current)):
+        if recipient not in (options := draft.options(name)).get(_RECIPIENTS, [recipient]):
+            raise ConfigError(f"{cluster.folder / name} has recipients of its own; move them to the shared file")
+        try:
+            ages_s += [rule.age_s for rule in parse_rules(str(options.get(_KEEP, KEEP)))]
+        except ValueError as error:
+            raise ConfigError(f"{cluster.folder / name}: {error}") from None
+    until = datetime.now(timezone.utc) + timedelta(days=min(max(ages_s) / 86_400 + 1, 1_000_000))
+    draft.save()
+    typer.echo(f"Added a new key to the end of {key_file}; renew your copies of that file.")
+    typer.echo(
+        f"If the nodes get it today, the old key is needed until {until:%Y-%m-%d}, and for as long as "
+        "`raftkv backups list` shows backups from before the change."
+    )
+    print_steps([*target.update_steps(), become_admin(cluster), "raftkv backups now", "raftkv backups verify"])
