@@ -350,7 +350,9 @@ def test_there_is_a_thread_only_while_something_is_held(db: Client) -> None:
     before = threading.enumerate()
 
     def threads() -> int:
-        return sum(each not in before and not each.name.startswith("asyncio") for each in threading.enumerate())
+        return sum(
+            each not in before and not each.name.startswith(("asyncio", "raftkv-")) for each in threading.enumerate()
+        )
 
     db.put("a", "x")
     assert [entry.key for entry in db.range()] == [next(db.watch(after=0)).key]

@@ -35,7 +35,8 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextmanager
 def stepped(db: Client, decode: Callable[[bytes], Any] = bytes.decode) -> Iterator[tuple[Follower[Any], Any]]:
-    """Yield a follower of `f/`, and a function that advances it once and returns its keys."""
+    """Yield a follower of `f/`, and a function that advances it once and returns its keys. It needs `served`,
+    which shows a write within one such step."""
     follower, pool = Follower(db._operations, "f/", decode, 0.01), BlockingPool()
 
     def advance() -> dict[str, Any]:
@@ -128,6 +129,7 @@ def test_a_bad_value_keeps_the_last_good_one(db: Client, caplog: pytest.LogCaptu
     assert "secret" not in caplog.text
 
 
+@pytest.mark.usefixtures("served")
 def test_bad_values_keep_no_old_snapshots_alive(db: Client) -> None:
     """Each exception's traceback would hold the snapshot before it."""
     with stepped(db, json.loads) as (follower, advance):
@@ -209,6 +211,7 @@ def test_pages_of_two_epochs_are_refused(db: Client, served: Any, monkeypatch: p
         next(entries)
 
 
+@pytest.mark.usefixtures("served")
 def test_only_a_reached_revision_makes_a_view_younger(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Answers alone do not, while the view is behind the revision that the store reported."""
     monkeypatch.setattr(mirror, "PAGE", 1)

@@ -29,6 +29,7 @@ from __future__ import annotations
 
 import doctest
 import json
+import os
 import re
 import sys
 import traceback
@@ -203,10 +204,14 @@ class Reader:
             target.parent.mkdir(parents=True, exist_ok=True)
             target.write_text(self.ports.real(block.body))
         run = {"console": self._console, "json": self._json, "toml": self._toml, "python": self._run_python}
+        before = Path.cwd()
+        os.chdir(self.folder)  # Python examples run in this process, and may create files
         try:
             return run[block.language](block) if block.language in run else ""
         except ValueError as error:  # it does not parse
             return str(error)
+        finally:
+            os.chdir(before)
 
     def _console(self, block: Block) -> str:
         before, typed = commands(block.body)
