@@ -122,7 +122,11 @@ def fail_leader(peer: str, how: int) -> dict[str, float]:
             node = answer(f"{urls[0]}/v1/status")["pid"]
             families = (processes(pid) for pid in processes(up.pid) if pid != up.pid)
             leader = max((family for family in families if node in family), key=len)
-            return measure_pauses(etcd_urls(urls, port), urls, leader, how)
+            up.send_signal(signal.SIGSTOP)  # it would start the node again, on the cores that the others need
+            try:
+                return measure_pauses(etcd_urls(urls, port), urls, leader, how)
+            finally:
+                up.send_signal(signal.SIGCONT)
 
 
 def restarted(urls: list[str], pid: int) -> bool:

@@ -85,6 +85,7 @@ type Engine struct {
 	beginning   beginning
 	changed     signal
 	growth      chan struct{}
+	side        side
 	preferred   chan struct{} // poked when a member with a worse log misses the leader too
 	noops       chan struct{}
 	reads       *reads

@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -18,6 +19,26 @@ import (
 
 // othersGrace is the time for further members to answer once a majority has. One of them may have a better log.
 const othersGrace = 10 * time.Millisecond
+
+// side keeps a member from both standing and supporting another, which would split the vote.
+type side struct {
+	mu     sync.Mutex
+	term   uint64
+	stands bool
+	until  time.Time
+}
+
+// takeSide reports false if this member has lately taken the other side in this term.
+func (e *Engine) takeSide(term uint64, stands bool) bool {
+	s := &e.side
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.term == term && s.stands != stands && time.Now().Before(s.until) {
+		return false
+	}
+	s.term, s.stands, s.until = term, stands, time.Now().Add(config.Milliseconds(e.config.HeartbeatTimeoutMS)/2)
+	return true
+}
 
 // watchLeader looks at the leader when a connection ends, when it has been silent for too long, or when a member asks.
 func (e *Engine) watchLeader(ctx context.Context, running *running) {
@@ -34,9 +55,12 @@ func (e *Engine) watchLeader(ctx context.Context, running *running) {
 		case <-e.preferred:
 		case <-time.After(wait):
 		}
+		if !e.missesLeader(running, running.raft.CurrentTerm()) {
+			continue
+		}
 		own := e.candidacy(running)
-		if own.GetMayLead() && e.missesLeader(running, own.GetTerm()) && e.wouldWin(ctx, running, own) &&
-			e.missesLeader(running, own.GetTerm()) {
+		if own.GetMayLead() && e.wouldWin(ctx, running, own) && e.missesLeader(running, own.GetTerm()) &&
+			e.takeSide(own.GetTerm(), true) {
 			e.logger.Info("a majority has lost the leader, so this member stands at once", "term", own.GetTerm())
 			running.transport.Campaign()
 		}
@@ -44,6 +68,7 @@ func (e *Engine) watchLeader(ctx context.Context, running *running) {
 }
 
 func (e *Engine) candidacy(running *running) *peerpb.Candidacy {
+	running.transport.Settle() // the leader's last entries may be on their way to the disk
 	votes := slices.ContainsFunc(voters(running.raft), func(each raft.Server) bool { return each.ID == e.me })
 	return &peerpb.Candidacy{
 		NodeId: e.config.NodeID, Term: running.raft.CurrentTerm(), Last: e.position(running.raft.LastIndex()),
@@ -71,8 +96,12 @@ func (e *Engine) confirmLoss(ctx context.Context, running *running, asker *peerp
 	isGone := err == nil && heard.Term == asker.GetTerm() && (e.isSilent(heard) || e.port.IsClosed(ctx, leader))
 	own := e.candidacy(running)
 	own.HasLostLeader = isGone && e.missesLeader(running, asker.GetTerm())
-	if own.GetHasLostLeader() && isBetter(own, asker) { // it may have asked before the other one had noticed
+	switch {
+	case !own.GetHasLostLeader():
+	case isBetter(own, asker): // it may have asked before the other one had noticed
 		poke(e.preferred)
+	case asker.GetNodeId() != own.GetNodeId():
+		own.HasLostLeader = e.takeSide(asker.GetTerm(), false)
 	}
 	return own
 }

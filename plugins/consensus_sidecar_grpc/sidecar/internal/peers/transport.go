@@ -322,7 +322,15 @@ func (t *Transport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, requ
 // Campaign makes this member stand for election at once, as if the leader had handed over. If Raft's thread is busy, it
 // does nothing: the reason may have passed by then.
 func (t *Transport) Campaign() {
-	request := &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}
+	t.tellRaft(&raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}})
+}
+
+// Settle waits briefly until Raft has handled the messages that have arrived. Raft ignores one of term 0.
+func (t *Transport) Settle() {
+	t.tellRaft(&raft.AppendEntriesRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}})
+}
+
+func (t *Transport) tellRaft(request any) {
 	answered := make(chan raft.RPCResponse, 1)
 	select {
 	case t.checked <- raft.RPC{Command: request, RespChan: answered}:
