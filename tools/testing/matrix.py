@@ -11,7 +11,8 @@ faster equivalent are marked `long` too.
 
 The matrix runs everything, before a release. The newest Python runs all tests (`full`), the oldest all but those of
 the test kit, with fewer random examples (`brief`), and the others start a node (`mid`). A supported Python that the
-machine lacks comes from conda-forge, for the matrix and for an environment that is named.
+machine lacks comes from conda-forge, for the matrix and for an environment that is named. The matrix skips the
+environments that have passed on this commit; delete .tox/passed to run them again.
 
 The last line has the totals of all environments: `N passed, N failed, N skipped`. A check without tests of its own
 (lint, types, docs) counts as one, and so does an environment that could not start.
@@ -36,6 +37,7 @@ from types import FrameType
 from tools.progress import over_progress, show_progress
 from tools.testing.interpreters import SUPPORTED, Interpreter, dotted, fetch_interpreter, find_interpreters
 from tools.testing.matrix_report import Result, print_summary, read_result, summary_faults
+from tools.testing.passed import Passed
 
 ROOT = Path(__file__).resolve().parents[2]
 WORK = ROOT / ".tox"
@@ -72,6 +74,7 @@ class Tox:
             "UV_SYSTEM_CERTS": "1",
         }
         self.options = options
+        self.passed = Passed(ROOT, WORK / "passed")
         self.running: set[subprocess.Popen[bytes]] = set()
 
     def create(self, environments: Sequence[str]) -> None:
@@ -85,7 +88,9 @@ class Tox:
         report.unlink(missing_ok=True)
         began = time.monotonic()
         code = self._tox(["-e", environment], log, {"TEST_REPORT": str(report)})
-        return read_result(environment, report, code, time.monotonic() - began)
+        result = read_result(environment, report, code, time.monotonic() - began)
+        self.passed.note(result)
+        return result
 
     def _tox(self, arguments: Sequence[str], log: Path | None, extra: Mapping[str, str]) -> int:
         command = [sys.executable, "-m", "tox", "run", "--quiet", "--skip-missing-interpreters", "false"]
@@ -228,9 +233,12 @@ def main() -> int:
     REPORTS.mkdir(parents=True, exist_ok=True)
     with show_progress("making environments"):
         tox = Tox(used, installer_options())
+        results = [*filter(None, map(tox.passed.find, environments))] if everything else []
+        for result in results:
+            print(over_progress(f"    {result.environment}: has passed on this commit"), flush=True)
+            environments.remove(result.environment)
         make_environments(tox, environments)
 
-    results = []
     together = [name for name in environments if runs_in_parallel(name)]
     if together:
         print(f"==> {', '.join(together)}", flush=True)
