@@ -18,8 +18,11 @@ Hooks are called once, at start; they never run on the data path.
 
 from __future__ import annotations
 
+import shlex
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from typing import Any, ClassVar, Literal, Protocol
 
 import msgspec
@@ -193,9 +196,15 @@ class ExtensionPlugin:
     summary: str = ""
     """One line of description, for `raftkv plugins --json`."""
     requires: Mapping[str, str] = field(default_factory=dict)
-    """Optional libraries that it needs: each top-level module, with what pip installs for it (`raftkv[jwt]`)."""
+    """Optional libraries that it needs: each top-level module, with what pip installs for it (`pyjwt>=2`)."""
     check: Callable[[Any], None] = field(default=lambda _settings: None)
     """Raises ConfigError if this machine lacks something that these settings name, as for a transport."""
+
+    def why_incomplete(self) -> str:
+        """Say how to install the libraries of `requires` that are missing; "" if none is."""
+        missing = {module: what for module, what in self.requires.items() if not find_spec(module.partition(".")[0])}
+        command = shlex.join([sys.executable, "-m", "pip", "install", *dict.fromkeys(missing.values())])
+        return f"module {next(iter(missing))!r} is missing; install it with: {command}" if missing else ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Tools for plugin authors: contract suites, simulated components and real deployments. `local_cluster` is for
 everybody: it runs a store for the tests of programs that use one.
 
-The suites need `raftkv[testing]`, and a `conftest.py` that says `pytest_plugins = ["raftkv_testing.plugin"]`.
+The suites need pytest, Hypothesis, and a `conftest.py` that says `pytest_plugins = ["raftkv_testing.plugin"]`.
 Everything else here works without either.
 """
 

@@ -25,7 +25,9 @@ def main() -> int:
     try:
         import typer.core  # noqa: PLC0415 - an optional dependency
     except ModuleNotFoundError:
-        sys.stderr.write("raftkv: the commands need typer; run `pip install 'raftkv-client[cli]'`\n")
+        sys.stderr.write(
+            "raftkv: the commands need typer; in RaftKV's checkout, run `pip install './raftkv_client[cli]'`\n"
+        )
         return 2
 
     class Root(typer.core.TyperGroup):

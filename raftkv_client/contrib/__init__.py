@@ -1,1 +1,1 @@
-"""Integrations with other libraries, a module for each. Each needs the extra of its name: `raftkv-client[celery]`."""
+"""Integrations with other libraries, a module for each. Each needs the extra of its name."""

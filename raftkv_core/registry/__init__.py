@@ -247,11 +247,12 @@ def _outdated(entry: PluginEntryPoint) -> str:
 
 def _if_complete(row: PluginRow) -> PluginRow:
     """Mark an extension whose optional library is missing, without importing it."""
-    if row.status == "ok" and isinstance(row.descriptor, ExtensionPlugin):
-        for module, remedy in row.descriptor.requires.items():
-            if find_spec(module.partition(".")[0]) is None:
-                reason = f"module {module!r} is missing; install it with: pip install '{remedy}'"
-                return replace(row, status="incomplete", reason=reason)
+    if (
+        row.status == "ok"
+        and isinstance(row.descriptor, ExtensionPlugin)
+        and (why := row.descriptor.why_incomplete())
+    ):
+        return replace(row, status="incomplete", reason=why)
     return row
 
 

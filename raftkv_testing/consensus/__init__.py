@@ -1,6 +1,6 @@
 """The consensus contract as a test suite: checks the promises of `raftkv_core/interfaces/consensus.py` on any engine.
 
-In the plugin's tests, with pytest (`pip install raftkv[testing]`):
+In the plugin's tests, with pytest:
 
     from raftkv_testing.consensus import ConsensusContract
     from raftkv_consensus_mine.plugin import MINE          # the ConsensusPlugin that is registered

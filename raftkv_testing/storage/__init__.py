@@ -1,6 +1,6 @@
 """The storage contract as a test suite: checks the promises of `raftkv_core/interfaces/storage.py` on any engine.
 
-In the plugin's tests, with pytest and Hypothesis (`pip install raftkv[testing]`), next to a `conftest.py` that says
+In the plugin's tests, with pytest and Hypothesis, next to a `conftest.py` that says
 `pytest_plugins = ["raftkv_testing.plugin"]`:
 
     from raftkv_testing.storage import StorageContract

@@ -1,7 +1,7 @@
 """The transport contract as a test suite: checks the promises of `raftkv_core/interfaces/transport.py` on any
 transport, in the node's process or in its own.
 
-In the plugin's tests, with pytest (`pip install raftkv[testing]`):
+In the plugin's tests, with pytest:
 
     from raftkv_testing.transport import Client, TransportContract
     from raftkv_transport_mine.plugin import MINE          # the TransportPlugin that is registered

@@ -102,8 +102,7 @@ def test_deployments_have_the_libraries_of_every_plugin(installer: str) -> None:
     [extras] = re.findall(r"[.}]\[([a-z,]+)\]", (ROOT / installer).read_text())
     ours = [row.descriptor for row in Registry.discover().rows if row.distribution == CORE.name]
     required = {remedy for each in ours if isinstance(each, ExtensionPlugin) for remedy in each.requires.values()}
-    assert {f"raftkv[{extra}]" for extra in extras.split(",")} == required
-    assert set(extras.split(",")) <= CORE.project["optional-dependencies"].keys()
+    assert {each for extra in extras.split(",") for each in CORE.project["optional-dependencies"][extra]} == required
 
 
 def test_every_plugin_is_tested_and_type_checked() -> None:

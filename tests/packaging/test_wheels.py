@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -166,7 +167,10 @@ def test_the_client_brings_the_commands_that_ask_a_node(wheels: dict[str, Path],
         )
         return done.returncode, done.stdout + done.stderr
 
-    assert raftkv("get", "a") == (2, "raftkv: the commands need typer; run `pip install 'raftkv-client[cli]'`\n")
+    assert raftkv("get", "a") == (
+        2,
+        "raftkv: the commands need typer; in RaftKV's checkout, run `pip install './raftkv_client[cli]'`\n",
+    )
     libraries = Path(typer.__file__).parent.parent  # linked, except the product that these tests run with
     for library in libraries.iterdir():
         if "raftkv" not in library.name and library.suffix != ".pth" and not (packages / library.name).exists():
@@ -213,8 +217,10 @@ def test_each_plugin_is_found_once(installed: Path, tmp_path: Path) -> None:
     """The one wheel brings every plugin. Those that need an extra name it."""
     rows = json.loads(run(installed / "raftkv", "plugins", "--json", cwd=tmp_path))
     assert {row["distribution"] for row in rows} == {PRODUCT.name}
-    lacking = {row["name"]: row["reason"].rpartition(": ")[2] for row in rows if row["status"] != "ok"}
-    assert lacking == {extra: f"pip install 'raftkv[{extra}]'" for extra in ("backup", "jwt", "schema")}
+    lacking = {row["name"]: row["reason"].rpartition("-m pip install ")[2] for row in rows if row["status"] != "ok"}
+    assert lacking == {
+        extra: shlex.join(PRODUCT.project["optional-dependencies"][extra]) for extra in ("backup", "jwt", "schema")
+    }
     names = [row["name"] for row in rows if row["kind"] != "command" and row["status"] == "ok"]
     assert sorted(names) == ["console", "etcd", "http", "lmdb", "memory", "pysyncobj", "sidecar", "solo"]
 

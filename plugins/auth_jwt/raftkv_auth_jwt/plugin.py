@@ -22,7 +22,7 @@ JWT: Final = SignInPlugin(
     "raftkv_auth_jwt.sign_in:JwtSignIn",
     JwtSettings,
     summary="tokens of an OIDC issuer, a Kubernetes service account or a CI job",
-    requires={"jwt": "raftkv[jwt]"},
+    requires={"jwt": "pyjwt>=2.10.1"},
     check=_check,
 )
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from datetime import datetime, timezone
-from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
@@ -40,9 +39,8 @@ __all__ = [
 
 
 def require_libraries() -> None:
-    for module, extra in BACKUP.requires.items():
-        if find_spec(module) is None:
-            raise ConfigError(f"module {module!r} is missing; install it with: pip install '{extra}'")
+    if why := BACKUP.why_incomplete():
+        raise ConfigError(why)
 
 
 def make_key() -> tuple[str, str]:

@@ -27,7 +27,7 @@ BACKUP: Final = ServicePlugin(
     "raftkv_backup.service:run",
     BackupSettings,
     summary="encrypted full backups, and the changes between them, in a folder or bucket",
-    requires=dict.fromkeys(("obstore", "pyrage", "zstandard"), "raftkv[backup]"),
+    requires={"obstore": "obstore>=0.11.1", "pyrage": "pyrage>=1.4", "zstandard": "zstandard>=0.25"},
     check=_check,
 )
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterable, Mapping
-from importlib.util import find_spec
 from itertools import islice
 from typing import Annotated, Any, Final
 
@@ -62,9 +61,8 @@ def set_from_model(
 
 
 def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json: bool) -> None:
-    for module, extra in SCHEMA.requires.items():
-        if find_spec(module) is None:
-            raise InvalidRequest(f"module {module!r} is missing; install it with: pip install '{extra}'")
+    if why := SCHEMA.why_incomplete():
+        raise InvalidRequest(why)
     if prefix.endswith("*"):
         raise InvalidRequest(f"a prefix has no *; use {prefix.rstrip('*')!r}")
     revision = None

@@ -15,7 +15,7 @@ SCHEMA: Final = WriteCheckPlugin(
     "schema",
     "raftkv_check_schema.check:SchemaCheck",
     summary="refuses values that break the JSON Schema of their prefix",
-    requires={"jsonschema_rs": "raftkv[schema]"},
+    requires={"jsonschema_rs": "jsonschema-rs>=0.58.6"},
     rules_prefix=SCHEMAS.encode(),
 )
 

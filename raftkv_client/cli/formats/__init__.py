@@ -107,5 +107,6 @@ def _module(chosen: Format) -> ModuleType:
         return import_module(f"{__name__}.{'csv' if chosen is Format.tsv else chosen.value}_file")
     except ModuleNotFoundError as error:
         raise ClientError(
-            f"the format {chosen.value} needs the module {error.name}; run `pip install 'raftkv-client[cli]'`"
+            f"the format {chosen.value} needs the module {error.name}; in RaftKV's checkout, run "
+            "`pip install './raftkv_client[cli]'`"
         ) from error

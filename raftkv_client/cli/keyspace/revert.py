@@ -79,7 +79,9 @@ def revert(
     with connect() as db, ExitStack() as stack:
         if from_backups:
             if (backups := find_backups()) is None:
-                raise InvalidRequest("--from-backups needs more than the client: pip install 'raftkv[backup]'")
+                raise InvalidRequest(
+                    "--from-backups needs the server; in its checkout, run `pip install '.[backup]'`"
+                )
             preview = _compare(db, key, backups.read_entries(db, key, to, epoch), stack, exact=exact, err=as_json)
         else:
             try:

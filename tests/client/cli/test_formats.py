@@ -289,5 +289,5 @@ def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client may have been installed with typer alone."""
     monkeypatch.delitem(sys.modules, f"{formats.__name__}.yaml_file", raising=False)
     monkeypatch.setitem(sys.modules, "yaml", None)
-    with pytest.raises(ClientError, match=r"needs the module yaml.*raftkv-client\[cli\]"):
+    with pytest.raises(ClientError, match=r"needs the module yaml.*raftkv_client\[cli\]"):
         read("a.yaml", "a: 1")
