@@ -25,4 +25,4 @@ class Freeze(WriteCheck):
 
 @hookimpl
 def raftkv_register_write_check(register: Register) -> None:
-    register(WriteCheckPlugin("freeze", "raftkv_freeze:Freeze"))
+    register(WriteCheckPlugin("freeze", "raftkv_freeze:Freeze", rules_prefix=Freeze.rules_prefix))
