@@ -28,27 +28,34 @@ _CLIENT_OPTION: Final = re.compile(
     r"proxy_(url|ca_certificate|excludes)|user_agent|ca_bundle"
 )
 """obstore panics if one of these is among the store's options."""
-_IDENTITY: Final = re.compile(
-    r"(ACCESS|ACCOUNT|MASTER|SAS)_KEY|_TOKEN|CLIENT_SECRET|SERVICE_ACCOUNT|APPLICATION_CREDENTIALS"
-)
+_IDENTITY: Final = r"(ACCESS|ACCOUNT|MASTER|SAS)_KEY|_TOKEN|CLIENT_SECRET|SERVICE_ACCOUNT|APPLICATION_CREDENTIALS"
+_ENDPOINT: Final = r"^(AWS|AZURE|AZURE_STORAGE)_ENDPOINT"
+_RIVALS: Final = {
+    r"^AWS_SECRET_ACCESS_KEY": r"_TOKEN|SKIP_SIGNATURE",
+    rf"^(AZURE|GOOGLE).*({_IDENTITY})": rf"{_IDENTITY}|SKIP_SIGNATURE",
+    _ENDPOINT: _ENDPOINT,
+    r"_REGION$": r"_REGION$",
+}
+"""Variables of a file, and those of the environment that would override or spoil them."""
 _FORMS: Final = {
-    r"_(ENDPOINT|URL|URL_S3)$": (r"(https?|socks5h?)://[!-~]+", "a URL, such as https://host:9000"),
+    r"(?<!USE_FABRIC)_(ENDPOINT|URL|URL_S3)$": (r"(https?|socks5h?)://[!-~]+", "a URL, such as https://host:9000"),
     r"_(TIMEOUT|INTERVAL)$": (r"(\d+ ?[a-z]+ ?)+", "a time with its unit, such as 30s"),
 }
 _environment_lock: Final = threading.Lock()
 
 
 def open_bucket(address: str, variables: Mapping[str, str]) -> ObjectStore:
-    """Makes no request. If the `variables` have an identity, those of the environment do not count: they may be for
+    """Makes no request. The environment gives what the `variables` lack, except their rivals: those may be for
     another account. Raises TargetError, and obstore's errors."""
     prefix = variable_prefix(address)
     for name, value in variables.items():
         for ending, (form, wanted) in _FORMS.items():
             if re.search(ending, name) and not re.fullmatch(form, value):
                 raise TargetError(f"{name} in the credentials file must be {wanted}")
+    rivals = [each for own, each in _RIVALS.items() if any(re.search(own, name) for name in variables)]
     with _environment_lock:  # obstore always reads the environment
         names = [name for name in os.environ if name.startswith(prefix)]
-        hidden = {name: os.environ.pop(name) for name in names} if any(map(_IDENTITY.search, variables)) else {}
+        hidden = {name: os.environ.pop(name) for name in names if any(re.search(each, name) for each in rivals)}
         try:
             return _open(address, variables, prefix)
         except (BaseError, UnknownConfigurationKeyError) as error:

@@ -8,6 +8,7 @@ import re
 import threading
 import traceback
 from collections.abc import Iterator
+from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, ClassVar
@@ -102,6 +103,31 @@ def test_the_shells_variables_do_not_mix_with_the_files(port: int, tmp_path: Pat
         target.Target("s3://bucket/forgetful", write_credentials(tmp_path, port, **more, **keys)).get("a")
         assert ("shell" in Handler.seen[-1], Handler.seen[-1].startswith("GET http://")) == (bool(keys), True)
     assert shell.items() <= os.environ.items()
+
+
+@pytest.mark.parametrize(
+    "in_file",
+    [
+        ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY"),
+        ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "ENDPOINT", "DEFAULT_REGION"),
+        ("ACCESS_KEY_ID",),
+        ("SECRET_ACCESS_KEY",),
+        ("ENDPOINT",),
+    ],
+)
+@pytest.mark.parametrize("endpoint", ["ENDPOINT", "ENDPOINT_URL", "ENDPOINT_URL_S3"])
+def test_the_environment_gives_what_the_file_lacks(in_file: tuple[str, ...], endpoint: str, monkeypatch: Any) -> None:
+    """And no more, under any of its names. A signed URL shows where a request would go, without making one."""
+    for name in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "REGION"):
+        monkeypatch.setenv(f"AWS_{name}", "shell")
+    monkeypatch.setenv(f"AWS_{endpoint}", "https://127.0.0.1/shell")
+    variables = {f"AWS_{name}": "https://127.0.0.1/file" if name == "ENDPOINT" else "file" for name in in_file}
+    store: Any = bucket.open_bucket("s3://bucket", variables)
+    url = obstore.sign(store, "GET", "a", timedelta(minutes=1))
+    path, key, region = (
+        "file" if each in in_file else "shell" for each in ("ENDPOINT", "ACCESS_KEY_ID", "DEFAULT_REGION")
+    )
+    assert re.match(rf"https://127.0.0.1/{path}/bucket/a\?.*Credential={key}%2F\d+%2F{region}%2F", url), url
 
 
 @pytest.mark.long
