@@ -56,7 +56,7 @@ def saving(path: Path, *, replace: bool = True, mode: int = 0o600) -> Iterator[B
     _remove_abandoned(path.parent)
     unfinished = path.parent / f"{path.name[:56]}.raftkv-{os.urandom(4).hex()}.new"  # within 255 bytes
     try:
-        with open(unfinished, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        with open(unfinished, "x+b", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             yield file
             file.flush()
             system.sync_file(file.fileno())

@@ -7,8 +7,10 @@ backup then passes through once. The result must have the counters and digests t
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import nullcontext
 from itertools import chain, islice
 from pathlib import Path
+from tempfile import gettempdir
 from typing import BinaryIO, Final
 
 import xxhash
@@ -46,7 +48,6 @@ from raftkv_server.fsm.snapshots.unversioned import (
 from raftkv_server.fsm.storage.aux_rows import expiry_ms
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, LABEL_KEY, STATE_KEY, TIMES_END, TIMES_START, USERS_KEY, Meta
 from raftkv_server.fsm.storage.recount import Recount
-from raftkv_server.node.storage.snapshot_file import chunks_of
 
 __all__ = ["merge_backup"]
 
@@ -54,7 +55,7 @@ _NOTHING: Final = bytes((FORMAT, 0))
 _AFTER_ALL: Final = (KEYS_END, b"")
 
 
-def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], to: Path) -> BackupPosition:
+def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], to: Path | BinaryIO) -> BackupPosition:
     """Write a backup file with the state at the last increment's cut, and return its position. If no increment ends
     after the full backup, the file is a copy of that.
 
@@ -62,8 +63,13 @@ def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], t
     backup; each once, in chunks of any length. Blocks. Memory stays flat; the folder of `to` needs room for the
     increments too. `to` is written completely or not at all. Raises OSError, and StreamInvalid if a part is damaged,
     missing or of another epoch.
+
+    `to` may be an open temporary file instead, which is overwritten.
     """
-    with open_scratch(to.parent) as scratch, saving(to) as file:
+    folder, opened = (to.parent, saving(to)) if isinstance(to, Path) else (Path(gettempdir()), nullcontext(to))
+    with open_scratch(folder) as scratch, opened as file:
+        file.seek(0)
+        file.truncate()
         increments_chain = _Chain(scratch)
         for number, chunks in enumerate(increments, 1):
             try:
@@ -195,10 +201,9 @@ class _Merge:
         file.write(state.encode())
         file.seek(0)
         file.write(encode_header(meta, length_bytes))
-        file.seek(length_bytes - END.size)
-        file.flush()
+        file.seek(0)
         checksum = xxhash.xxh3_64()
-        for chunk in chunks_of(Path(file.name)):
+        while chunk := file.read(1 << 20):
             checksum.update(chunk)
         file.write(END.pack(END_MARK, checksum.intdigest()))
 

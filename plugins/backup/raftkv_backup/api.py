@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from datetime import datetime, timezone
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
 import typer
 
@@ -84,7 +84,7 @@ def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:
 
 def fetch(
     address: str,
-    file: Path,
+    file: Path | BinaryIO,
     *,
     key_file: Path,
     credentials_file: Path | None = None,
@@ -92,7 +92,7 @@ def fetch(
     epoch: str | None = None,
     choose: Callable[[Sequence[Epoch]], Epoch] | None = None,
 ) -> Fetched:
-    """Write the newest moment up to `at` as an ordinary backup, which appears whole or not at all.
+    """Write the newest moment up to `at` as an ordinary backup. A path appears whole or not at all.
 
     `epoch` is the beginning of an id. If several epochs match, `choose` is called, or an error lists them. Damage
     that does not prevent the restore, and a gap at that time, are printed on standard error.
@@ -107,13 +107,17 @@ def fetch(
         time = None if at is None else parse_time(at, datetime.now(timezone.utc))
     except InvalidRequest as error:
         raise ConfigError(str(error)) from None
-    if not file.parent.is_dir():
+    if isinstance(file, Path) and not file.parent.is_dir():
         raise ConfigError(f"the folder {file.parent} does not exist")
     identities, target = read_identities(key_file), Target(address, credentials_file)
     chosen = choose_epoch(read_epochs(target, epoch or ""), choose)
-    with TemporaryDirectory(prefix=".raftkv-fetch-", dir=file.parent) as folder, progress_bar("fetch") as progress:
-        fetched = restore.fetch(target, chosen, identities, Path(folder, "backup"), progress, at=time)
-        Path(folder, "backup").replace(file)
+    with progress_bar("fetch") as progress:
+        if isinstance(file, Path):
+            with TemporaryDirectory(prefix=".raftkv-fetch-", dir=file.parent) as folder:
+                fetched = restore.fetch(target, chosen, identities, Path(folder, "backup"), progress, at=time)
+                Path(folder, "backup").replace(file)
+        else:
+            fetched = restore.fetch(target, chosen, identities, file, progress, at=time)
     for warning in filter(None, (*fetched.faults, fetched.gap)):
         typer.echo(printable(f"warning: {warning}"), err=True)
     return fetched

@@ -4,6 +4,8 @@
 
 from __future__ import annotations
 
+import signal
+import sys
 import time
 from datetime import datetime, timezone
 from functools import partial
@@ -58,7 +60,11 @@ At = Annotated[str | None, _option("--at", 'Not the newest moment, but "14:02", 
 
 @app.callback()
 def _clean_up_on_signals(context: typer.Context) -> None:
-    context.with_resource(live.exiting_on_signals())
+    """Let SIGTERM and a closed terminal unwind the stack: temporary folders hold decrypted data."""
+    for each in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(each) != signal.SIG_IGN:
+            before = signal.signal(each, lambda number, _frame: sys.exit(128 + number))
+            context.call_on_close(partial(signal.signal, each, before))
 
 
 @app.command("list")

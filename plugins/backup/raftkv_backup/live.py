@@ -6,14 +6,12 @@ The client's commands find this module by an entry point. It imports without the
 from __future__ import annotations
 
 import os
-import signal
-import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import datetime, timezone
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
 import typer
@@ -31,19 +29,7 @@ if TYPE_CHECKING:
     from raftkv_backup.epochs import Epoch
     from raftkv_backup.restore import Fetched
 
-__all__ = ["check_current", "choose_own", "exiting_on_signals", "findings", "read_entries"]
-
-
-@contextmanager
-def exiting_on_signals() -> Iterator[None]:
-    """Let SIGTERM and a closed terminal unwind the stack: temporary folders hold decrypted data."""
-    numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) != signal.SIG_IGN]
-    before = {each: signal.signal(each, lambda number, _frame: sys.exit(128 + number)) for each in numbers}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+__all__ = ["check_current", "choose_own", "findings", "read_entries"]
 
 
 def choose_own(epoch: str, at: str | None, epochs: Sequence[Epoch]) -> Epoch:
@@ -102,10 +88,10 @@ def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> It
     if not (address and key_file):
         raise ConfigError("set RAFTKV_BACKUP_TARGET and RAFTKV_BACKUP_KEY_FILE, or source the cluster's admin.env")
     status = ask_node(db).own
-    with exiting_on_signals(), TemporaryDirectory(prefix="raftkv-revert-") as folder:
+    with TemporaryFile() as file:  # it has no name, so even SIGKILL leaves nothing decrypted
         fetched = api.fetch(
             address,
-            Path(folder, "backup"),
+            file,
             key_file=Path(key_file),
             credentials_file=Path(credentials) if credentials else None,
             at=at,
@@ -114,8 +100,7 @@ def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> It
         )
         if not epoch and fetched.epoch.cluster != status["cluster_name"]:
             raise ConfigError(f"{fetched} is of another cluster; pass --epoch {fetched.epoch.id[:8]} if you mean it")
-        file = Path(folder, "backup").open("rb")  # noqa: SIM115 - it outlives its name
-    with file:
+        file.seek(0)
         typer.echo(f"Fetched {fetched}", err=True)
         for key, record in read_records(iter(partial(file.read, 1 << 20), b""), prefix):
             name, content_type = (

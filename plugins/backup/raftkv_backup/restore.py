@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime, timezone
 from itertools import accumulate
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 from raftkv_backup.catalog import path_to
 from raftkv_backup.encryption import decrypt
@@ -61,7 +61,13 @@ class _Unusable(Exception):
 
 
 def fetch(
-    target: Target, epoch: Epoch, identities: Sequence[Any], file: Path, progress: Progress, *, at: datetime | None
+    target: Target,
+    epoch: Epoch,
+    identities: Sequence[Any],
+    file: Path | BinaryIO,
+    progress: Progress,
+    *,
+    at: datetime | None,
 ) -> Fetched:
     """Write the newest cut up to `at` as a backup file. If objects are damaged, it tries older full backups.
 
@@ -125,7 +131,7 @@ def _gap(target: Target, cuts: Sequence[Cut], reached: Cut, at: datetime) -> str
 
 
 def _merge(
-    target: Target, path: Sequence[Cut], identities: Sequence[Any], file: Path, progress: Progress
+    target: Target, path: Sequence[Cut], identities: Sequence[Any], file: Path | BinaryIO, progress: Progress
 ) -> BackupPosition:
     """Raises _Unusable."""
     cuts = [*path[1:], path[0]]  # the order in which the merge reads them

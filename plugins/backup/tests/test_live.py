@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftkv_backup import api
+from raftkv_backup import api, restore
 
 from plugins.backup.tests.rig import EPOCH, Site
 from plugins.backup.tests.test_real_nodes import table, wait_saved
@@ -39,10 +39,15 @@ def saved_moment(node: Deployment) -> str:
 
 
 def test_one_folder_or_key_comes_back(live: Live, monkeypatch: Any) -> None:
-    """Its neighbours and leased keys stay as they are, and no decrypted file is left."""
+    """Its neighbours and leased keys stay as they are, and no decrypted file has a name that a kill would leave."""
     site, node, db = live
     (temporary := site.folder / "tmp").mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(temporary))
+    named: list[Path] = []
+    check_position = restore.check_position
+    monkeypatch.setattr(
+        restore, "check_position", lambda *given: (named.extend(temporary.iterdir()), check_position(*given))
+    )
     db.put_many(dict.fromkeys([b"shop/\xff", "shop/10", "shop/held", "shopping"], "old"))
     db.put("shop/1", "old", content_type="text/plain")
     moment = saved_moment(node)
@@ -62,7 +67,7 @@ def test_one_folder_or_key_comes_back(live: Live, monkeypatch: Any) -> None:
     assert "0 added, 2 changed, 1 removed" in site.command(*words, "--yes")[1]
     old = dict.fromkeys(["shop/1", "shop/10", "shop/\udcff"], "old")
     assert {each.key: each.text for each in db.range()} == {**old, "shop/held": "new", "shopping": "new"}
-    assert [*temporary.iterdir()] == []
+    assert [*named, *temporary.iterdir()] == []
     assert "0 added, 0 changed, 1 removed" in site.command("revert", "shop/1", "--exact", "--to", "0", "--yes")[1]
 
 
