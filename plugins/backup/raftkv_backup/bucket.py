@@ -73,10 +73,11 @@ def open_bucket(address: str, variables: Mapping[str, str]) -> ObjectStore:
 def _open(address: str, variables: Mapping[str, str], prefix: str) -> ObjectStore:
     client: Any = dict(_CLIENT_DEFAULTS)
     config: Any = {"aws_disable_bulk_delete": "true"} if prefix == "AWS_" else {}  # some look-alikes lack that call
-    for name, value in {**os.environ, **variables}.items():
-        if value and name.startswith(prefix) and _CLIENT_OPTION.fullmatch(option := name[len(prefix) :].lower()):
+    client["allow_http"] = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("true", "1")
+    for name, value in variables.items():  # the environment's timeouts and proxies are for other programs
+        if _CLIENT_OPTION.fullmatch(option := name[len(prefix) :].lower()):
             client[option] = value
-        elif name in variables:
+        else:
             config[name.lower()] = value
     if authorities := client.pop("ca_bundle", ""):
         try:

@@ -34,7 +34,7 @@ _PHRASES: Final = {
     "Received redirect": "the bucket is in another region; set AWS_REGION",
     "latest/api/token": "no credentials are set, and the machine has none from its cloud",
     "dns error": "its host name is unknown",
-    "InvalidCertificate": "its certificate is not trusted; set AWS_CA_BUNDLE to the file of its authority",
+    "InvalidCertificate": "its certificate is not trusted; set AWS_CA_BUNDLE in the credentials file",
     "TimedOut": "it does not answer in time",
     "Configuration key": "a variable in the credentials file is unknown",
     "Account must be specified": "AZURE_STORAGE_ACCOUNT_NAME is not set",

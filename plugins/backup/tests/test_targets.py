@@ -94,8 +94,9 @@ def test_object_lock_gets_a_checksum_and_deletes_are_plain(port: int, tmp_path: 
 
 
 def test_the_shells_variables_do_not_mix_with_the_files(port: int, tmp_path: Path, monkeypatch: Any) -> None:
-    """Unless the file has no identity. Its proxy and timeout count."""
+    """Unless the file has no identity. Its proxy and timeout count, and the shell's never do."""
     shell = {"AWS_SESSION_TOKEN": "of-the-shell", "AWS_ACCESS_KEY_ID": "shell", "AWS_SECRET_ACCESS_KEY": "shell"}
+    shell |= {"AWS_CONNECT_TIMEOUT": "30", "AWS_CA_BUNDLE": str(tmp_path / "none")}
     for name, value in shell.items():
         monkeypatch.setenv(name, value)
     more = {"AWS_PROXY_URL": f"http://127.0.0.1:{port}", "AWS_TIMEOUT": "1min"}
