@@ -14,9 +14,9 @@ from raftkv_client.cli.difference import count_differences
 from raftkv_client.cli.formats import etcd_file
 from raftkv_client.cli.formats.contents import Contents, Format, Row
 from raftkv_client.cli.keyspace import syncing
-from raftkv_client.cli.keyspace.spool import Spool, batches
+from raftkv_client.cli.keyspace.spool import LongPlan, Spool, batches
 from raftkv_client.cli.printing import print_result, printable, progress
-from raftkv_client.errors import ClientError, InvalidRequest, RequestError
+from raftkv_client.errors import InvalidRequest
 
 __all__ = ["import_etcd", "skip_revisions"]
 
@@ -37,7 +37,7 @@ def import_etcd(db: CliClient, parts: Iterable[bytes], *, continue_revisions: bo
         return syncing.place(Contents(Format.etcd, rows), b"", prune=False, allow_empty=False)
 
     counts: Counter[str] = Counter()
-    with closing(Spool[Row]()) as spool:
+    with closing(Spool[Row]()) as spool, closing(LongPlan()) as writes:
         revision = etcd_file.read_parts(parts, spool.add)
         for rows in batches(spool):
             for row in place(rows).values():
@@ -47,17 +47,15 @@ def import_etcd(db: CliClient, parts: Iterable[bytes], *, continue_revisions: bo
             skip_revisions(db, revision)
         with progress("importing") as report:
             for rows in batches(spool):
-                try:
-                    plan = syncing.compare(db, place(rows), prune_prefix=None)
-                except RequestError as error:  # its exit code says that nothing changed
-                    if not counts["written"]:
-                        raise
-                    raise ClientError(f"{error}; a part was written before. Run the command again") from error
-                revision, count = syncing.apply(db, plan, is_guarded=False, report=report, before=counts["written"])
+                plan = syncing.compare(db, place(rows), prune_prefix=None)
+                for write in plan.writes:
+                    writes.add(write)
                 counts.update(count_differences(plan.differences))
-                counts.update(
-                    unchanged=plan.unchanged, skipped=plan.leased, written=len(plan.writes), transactions=count
-                )
+                counts.update(unchanged=plan.unchanged, skipped=plan.leased, written=len(plan.writes))
+            if not writes.fits_one_transaction():
+                writes.check(db)
+            revision, counts["transactions"] = writes.write(db, is_guarded=False, report=report)
+    revision = revision or plan.revision
     summary = ", ".join(f"{counts[what]:,} {what}" for what in ("added", "changed", "unchanged"))
     summary += f" in {counts['transactions']:,} transactions" if counts["transactions"] > 1 else ""
     print_result({**counts, "revision": revision}, f"{summary}, revision {revision}", as_json=as_json)

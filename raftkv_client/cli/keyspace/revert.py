@@ -22,12 +22,11 @@ from raftkv_client.cli.backups import find_backups
 from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.keyspace.preview import ask_checks, operation_of
-from raftkv_client.cli.keyspace.spool import Spool, batches
+from raftkv_client.cli.keyspace.spool import LongPlan
 from raftkv_client.cli.past import resolve_revision
 from raftkv_client.cli.printing import print_result, printable, progress
 from raftkv_client.errors import Compacted, InvalidRequest
 from raftkv_client.steps.history import check_quotas, check_room
-from raftkv_client.steps.quotas import require_room
 from raftkv_client.values import Entry, octets
 
 __all__ = ["revert"]
@@ -134,8 +133,7 @@ def _ask_node(db: CliClient, prefix: bytes, to: int, *, err: bool) -> _Preview:
 def _compare(
     db: CliClient, prefix: bytes, older: Iterable[Entry], stack: ExitStack, *, exact: bool, err: bool
 ) -> _Preview:
-    """Removals are written first, which makes room under a quota."""
-    removals, puts = (stack.enter_context(closing(Spool[syncing.Write]())) for _each in range(2))
+    writes = stack.enter_context(closing(LongPlan()))
     current = db.range(start=prefix, end=prefix + b"\0") if exact else db.range(prefix)
     leased = 0
     for key, old, now in _pairs((each for each in older if not exact or octets(each.key) == prefix), current):
@@ -147,25 +145,16 @@ def _compare(
             continue
         difference = Difference(key, now.value if now else None, old.value if old else None)
         options = {"content_type": old.content_type} if old else {}
-        (puts if old else removals).add(syncing.Write(difference, now.revision if now else 0, options))
-
-    def plans() -> Iterator[syncing.Plan]:
-        return (syncing.Plan(writes, 0, 0, 0) for writes in batches(removals, puts))
+        writes.add(syncing.Write(difference, now.revision if now else 0, options))
 
     def write() -> int:
-        done = revision = 0
-        for plan in plans():
-            revision, _count = syncing.apply(db, plan, is_guarded=True, report=lambda _text: None, before=done)
-            done += len(plan.writes)
-        return revision
+        return writes.write(db, is_guarded=True, report=lambda _text: None)[0]
 
-    counts, transactions = Counter(count_differences([])), ""
-    for number, plan in enumerate(plans()):
+    counts, transactions = Counter(count_differences([])), "" if writes.fits_one_transaction() else "several"
+    for plan in writes:
         print_differences(plan.differences, err=err)
         counts.update(count_differences(plan.differences))
-        transactions = "several" if number or not plan.fits_one_transaction else ""
-    ask_checks(db, (operation_of(each) for plan in plans() for each in plan.differences))
-    require_room(db.known_quotas(), (part for plan in plans() for part in syncing.parts_of(plan)))
+    writes.check(db)
     return _Preview(counts, leased, transactions, db.txn().revision, write)
 
 

@@ -43,7 +43,7 @@ def test_revisions_continue_above_etcds(run: Run, db: Client, options: tuple[str
 
 
 def test_a_long_file_is_checked_before_it_is_written(run: Run, db: Client) -> None:
-    """Then it takes several transactions."""
+    """Then it takes several transactions, but one for a few changes."""
     data = export(1_100)
     for bad, cause in (
         (data[:-30], b"broke off"),
@@ -52,8 +52,13 @@ def test_a_long_file_is_checked_before_it_is_written(run: Run, db: Client) -> No
         (data.replace(b64encode(b"k1099"), b""), b"empty key"),
     ):
         assert cause in run("import", stdin=bad).stderr
+    db.set_quota("k", keys_max=1_050)
+    assert b"lacks room for 49 keys, so nothing was changed" in run("import", stdin=data).stderr
+    db.remove_quota("k")
     assert db.txn().revision == 0
     assert run("import", stdin=data).stdout == b"1,099 added, 0 changed, 0 unchanged in 2 transactions, revision 2\n"
+    db.put_many({"k1": "", "k1099": "longer"})
+    assert run("import", stdin=data).stdout == b"0 added, 2 changed, 1,097 unchanged, revision 4\n"
 
 
 @pytest.mark.parametrize("size", [1, 7, 1_000])
