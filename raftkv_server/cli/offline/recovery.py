@@ -113,11 +113,15 @@ async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) 
             raise ConfigError(
                 f"consensus {env.config.consensus.name!r} does not expose its log, so this node cannot be recovered"
             )
-        if not parts.machine.history_id and not log.begun:
+        # An earlier run has ended, and the node has not started since: its log only names the members.
+        is_recovered = parts.machine.revision and not parts.machine.applied.index and log.last.index == 1
+        if not (parts.machine.history_id or log.begun or is_recovered):
             raise DataDirectoryError(
                 f"{env.data.path} holds no cluster data; there is nothing to recover. Start it as a new node"
             )
-        confirm(_survivor(env, parts, log.last))
+        confirm(survivor := _survivor(env, parts, log.last))
+        if is_recovered:
+            return survivor
         with progress("applying the log") as say:
             async for entries in log.read(parts.machine.applied.index + 1):
                 parts.node_machine.apply(entries[0].index - 1, entries)
