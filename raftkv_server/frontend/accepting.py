@@ -54,7 +54,7 @@ class Acceptor:
         alpn: Sequence[str] = (),
         protocol_refuses: bool = False,
         raises_file_limit: bool = True,
-        make_room: Callable[[], bool] = lambda: False,
+        make_room: Callable[[int], bool] = lambda _opening: False,
     ) -> None:
         """`connect(is_stale)` makes the protocol of a connection, which keeps itself in `connections`. A stale one
         has waited so long, as for a worker that was replaced, that its client may have given up: the protocol must
@@ -122,7 +122,8 @@ class Acceptor:
         return max(0, self._open_max - len(self._connections) - len(self.opening))
 
     def _admit(self, client: socket.socket) -> None:
-        while len(self._connections) + len(self.opening) >= self.connections_max and self._make_room():
+        opening = len(self.opening)
+        while len(self._connections) + opening >= self.connections_max and self._make_room(opening):
             self._count_refused()
         if not self._room():
             self._count_refused()

@@ -64,10 +64,11 @@ class Shares(Generic[ConnectionT]):
             if not self._held[share]:
                 del self._held[share]
 
-    def make_room(self) -> bool:
-        """Close a connection of the name that has the most, unless strangers have as many. Returns whether it did."""
+    def make_room(self, opening: int) -> bool:
+        """Close a connection of the name that has the most, unless strangers have as many. Returns whether it did.
+        The `opening` connections, as in a TLS handshake, are strangers' too."""
         most = max(self._held.values(), key=len, default={})
-        if len(most) <= max(1, len(self._connections) - len(self._owners)):
+        if len(most) <= max(1, opening + len(self._connections) - len(self._owners)):
             return False
         min(islice(reversed(most), CANDIDATES_MAX), key=lambda each: each.activity).abort()
         return True

@@ -1,4 +1,4 @@
-"""An acceptor that stops while a connection opens."""
+"""An acceptor and the connections that are still opening."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import uvloop
 
 from raftkv_server.frontend.accepting import Acceptor
 from raftkv_server.frontend.listener_settings import ListenerSettings
+from raftkv_server.frontend.shares import Activity, Shares
 
 OPENING_TURNS = 8
 """More turns of the loop than a connection needs to open."""
@@ -45,3 +46,38 @@ def test_a_protocol_that_got_its_connection_also_learns_of_its_end(turns: int) -
             assert not transports
 
     uvloop.run(run())
+
+
+@pytest.mark.parametrize(("held", "kept"), [(4, 4), (10, 5)])
+def test_connections_that_still_open_count_as_strangers(held: int, kept: int) -> None:
+    """Otherwise unfinished TLS handshakes, which need no token, would close the connections of every name."""
+
+    class Connection:
+        activity = Activity.IDLE
+
+        def abort(self) -> None:
+            connections.remove(self)
+            shares.release(self)
+
+    connections = {Connection() for _ in range(held)}
+    shares: Shares[Connection] = Shares(connections)
+    for each in connections:
+        shares.assign(each, "red")
+
+    async def run() -> None:
+        acceptor = Acceptor(
+            ListenerSettings(bind="127.0.0.1:0", connections_max=10),
+            lambda _is_stale: asyncio.Protocol(),
+            connections,
+            lambda: None,
+            handshake_timeout_s=1.0,
+            make_room=shares.make_room,
+        )
+        for _ in range(20):
+            acceptor._admit(socket.socket())
+        for task, client in acceptor.opening.items():
+            task.cancel()
+            client.close()
+
+    uvloop.run(run())
+    assert len(connections) == kept
