@@ -73,7 +73,7 @@ class WatchCount:
                 await asyncio.sleep(pause_s)
             watch, is_open = self._add(), False
             try:
-                has_room = len(self._open) + await self._count_elsewhere() <= most
+                has_room = len(self._open) + await self._count_elsewhere(len(self._open)) <= most
                 if has_room and allowance.is_flooding:  # not before: workers would refuse for each other's queues
                     await allowance.take_turn()
                 is_open = has_room
@@ -102,21 +102,25 @@ class WatchCount:
             del self._open[watch]
             self._tally.count_watches(-1, is_urgent=self._most is not None)
 
-    async def _count_elsewhere(self) -> int:
+    async def _count_elsewhere(self, own: int) -> int:
+        """Tell the node this worker's count, and return that of all others."""
         try:
-            return await self._accountant.count_watches(self._worker, self._tally.name, len(self._open))
+            return await self._accountant.count_watches(self._worker, self._tally.name, own)
         except RequestError as error:
             if error.code != "node_away":  # a patient watch waits for the node
                 raise
             return 0
 
     async def _end_surplus(self) -> None:
-        """End the newest watches. All workers do so at once, so each keeps its part of the limit and counts again."""
+        """End the newest watches. All workers do so at once, so each claims its part of the limit, keeps what the
+        others have left over too, and counts again."""
         while self._open:
             with suppress(RequestError):  # the node is busy
-                total = await self._count_elsewhere() + len(self._open)
-                if self._most is None or total <= self._most:
+                total = await self._count_elsewhere(len(self._open)) + len(self._open)
+                if (most := self._most) is None or total <= most:
                     return
-                for watch in [*self._open][self._most * len(self._open) // total :]:
+                part = most * len(self._open) // total
+                kept = max(part, most - await self._count_elsewhere(part))
+                for watch in [*self._open][kept:]:
                     watch.end(self.refusal())
             await asyncio.sleep(CLOSING_S)
