@@ -9,8 +9,9 @@ from raftkv_core import commands
 from raftkv_core.errors import Refused
 from raftkv_core.interfaces.extensions import SignedIn
 from raftkv_core.interfaces.transport import Store
-from raftkv_core.values import raise_for_status
+from raftkv_core.values import Status, raise_for_status
 from raftkv_server.auth.administration import ADD_TIMEOUT_S
+from raftkv_server.auth.limited import await_new_rights
 from raftkv_server.auth.sign_ins import EXPIRES_MAX_S, require_unexpired
 from raftkv_server.auth.tokens import derive_token, digest_of
 from raftkv_server.auth.user_cache import UserCache
@@ -41,6 +42,9 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
             )
         command = commands.name_add(caller.name, digest=digest, now_s=int(time()), expires_s=expires_s)
         # It is sent as the name itself, so apply refuses it rather than bring a removed name back.
-        number = raise_for_status(await store.propose(caller.head + command)).payload
-        await store.names_unconfirmed(number, timeout_s=ADD_TIMEOUT_S)
+        outcome = await store.propose(caller.head + command)
+        if outcome.status == Status.RIGHTS_CHANGED:  # also when another job's token has just expired
+            await await_new_rights(caller, lambda: users.signed_in(identity))
+            return await exchange(store, users, credential, identity)
+        await store.names_unconfirmed(raise_for_status(outcome).payload, timeout_s=ADD_TIMEOUT_S)
     return Exchanged(caller.name, token, expires_s)

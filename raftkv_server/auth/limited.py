@@ -46,7 +46,7 @@ from raftkv_server.rates.metered_store import SKIPPED_PER_READ, begin_request
 from raftkv_server.rates.top import top_of
 from raftkv_server.rates.watch_count import OpenWatch
 
-__all__ = ["LimitedStore"]
+__all__ = ["LimitedStore", "await_new_rights"]
 
 NEW_RIGHTS_TIMEOUT_S: Final = 1.0
 """How long to wait for the new rights to reach this process, after apply refused a command under the old ones."""
@@ -383,7 +383,7 @@ class LimitedStore:
             if outcome.status != Status.RIGHTS_CHANGED or not caller.name:
                 self._count_if_refused(outcome.status)
                 return outcome
-            await self._await_new_rights(caller)  # nothing was applied: check the command against the new rights
+            await await_new_rights(caller, self._current)  # nothing was applied: check the command against them
 
     def _count_if_refused(self, why: str | int) -> None:
         if why in ("check_refused", "check_failed", Status.QUOTA_EXCEEDED):
@@ -428,14 +428,6 @@ class LimitedStore:
         raise self._refusal(
             caller.lacks("write", f"{caller.name} may not write any key, so it cannot give up a write")
         )
-
-    async def _await_new_rights(self, caller: Caller) -> None:
-        """Wait until this process knows the new rights for which apply refused the command."""
-        deadline = boottime() + NEW_RIGHTS_TIMEOUT_S
-        while self._current().head == caller.head:
-            if boottime() > deadline:
-                raise Unavailable(f"the rights of {caller.name} have just changed; retry", code="rights_changed")
-            await asyncio.sleep(POLL_INTERVAL_S)
 
     # ---------------------------------------------------------------- the node and the cluster
 
@@ -551,3 +543,12 @@ class LimitedStore:
 
     async def close(self) -> None:
         """Do nothing: other callers use the same store."""
+
+
+async def await_new_rights(caller: Caller, look_up: Callable[[], Caller]) -> None:
+    """Wait until this process knows the new rights for which apply refused a command of the caller."""
+    deadline = boottime() + NEW_RIGHTS_TIMEOUT_S
+    while look_up().head == caller.head:
+        if boottime() > deadline:
+            raise Unavailable(f"the rights of {caller.name} have just changed; retry", code="rights_changed")
+        await asyncio.sleep(POLL_INTERVAL_S)

@@ -53,7 +53,7 @@ async def test_the_token_ends_with_its_name(teams):
         made = await door.exchange(b"job")
         await teams.until(lambda: len(door.enter(b"plain")._caller.tokens) == 2)
         teams.store.apply(commands.name_remove("red"))
-        with pytest.raises(Refused, match="have changed"):
+        with pytest.raises(Unauthorized, match="does not exist"):
             await door.exchange(b"other job")
         assert [each["name"] for each in (await teams.names.list())["names"]] == ["blue"]
         await teams.add("red", write=["red/*"])
@@ -67,3 +67,14 @@ async def test_one_name_cannot_fill_the_list_of_tokens(teams, monkeypatch):
     async with access_with(teams, mine=jobs()) as access:
         with pytest.raises(Refused, match="shorten exchange_s"):
             await access.door(names=True).exchange(b"job")
+
+
+async def test_the_end_of_another_token_does_not_fail_an_exchange(teams):
+    """Its removal changes the name's rights version. etcd's login would go on with the short-lived credential."""
+    async with access_with(teams, mine=jobs()) as access:
+        door = access.door(names=True)
+        [other] = door.enter(b"plain")._caller.tokens
+        teams.store.apply(commands.name_remove("red", token_id=other.id))
+        made = await door.exchange(b"job")
+        await teams.until(lambda: door.enter(b"plain")._caller.tokens)
+        assert door.enter(made.token).name == "red"
