@@ -106,3 +106,15 @@ def test_each_watch_and_lease_counts(server):
     server.host.loop.run(Administration(server.store).limit("red", {"watches": 1}))
     ended = next(stream)
     assert (ended.watch_id, ended.cancel_reason) == (2, "etcdserver: too many requests")
+
+
+def test_new_connections_do_not_take_the_last_streams(serve):
+    """The first stream of a connection counts towards its name's share too."""
+    server = serve(access="names", streams_max=30)
+    names, run = Administration(server.store), server.host.loop.run
+    red, blue = (run(names.add(name, write=["*"]))["token"] for name in ("red", "blue"))
+    watches = (server.grpc(token=red).responses("Watch/Watch", create_request={"key": b"a"}) for _ in range(28))
+    assert all(next(next(watches)).created for _ in range(27))
+    with pytest.raises(Failed, match=TOO_MANY):
+        next(next(watches))
+    assert server.grpc(token=blue)("KV/Put", key=b"b").header.revision

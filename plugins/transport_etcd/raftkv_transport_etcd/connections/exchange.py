@@ -10,6 +10,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from operator import attrgetter
 from typing import Final, Protocol
 
@@ -167,6 +168,9 @@ class Exchange(ABC):
             if worker.open_count > streams_max or len(worker.running) >= streams_max:
                 raise Overloaded(f"this worker has {streams_max} open requests and streams; retry later")
             if worker.open_count > CROWDED * streams_max:
+                if self.head.token or self.connection.subject:  # a new connection has no name yet
+                    with suppress(RequestError):  # the route refuses it later, if it needs a caller
+                        self.route.admit(self)
                 held_by = attrgetter("open_count")
                 worker.shares.require_room(self.connection, "streams_max", worker.open_count, streams_max, held_by)
             if self.route.is_stream:
