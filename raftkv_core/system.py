@@ -193,6 +193,12 @@ else:
         return shutil.disk_usage(directory).free
 
 
+def unlock_copies(descriptor: int) -> None:
+    """Call this before closing a locked file, so that forked children do not keep the lock."""
+    if sys.platform != "win32":
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
 def open_direct(path: Path) -> int:
     """Open a file for writes that bypass the page cache. Returns -1 if the system or file system cannot."""
     if sys.platform == "linux":

@@ -17,6 +17,7 @@ first *settles* the abandoned ones: see `settle`.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Generator, Mapping
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
@@ -115,6 +116,8 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
     nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], float] = clock
 ) -> Steps[T]:
     """Execute a call within `timeout` seconds, unless it has its own. Raises RequestError."""
+    if nodes.local and sys.is_finalizing():
+        raise Unavailable(f"{nodes} has ended with the program; use `atexit` for last calls", code="cannot_open")
     began = clock()
     until = began + (timeout if call.timeout is None else call.timeout)
     # Releasing a lock lets others write, so it counts as a write here.

@@ -51,7 +51,7 @@ class _Shared:
     def __init__(self, store: Store) -> None:
         self.store = store
         self.process = os.getpid()
-        self.lock = threading.Lock()
+        self.lock = threading.RLock()  # a finalizer may close one client while its thread connects another
         self.users: set[object] = set()
 
     def release(self, user: object) -> None:
@@ -104,8 +104,14 @@ class LocalStore:
                 raise CannotOpen(f"{self.address} cannot be opened: {error}") from error
 
     def release(self) -> None:
-        """Blocks while the store closes, if this was its last client."""
-        self._shared.release(self._user)
+        """Blocks while the store closes, if this was its last client. A finalizer may call this on one of the
+        store's threads, or after Python has stopped them; neither can wait for the store."""
+        if sys.is_finalizing():
+            return
+        if threading.current_thread().name.startswith("raftkv-"):
+            self._shared.release_soon(self._user)
+        else:
+            self._shared.release(self._user)
 
 
 def _folder_of(url: str) -> str:

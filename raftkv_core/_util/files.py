@@ -14,7 +14,7 @@ from typing import BinaryIO, Final
 from raftkv_core import system
 from raftkv_core.system import free_bytes
 
-__all__ = ["UNFINISHED", "free_bytes", "saving", "sync", "used_bytes", "write_file"]
+__all__ = ["UNFINISHED", "free_bytes", "make_folder", "saving", "sync", "used_bytes", "write_file"]
 
 UNFINISHED: Final = re.compile(r"\.raftkv-[0-9a-f]{8}\.new$")
 """The end of the name of a file that is being saved."""
@@ -69,6 +69,18 @@ def saving(path: Path, *, replace: bool = True, mode: int = 0o600) -> Iterator[B
     finally:
         with suppress(OSError):  # it was renamed, or never made
             unfinished.unlink()
+    _sync_name(path)
+
+
+def make_folder(path: Path) -> None:
+    """Create a private folder and those above it, unless they exist, so that they survive a power loss."""
+    missing = [each for each in (path, *path.parents) if not each.exists()]
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for each in missing:
+        _sync_name(each)
+
+
+def _sync_name(path: Path) -> None:
     try:
         sync(path.parent)
     except OSError as error:

@@ -13,7 +13,7 @@ import socket
 import threading
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partialmethod
 from typing import Any, Final
@@ -123,12 +123,10 @@ class NodeThread:
     def _run(self, config: Config, registry: Registry, listens: bool) -> None:
         try:
             self._loop = system.new_event_loop()  # on Windows' main thread, this would take over signals
-            with (
-                closing(self._loop),
-                DataDirectory.open(config, environ={}) as data,
-                thread_pool(_HELPER_THREADS, "raftkv-helper") as helpers,
-            ):
-                self.data = data
+            with closing(self._loop), ExitStack() as stack:
+                self.data = data = DataDirectory.open(config, environ={})
+                stack.callback(data.close, for_children=True)
+                helpers = stack.enter_context(thread_pool(_HELPER_THREADS, "raftkv-helper"))
                 self._runtime = _Runtime(config, registry, data, listens=listens)
                 self._loop.set_default_executor(helpers)
                 self._loop.run_until_complete(self._serve())

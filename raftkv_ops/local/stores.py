@@ -9,7 +9,6 @@ import shutil
 import socket
 import tempfile
 from abc import ABC, abstractmethod
-from contextlib import closing
 
 from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError, DirectoryLocked, RaftkvError
@@ -56,9 +55,12 @@ class FileStore(_Store):
                 "it is the data directory of a node; name the folder of `raftkv up --data-dir`, or a new one"
             )
         try:
-            with closing(DirectoryLock.acquire(root)):
+            lock = DirectoryLock.acquire(root)
+            try:
                 wanted = ClusterOptions(nodes=None if any(root.path.glob("node1/*.toml")) else 1)
                 return NodeThread(lay_out(root.path, wanted, registry, {})[0].config, registry)
+            finally:
+                lock.close(for_children=True)
         except DirectoryLocked as error:
             raise OSError(
                 f"{error}. To share a store among processes, serve it with `raftkv up --data-dir "

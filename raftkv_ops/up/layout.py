@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from raftkv_core._util.files import UNFINISHED, write_file
+from raftkv_core._util.files import UNFINISHED, make_folder, write_file
 from raftkv_core._util.schema import leaves
 from raftkv_core.addresses import Address
 from raftkv_core.config import Config, NodeSettings, load_config
@@ -194,7 +194,7 @@ def _begin(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]
         texts.append(_text(root / name, count, values, registry))
     secret = fresh_secret()
     for name, text in reversed(list(zip(names, texts, strict=True))):  # node1 last: it marks the cluster complete
-        (root / name).mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_folder(root / name)
         if count > 1:
             write_file(root / name / SECRET_FILE, secret)
         write_file(root / name / _CONFIG, text.encode())

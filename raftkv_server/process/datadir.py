@@ -33,7 +33,7 @@ from typing import Annotated, Final
 import msgspec
 
 from raftkv_core import system
-from raftkv_core._util.files import sync, write_file
+from raftkv_core._util.files import make_folder, sync, write_file
 from raftkv_core.config import Config
 from raftkv_core.errors import DataDirectoryError, DirectoryFull, DirectoryLocked, IdentityMismatch, Unavailable
 from raftkv_server.process import socketdir
@@ -199,7 +199,7 @@ class DirectoryLock:
         """Take the lock, creating the directory if necessary. Raises DirectoryLocked, which names the holder."""
         try:
             owner = other_owner(layout.path)
-            layout.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_folder(layout.path)
             descriptor = system.open_file(layout.lock_file, os.O_RDWR | os.O_CREAT)
         except OSError as error:
             raise DataDirectoryError(
@@ -236,11 +236,14 @@ class DirectoryLock:
             raise DataDirectoryError(f"{LOCK_FD} is not the lock of {layout.path}; start the node without it")
         return cls(descriptor)
 
-    def close(self) -> None:
-        """Raises DataDirectoryError if root's files cannot be left to the directory's owner."""
+    def close(self, *, for_children: bool = False) -> None:
+        """With `for_children`, their copies of the descriptor lose the lock too. Raises DataDirectoryError if root's
+        files cannot be left to the directory's owner."""
         try:
             self._give_back()
         finally:
+            if for_children:
+                system.unlock_copies(self.descriptor)
             os.close(self.descriptor)
 
     def _give_back(self) -> None:
@@ -386,7 +389,7 @@ class DataDirectory(Layout):
             self.write_running(self.socket_file, os.fsencode(socket) + b"\n")
         return socket
 
-    def close(self) -> None:
+    def close(self, *, for_children: bool = False) -> None:
         """Remove the socket and pid file, then release the lock. May be called twice."""
         if self._lock is None:
             return
@@ -396,10 +399,10 @@ class DataDirectory(Layout):
                 self.socket_file.unlink(missing_ok=True)
             self.pid_file.unlink(missing_ok=True)
         lock, self._lock = self._lock, None  # first, as another thread may fork
-        lock.close()
+        lock.close(for_children=for_children)
 
     def leave_to_parent(self) -> None:
-        """Call this in a forked child, whose copy of the lock would keep the directory locked after `close`."""
+        """Call this in a forked child, whose copy of the lock would outlast its parent."""
         if self._lock is not None:
             os.close(self._lock.descriptor)
             self._lock = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import threading
+from contextlib import ExitStack
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ import pytest
 from raftkv_client import Client, RequestError, Unavailable
 from raftkv_core.registry import Registry
 from raftkv_ops.up.layout import ClusterOptions, lay_out
+from raftkv_server.process import datadir
 from raftkv_testing.ports import free_http_port
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.test_any_system import RAFTKV, python, started
@@ -175,3 +177,56 @@ def test_a_folder_becomes_a_cluster(tmp_path: Path) -> None:
         assert db.add("count") == 3
     assert python(*RAFTKV, "backup", backup, "--url", url)[0] == 0
     assert add_through_up("--data-dir", tmp_path / "cluster", "--nodes=3", "--restore", backup) == 4
+
+
+def test_new_folders_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A power loss could otherwise take the name of one, and the whole store with it."""
+    synced: set[Path] = set()
+    monkeypatch.setattr(
+        os, "fsync", lambda number: synced.update(Path(f"/proc/self/fd/{number}").resolve().glob("*"))
+    )
+    with Client(f"file:{tmp_path}/a/b", timeout=DEADLINE_S) as db:
+        db.add("count")
+        log = Path("a/b/node1/data/log")
+        assert {tmp_path / each for each in (log, *log.parents[:-1])} <= synced
+
+
+def test_copies_of_its_locks_end_with_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A child has such copies if it was forked while the store opened, or has not run yet."""
+    with ExitStack() as copies, Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        monkeypatch.setattr(datadir, "_write_pid", lambda number: copies.callback(os.close, os.dup(number)))
+        db.add("count")
+        db.close()
+        assert db.add("count") == 2
+
+
+@pytest.mark.long
+def test_finalizers_may_close_it(tmp_path: Path) -> None:
+    """They run on the store's own threads, and at the program's end, when those threads no longer do."""
+    code = """if True:
+        import gc, os, sys, threading
+        from raftkv_client import Client, Unavailable
+        class Owner:
+            def __init__(self, url):
+                self.db, self.cycle = Client(url, timeout=3_600), self
+                self.db.add("count")
+            def __del__(self):
+                self.db.close()
+        gc.disable()
+        Owner(sys.argv[1])
+        collected, measure = threading.Event(), os.statvfs  # the node watches its disk
+        os.statvfs = lambda path: (gc.collect(), collected.set(), measure(path))[-1]
+        collected.wait()
+        os.statvfs = measure
+        def unfinished():
+            with Client(sys.argv[1], timeout=3_600) as db:
+                try:
+                    yield db.add("count")
+                finally:
+                    try:
+                        db.add("count")
+                    except Unavailable as error:
+                        print(error.code)
+        print(next(left := unfinished()))
+    """
+    assert python("-c", code, f"file:{tmp_path}") == (0, "2\ncannot_open\n", "")
