@@ -9,6 +9,7 @@ from __future__ import annotations
 import mmap
 import os
 import shutil
+import signal
 import stat
 import sys
 import threading
@@ -213,6 +214,12 @@ def first_hole(descriptor: int) -> int:
         with suppress(OSError):  # the file is empty, or the file system does not support this
             return os.lseek(descriptor, 0, os.SEEK_HOLE)
     return 0
+
+
+def block_sigpipe() -> None:
+    """Keep this thread's writes to a closed connection from ending a program that does not ignore SIGPIPE."""
+    if sys.platform == "linux":  # macOS sends it to any thread
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE})
 
 
 def new_event_loop() -> AbstractEventLoop:

@@ -122,6 +122,7 @@ class NodeThread:
 
     def _run(self, config: Config, registry: Registry, listens: bool) -> None:
         try:
+            system.block_sigpipe()
             self._loop = system.new_event_loop()  # on Windows' main thread, this would take over signals
             with closing(self._loop), ExitStack() as stack:
                 self.data = data = DataDirectory.open(config, environ={})

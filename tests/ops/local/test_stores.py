@@ -230,3 +230,20 @@ def test_finalizers_may_close_it(tmp_path: Path) -> None:
         print(next(left := unfinished()))
     """
     assert python("-c", code, f"file:{tmp_path}") == (0, "2\ncannot_open\n", "")
+
+
+@pytest.mark.long
+def test_an_unread_answer_does_not_end_the_program() -> None:
+    """Many commands restore the default action of SIGPIPE."""
+    code = r"""if True:
+        import signal, socket
+        from raftkv_client.connections.local import LocalStore
+        from select import poll
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+        with LocalStore("memory:").connect() as sock:
+            sock.shutdown(socket.SHUT_RD)
+            sock.sendall(b"GET /none HTTP/1.1\r\nhost: localhost\r\n\r\n")
+            (closed := poll()).register(sock, 0)
+            closed.poll()
+    """
+    assert python("-c", code) == (0, "", "")
