@@ -1,4 +1,4 @@
-# Runs one node, configured by environment variables (docs/configuration.md), with its data in the volume /data.
+# Runs one node, configured by environment variables (docs/reference/configuration.md), with its data in the volume /data.
 #
 #     docker build -t raftkv:latest .
 #     docker compose up           # starts three nodes
@@ -8,7 +8,7 @@
 # clients can reach the published port, RAFTKV_TRANSPORT__HTTP__INSECURE=true works too, as in docker-compose.yml.
 # If other nodes will ever join, set RAFTKV_NODE__RAFT_ADVERTISE to this one's name and port before its first start.
 #
-# Python in the official images is built with optimisation, unlike some others (docs/choosing-an-engine.md).
+# Python in the official images is built with optimisation, unlike some others (docs/run/choosing-an-engine.md).
 ARG PYTHON_VERSION=3.13
 
 FROM python:${PYTHON_VERSION}-slim AS build

@@ -1,7 +1,7 @@
 # Runs a cluster of three: `docker compose up`, then curl -X PUT -d world http://127.0.0.1:8080/v1/kv/hello
 #
 # Ports are published only on this machine, because clients need no credentials here. To admit others, give the nodes
-# a token file or TLS (docs/security.md), then remove INSECURE and 127.0.0.1.
+# a token file or TLS (docs/run/security.md), then remove INSECURE and 127.0.0.1.
 #
 # Every node has the list of the three founding members. BOOTSTRAP can stay set for node1: it acts only on an empty
 # volume, and only if no other node belongs to a cluster. To add a node, give it a new id and set JOIN_ADDR.

@@ -16,7 +16,7 @@ again as soon as all have the event; the cost of the put is shared among them.
 `--engines pysyncobj,sidecar` runs one cluster with each consensus engine (`make sidecar` builds the program of the
 second). `unsynced` has `[log] sync = false`: its writes do not survive a power loss, so do not compare it with the
 rest. RaftKV's results depend on how the interpreter was built: use the one that you deploy on
-(docs/choosing-an-engine.md). Needs `wrk` (Debian: `apt-get install wrk`), and Go, which builds etcd.
+(docs/run/choosing-an-engine.md). Needs `wrk` (Debian: `apt-get install wrk`), and Go, which builds etcd.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# Alerts for RaftKV; docs/operations.md says what to do about each. In prometheus.yml:
+# Alerts for RaftKV; docs/run/operations.md says what to do about each. In prometheus.yml:
 #
 #     rule_files: [/etc/prometheus/raftkv-rules.yml]
 #

@@ -23,6 +23,7 @@ extensions = ["myst_parser", "sphinx.ext.autodoc"]
 root_doc = "docs/index"
 include_patterns = [
     "docs/*.md",
+    "docs/*/*.md",
     "docs/examples/*/README.md",
     "benchmarks/README.md",
     "plugins/auth_jwt/README.md",
@@ -87,7 +88,7 @@ def _complete(_app: Any, name: str, source: list[str]) -> None:
     source[0] = built(source[0])
     if name == root_doc:
         source[0] += "\n" + contents(source[0])
-    elif name.startswith(("benchmarks/", "docs/examples/", "plugins/", "raftkv_")):  # another page links it
+    elif name.startswith(("docs/examples/", "plugins/", "raftkv_")):  # another page links it
         source[0] = "---\norphan: true\n---\n" + source[0]
 
 

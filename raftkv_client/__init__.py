@@ -5,7 +5,7 @@
     with db.lock("nightly-job", wait=60) as lock:
         storage.write(report, fence=lock.token)
 
-`docs/client.md` is the manual. The package imports nothing but the standard library.
+`docs/use/client.md` is the manual. The package imports nothing but the standard library.
 """
 
 from __future__ import annotations

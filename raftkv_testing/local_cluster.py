@@ -5,7 +5,7 @@
         store.nodes[0].kill()                   # kill -9 of all its processes
         assert MyProgram(store.url).theme() == "dark"
 
-`docs/client.md` describes the pytest fixtures for it (fixtures.py). Tests of plugins use `Deployment` instead.
+`docs/use/client.md` describes the pytest fixtures for it (fixtures.py). Tests of plugins use `Deployment` instead.
 """
 
 from __future__ import annotations

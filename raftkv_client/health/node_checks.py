@@ -74,7 +74,7 @@ def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
             if each["name"] == "raft":
                 remedy = (
                     "Set the engine's tls_* files and tls_accept_clear_text = true, and restart the nodes one at a "
-                    "time. Then remove tls_accept_clear_text in the same way; see docs/encryption.md"
+                    "time. Then remove tls_accept_clear_text in the same way; see docs/run/encryption.md"
                 )
             summary = f"{node_id} sends data in clear text at {name}"
             yield Finding("clear_text", "warning", node_id, summary, remedy)

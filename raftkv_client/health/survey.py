@@ -20,7 +20,7 @@ class Finding(NamedTuple):
     """One result of a check, in plain text."""
 
     check: str
-    """The name of the check; docs/health.md lists them."""
+    """The name of the check; docs/run/health.md lists them."""
     severity: Literal["critical", "warning", "note"]
     node_id: str | None
     summary: str

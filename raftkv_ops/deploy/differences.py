@@ -16,7 +16,7 @@ from raftkv_ops.init.options import describe, differing, parse
 __all__ = ["check_peers", "check_rolling", "describe_changes"]
 
 _FIXED: Final = {
-    ("consensus", "use"): "all nodes must stop for that: follow 'Change the engine' in docs/clustering.md, with "
+    ("consensus", "use"): "all nodes must stop for that: follow 'Change the engine' in docs/run/clustering.md, with "
     "`raftkv seal` and `raftkv migrate` on the hosts, and deploy afterwards",
     ("storage", "use"): "its data is in the other engine: keep the old value in the node's own file, and replace one "
     "node at a time with `raftkv init FOLDER --add HOST`",

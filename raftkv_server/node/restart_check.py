@@ -205,8 +205,8 @@ def _mend_link(reason: str) -> str:
     """Return the remedy for a connection that failed."""
     if "secret" in reason:
         return (
-            "Give both the same cluster.secret_file, or replace the secret in the two rounds of docs/encryption.md. "
-            "Only for a cluster's first secret, restart all nodes together"
+            "Give both the same cluster.secret_file, or replace the secret in the two rounds of "
+            "docs/run/encryption.md. Only for a cluster's first secret, restart all nodes together"
         )
     if "tls" in reason.lower() or "certificate" in reason:
         return "Each needs the other's authority in its tls_authority_file; run `raftkv config check` on both"

@@ -1,4 +1,4 @@
-"""A program that repeatedly works under a lock, following docs/client.md.
+"""A program that repeatedly works under a lock, following docs/use/client.md.
 
     python -m tests.client.sharing FOLDER URLS
 

@@ -1,4 +1,4 @@
-"""A lock has one holder at a time, even if processes die or pause. The programs follow docs/client.md."""
+"""A lock has one holder at a time, even if processes die or pause. The programs follow docs/use/client.md."""
 
 from __future__ import annotations
 

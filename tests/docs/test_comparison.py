@@ -1,4 +1,4 @@
-"""In docs/comparison.md, each claim about RaftKV names an existing test, and each claim about others has a source."""
+"""In docs/use/comparison.md, each claim about RaftKV names an existing test, and each about others has a source."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 
 from tools.docs.check import ROOT
 
-PAGE = (ROOT / "docs/comparison.md").read_text("utf-8")
+PAGE = (ROOT / "docs/use/comparison.md").read_text("utf-8")
 TABLES = [
     {cells[0]: cells[1:] for line in table.splitlines()[2:] for cells in [line.strip("| ").split(" | ")]}
     for table in re.findall(r"(?:^\|.*\n)+", PAGE, re.MULTILINE)

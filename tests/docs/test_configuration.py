@@ -1,4 +1,4 @@
-"""docs/configuration.md and the files under config/ match the code."""
+"""docs/reference/configuration.md and the files under config/ match the code."""
 
 from __future__ import annotations
 

@@ -12,11 +12,11 @@ from tools.docs.examples import RUN, Reader, blocks
 from tools.testing.needs import PLUGINS
 
 ELSEWHERE = {
-    "docs/plugins.md": "tests/packaging/test_outside_plugin.py",
-    "docs/recovery.md": "tests/hosts/test_recovery_page.py",
-    "docs/setup.md": "tests/hosts/test_setup_page.py",
-    "docs/deploying-plugins.md": "tests/hosts/test_setup_page.py",
-    "docs/upgrades.md": "tests/hosts/test_setup_page.py",
+    "docs/extend/plugins.md": "tests/packaging/test_outside_plugin.py",
+    "docs/run/recovery.md": "tests/hosts/test_recovery_page.py",
+    "docs/run/setup.md": "tests/hosts/test_setup_page.py",
+    "docs/run/deploying-plugins.md": "tests/hosts/test_setup_page.py",
+    "docs/run/upgrades.md": "tests/hosts/test_setup_page.py",
 }
 """Pages that install things, and who follows them."""
 
@@ -61,6 +61,18 @@ def test_the_examples_of_a_page_hold(page: Path, tmp_path: Path) -> None:
 def test_the_pages_that_people_begin_with_are_among_them() -> None:
     """A page that is moved is not forgotten, nor who follows one."""
     names = {str(page.relative_to(ROOT)) for page in PAGES}
-    assert {"README.md", "docs/tutorial.md", "docs/http-api.md", "docs/configuration.md"} <= names
+    assert {
+        "README.md",
+        "docs/use/tutorial.md",
+        "docs/reference/http-api.md",
+        "docs/reference/configuration.md",
+    } <= names
     for page, test in ELSEWHERE.items():
         assert page.rpartition("/")[2] in (ROOT / test).read_text("utf-8")
+
+
+def test_the_guide_shows_its_first_plugin_as_it_runs() -> None:
+    """The reader copies the files, and reads the page."""
+    guide, folder = (ROOT / "docs/extend/plugins.md").read_text("utf-8"), ROOT / "docs/examples/first-plugin"
+    assert (folder / "raftkv.toml").read_text("utf-8") in guide
+    assert (folder / "ports.py").read_text("utf-8").split("\n\n", 1)[1] in guide

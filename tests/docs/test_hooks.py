@@ -9,7 +9,7 @@ import pytest
 from raftkv_core import hookspecs
 from tools.docs.generated import MODULES, ROOT
 
-PAGE = (ROOT / "docs/hooks.md").read_text("utf-8")
+PAGE = (ROOT / "docs/extend/hooks.md").read_text("utf-8")
 HOOKS = [name for name in vars(hookspecs) if name.startswith("raftkv_")]
 
 
@@ -25,5 +25,5 @@ def test_the_page_links_the_source_of_each_module(module: str) -> None:
 def test_an_author_finds_every_hook_without_the_site() -> None:
     """The guide names them all, the HTTP transport's too."""
     assert HOOKS
-    guide = (ROOT / "docs/plugins.md").read_text("utf-8")
+    guide = (ROOT / "docs/extend/plugins.md").read_text("utf-8")
     assert [name for name in [*HOOKS, "raftkv_register_http_routes"] if f"`{name}`" not in guide] == []

@@ -23,10 +23,10 @@ from raftkv_testing.ports import free_ports
 from tools.docs.check import ROOT
 from tools.docs.generated import built
 
-OPERATIONS = (ROOT / "docs/operations.md").read_text("utf-8")
-METRICS = (ROOT / "docs/metrics.md").read_text("utf-8")
-TROUBLESHOOTING = (ROOT / "docs/troubleshooting.md").read_text("utf-8")
-COMMAND_LINE = (ROOT / "docs/command-line.md").read_text("utf-8")
+OPERATIONS = (ROOT / "docs/run/operations.md").read_text("utf-8")
+METRICS = (ROOT / "docs/reference/metrics.md").read_text("utf-8")
+TROUBLESHOOTING = (ROOT / "docs/run/troubleshooting.md").read_text("utf-8")
+COMMAND_LINE = (ROOT / "docs/reference/command-line.md").read_text("utf-8")
 RULES = (ROOT / "config/prometheus-rules.yml").read_text("utf-8")
 BOARD = json.loads((ROOT / "config/grafana-board.json").read_text("utf-8"))
 SOURCES = "".join(

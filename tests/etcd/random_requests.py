@@ -1,6 +1,6 @@
 """Makes random requests for etcd's JSON gateway, on so few keys and leases that they meet often.
 
-It leaves out what docs/etcd.md lists as different.
+It leaves out what docs/use/etcd.md lists as different.
 """
 
 from __future__ import annotations

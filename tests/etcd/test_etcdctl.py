@@ -1,4 +1,4 @@
-"""etcdctl 3.4 and a current one, against three nodes of either engine: every command that docs/etcd.md names."""
+"""etcdctl 3.4 and a current one, against three nodes of either engine: every command that docs/use/etcd.md names."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ pytestmark = [
     *(pytest.mark.needs("etcd", "go"), pytest.mark.timeout(900)),
 ]
 
-PAGE = (Path(__file__).parents[2] / "docs/import-export.md").read_text("utf-8").partition("## Move from etcd")[2]
+PAGE = (Path(__file__).parents[2] / "docs/use/import-export.md").read_text("utf-8").partition("## Move from etcd")[2]
 EXPORT, IMPORT, MIRROR = re.findall(r"(?m)^\$ (.*)", PAGE)
 
 

@@ -1,4 +1,4 @@
-"""`raftkv deploy` and the recipes of docs/deploy.md, under a real kubelet (`kube.sh`)."""
+"""`raftkv deploy` and the recipes of docs/run/deploy.md, under a real kubelet (`kube.sh`)."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def lost_volume(lab: Lab) -> None:
 def lost_majority(lab: Lab) -> None:
     lose_volume(lab, "store-1")
     lose_volume(lab, "store-2")
-    lab.run("\n".join(re.findall(r"^\$ (.*)", (ROOT / "docs/deploy.md").read_text(), re.MULTILINE)))
+    lab.run("\n".join(re.findall(r"^\$ (.*)", (ROOT / "docs/run/deploy.md").read_text(), re.MULTILINE)))
     assert lab.run(f"{KUBECTL} exec store-2 -- raftkv get hello").strip() == "world"
 
 

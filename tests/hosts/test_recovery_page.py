@@ -1,4 +1,4 @@
-"""docs/recovery.md on real hosts, with each disaster before its recipe; and what `install.sh` does with backups."""
+"""docs/run/recovery.md on real hosts, each disaster before its recipe; and what `install.sh` does with backups."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.hosts.lab import MARKS, TARGET, THREE, Lab
 from tools.docs.check import ROOT
 
-PAGE = ROOT / "docs/recovery.md"
+PAGE = ROOT / "docs/run/recovery.md"
 pytestmark = MARKS
 INSTALL = "sh {}/install.sh raftkv-*.whl"
 

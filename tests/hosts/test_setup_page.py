@@ -1,4 +1,4 @@
-"""docs/setup.md and the pages that build on it, followed on empty hosts; and `install.sh` alone on the result."""
+"""docs/run/setup.md and the pages that build on it, followed on empty hosts; and `install.sh` alone on the result."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tools.go.programs import BUILT, find_go
 from tools.packaging.wheels import programs
 from tools.sidecar import MODULE
 
-PAGE = ROOT / "docs/setup.md"
+PAGE = ROOT / "docs/run/setup.md"
 SUMS = "cksum /etc/raftkv/*.*"
 pytestmark = MARKS
 

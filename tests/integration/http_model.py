@@ -1,4 +1,4 @@
-"""An executable specification of the HTTP API's data routes (docs/http-api.md), written as plainly as possible.
+"""An executable specification of the HTTP API's data routes (docs/reference/http-api.md), as plain as possible.
 
     api = Api(revision=7)                               # an empty store
     api.answer(Request("put", b"a", body=b"1"), said)   # Answer(204, {"etag": '"8"', "raftkv-revision": "8"}, None)

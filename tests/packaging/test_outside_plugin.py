@@ -20,7 +20,7 @@ from tools.packaging.constraints import NO_WHEELS
 from tools.packaging.distributions import product
 
 ROOT = Path(__file__).resolve().parents[2]
-GUIDE = ROOT / "docs/plugins.md"
+GUIDE = ROOT / "docs/extend/plugins.md"
 
 pytestmark = [pytest.mark.install, pytest.mark.timeout(1200)]
 
@@ -63,8 +63,8 @@ def followed(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
             patch.delenv(variable, raising=False)
         patch.setattr(doc_terminals, "DEADLINE_S", 900.0)  # it installs things, and runs the whole kit
         with Reader(home) as reader:
-            lines = home / "raftkv/docs/examples/lines.toml"  # its port moves like those in the page's commands
-            lines.write_text(reader.ports.real(lines.read_text("utf-8")), "utf-8")
+            for config in home.glob("raftkv/docs/examples/**/*.toml"):  # ports move like those in the commands
+                config.write_text(reader.ports.real(config.read_text("utf-8")), "utf-8")
             reader.follow(GUIDE)
     return home
 

@@ -185,7 +185,7 @@ class Client:
             await self._count()
 
     async def _hold(self) -> None:
-        """See "A holder's duties" in docs/coordination.md."""
+        """See "A holder's duties" in docs/use/coordination.md."""
         lock = await self._ask("POST", f"{LOCK}?ttl_s={TTL_S}&wait_s={WAIT_S}&holder={os.getpid()}")
         if lock is None:
             return

@@ -216,7 +216,7 @@ def test_compacted_needs_a_reason(gap: Gap, flaw: str | None) -> None:
 
 
 def test_a_node_may_lack_the_compacted_revision_itself() -> None:
-    """After a snapshot it names the next one, as docs/etcd.md says. That excuses one revision of a new watch."""
+    """After a snapshot it names the next one, as docs/use/etcd.md says. That excuses one revision of a new watch."""
     excused = Gap(range(10, 11), range(9, 10), was_running=False)
     wrong = [excused._replace(was_running=True), Gap(range(11, 12), range(9, 11), was_running=False)]
     assert list(needless_compactions([excused], newest={9}, changed=())) == []

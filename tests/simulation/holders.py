@@ -1,7 +1,7 @@
 """Clients that hold locks and leases, get paused and killed, and check their guarantees.
 
-- No two clients that follow `docs/coordination.md` believe at the same moment that they hold a lock. The protected
-  resource, which refuses a lower token than it has seen, accepts the holder's writes.
+- No two clients that follow `docs/use/coordination.md` believe at the same moment that they hold a lock. The
+  protected resource, which refuses a lower token than it has seen, accepts the holder's writes.
 - A lease lives for its whole time, counted from the request. With a leader, it ends soon after that.
 - A watch reports each change of the claims once and in order, whichever nodes it uses.
 - A counter has every acknowledged addition, none that was not applied, and any other at most once.

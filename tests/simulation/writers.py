@@ -1,7 +1,7 @@
 """Clients that abandon writes, continue at another node, and check that no older value comes back.
 
 Some use the Python client's own retry steps. The others are like curl: they send a write once, and may see one of
-their older values again, but only within the time that `docs/consistency.md` states.
+their older values again, but only within the time that `docs/use/consistency.md` states.
 
 A linearizable history allows both, as a write of unknown outcome may take effect at any later time. So the order
 within each client is checked here.

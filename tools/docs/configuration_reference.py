@@ -1,4 +1,4 @@
-"""Generate the tables of docs/configuration.md and the files under config/ from the schemas; see
+"""Generate the tables of docs/reference/configuration.md and the files under config/ from the schemas; see
 `tools/docs/generated.py`."""
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raftkv_server.cli.config_text import default_of, render, toml_value
 
 __all__ = ["COMBINATIONS", "COMMON", "DOCS", "PLUGIN_TABLES", "Combination", "files", "reference", "table"]
 
-DOCS = "docs/configuration.md"
+DOCS = "docs/reference/configuration.md"
 PLUGIN_TABLES = ("storage.lmdb", "consensus.pysyncobj", "consensus.sidecar", "transport.http", "transport.etcd")
 _ETCD = "transport.etcd."
 
@@ -68,7 +68,7 @@ Relative paths start from this file's folder.
     raftkv config check {file}
     raftkv serve {file}
 
-To serve etcd's clients too, add "etcd" to transport.use; see docs/etcd.md."""
+To serve etcd's clients too, add "etcd" to transport.use; see docs/use/etcd.md."""
 
 
 def _solo(storage: str, why: str) -> Combination:

@@ -1,7 +1,7 @@
 """Follow a page of the documentation like a reader: run each example in order, and compare its output.
 
     with Reader(folder) as reader:
-        reader.follow(Path("docs/tutorial.md"))      # SybilFailure names the first line that is not true
+        reader.follow(Path("docs/use/tutorial.md"))      # SybilFailure names the first line that is not true
 
 The language of a fenced block determines what happens to it:
 

@@ -1,4 +1,4 @@
-"""Generate the tables of docs/http-api.md from the routes' descriptions; see `tools/docs/generated.py`."""
+"""Generate the tables of docs/reference/http-api.md from the routes' descriptions; see `tools/docs/generated.py`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from operator import itemgetter
 
 __all__ = ["DOCS", "errors", "reference"]
 
-DOCS = "docs/http-api.md"
+DOCS = "docs/reference/http-api.md"
 
 _NEXT_CAUSE = re.compile(r"[;.] (?=`)")
 

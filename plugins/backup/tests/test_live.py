@@ -58,7 +58,7 @@ def test_one_folder_or_key_comes_back(live: Live, monkeypatch: Any) -> None:
     assert "--to '1 h ago' --from-backups`" in site.command("revert", "shop/", "--to", "1 h ago")[1]
     said = site.command("revert", "shop/1", "--exact", "--to", moment, "--from-backups", "--yes")[1]
     assert ("1 added, 0 changed, 0 removed" in said, db.get("shop/1").content_type) == (True, "text/plain"), said
-    [line] = re.findall(r"\$ raftkv (revert .*)", (Path(__file__).parents[3] / "docs/backups.md").read_text())
+    [line] = re.findall(r"\$ raftkv (revert .*)", (Path(__file__).parents[3] / "docs/run/backups.md").read_text())
     words = shlex.split(line.replace("yesterday 18:00", moment))
     assert "~ shop/10: new -> old" in site.command(*words, "--dry-run")[1]
     with monkeypatch.context() as patch:

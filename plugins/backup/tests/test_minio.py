@@ -24,7 +24,7 @@ from tests.support.conda import conda_programs
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("conda")]
 
-PAGE = Path(__file__).parents[3] / "docs/backups.md"
+PAGE = Path(__file__).parents[3] / "docs/run/backups.md"
 ADDRESS, USER, PASSWORD = "s3://bucket/prod", "tester", "not-a-secret"
 PACKAGES = ("minio-server", "rclone")
 

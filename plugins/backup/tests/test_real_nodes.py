@@ -95,7 +95,7 @@ def test_a_bucket_from_its_first_failure_to_a_restore(s3_port: int, tmp_path: Pa
 
         shown = set(re.findall(rf"^{PREFIX}(\w+) ", node.request("GET", "/metrics").body.decode(), re.MULTILINE))
         documented = (
-            (PLUGIN.parents[1] / "docs/backups.md")
+            (PLUGIN.parents[1] / "docs/run/backups.md")
             .read_text()
             .partition("| name | meaning |")[2]
             .partition("\n\n")[0]

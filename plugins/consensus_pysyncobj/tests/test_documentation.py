@@ -1,4 +1,4 @@
-"""docs/clustering.md and docs/metrics.md match the code."""
+"""docs/run/clustering.md and docs/reference/metrics.md match the code."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkv_core.config import load_config
 from raftkv_core.registry import Registry
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = (ROOT / "docs" / "clustering.md").read_text("utf-8")
+PAGE = (ROOT / "docs/run/clustering.md").read_text("utf-8")
 EXAMPLES = re.findall(r"^```toml\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 SOURCES = "".join(
     path.read_text("utf-8") for path in sorted(Path(raftkv_consensus_pysyncobj.__file__).parent.glob("*.py"))
@@ -42,7 +42,7 @@ def test_every_message_exists() -> None:
 
 def test_every_number_is_explained() -> None:
     """The table has exactly the numbers that this engine adds."""
-    page = (ROOT / "docs" / "metrics.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/metrics.md").read_text("utf-8")
     table = page.partition("## The engine `pysyncobj`")[2].partition("\n## ")[0]
     source = SOURCES.partition("def metrics(self)")[2].partition("async def")[0]
     assert Statuses.metrics.__doc__ in source

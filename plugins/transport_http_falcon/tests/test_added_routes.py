@@ -1,4 +1,4 @@
-"""Other plugins add routes: the example of docs/http-api.md, and plugins that are wrong."""
+"""Other plugins add routes: the example of docs/reference/http-api.md, and plugins that are wrong."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftkv_core.hookspecs import hookimpl
 from raftkv_core.registry import PluginEntryPoint, Registry
 from tools.docs.examples import blocks, commands
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/http-api.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/reference/http-api.md"
 
 
 class Plain:

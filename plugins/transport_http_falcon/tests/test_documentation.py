@@ -9,7 +9,7 @@ import raftkv_transport_http_falcon
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
 ROOT = Path(__file__).resolve().parents[3]
-REFERENCE = (ROOT / "docs" / "http-api.md").read_text()
+REFERENCE = (ROOT / "docs/reference/http-api.md").read_text()
 SOURCES = sorted(Path(str(raftkv_transport_http_falcon.__file__)).parent.rglob("*.py"))
 
 

@@ -1,4 +1,4 @@
-"""The script of docs/coordination.md that runs a job under a lock with nothing but curl."""
+"""The script of docs/use/coordination.md that runs a job under a lock with nothing but curl."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv_testing.deployment import DEADLINE_S, wait_for
 from raftkv_testing.ports import free_ports
 from tools.docs.examples import blocks
 
-PAGE = Path(__file__).parents[3] / "docs" / "coordination.md"
+PAGE = Path(__file__).parents[3] / "docs/use/coordination.md"
 WORK = "echo $$ >$0.new; mv $0.new $0; while [ ! -e $0.end ]; do sleep 0.01; done; echo done"
 
 

@@ -67,7 +67,7 @@ def test_readers_share_a_lock(run: Run, served: Any) -> None:
 
 def test_the_manuals_cron_line_needs_nothing_of_a_shell_profile(served: Any, tmp_path: Path) -> None:
     """It runs with cron's PATH and the crontab's variables, once its programs are at the paths that it names."""
-    page = (Path(__file__).parents[3] / "docs/command-line.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/command-line.md").read_text()
     ((variable, line),) = re.findall(r"^(RAFTKV_URL)=.*\n0 2 \* \* \* +(.*)", page, re.MULTILINE)
     assert "%" not in line, "cron would end the line there"
     line = line.replace("/opt/raftkv/bin", str(Path(sys.executable).parent))

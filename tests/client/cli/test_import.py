@@ -273,7 +273,7 @@ def test_long_values_are_shown_where_they_differ(capsys: pytest.CaptureFixture[s
 def test_moving_from_a_live_etcd(run: Run, db: Client, tmp_path: Path) -> None:
     """The manual's recipe copies every key exactly, except those with a lease; a snapshot is named as one."""
     recipe = "etcdctl get '' --prefix -w json > etcd.json"
-    assert f"$ {recipe}\n" in (Path(__file__).parents[3] / "docs/import-export.md").read_text("utf-8")
+    assert f"$ {recipe}\n" in (Path(__file__).parents[3] / "docs/use/import-export.md").read_text("utf-8")
     url, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
     command = ["etcd", "--data-dir", "etcd", "--listen-client-urls", url, "--advertise-client-urls", url]
     command += [

@@ -69,7 +69,7 @@ def test_the_manuals_drill_has_no_backups(tmp_path: Path, monkeypatch: Any) -> N
 
     rig = asyncio.run(back_up())
     monkeypatch.chdir(tmp_path)
-    [line] = re.findall(r"\$ raftkv (init drill .*)", (ROOT / "docs/backups.md").read_text())
+    [line] = re.findall(r"\$ raftkv (init drill .*)", (ROOT / "docs/run/backups.md").read_text())
     words = shlex.split(line.replace("$RAFTKV_BACKUP_TARGET", str(rig.target)))
     assert "1 keys" in rig.command(*words)[1]
     assert not configuration(tmp_path / "drill/node1").extensions.get("service")

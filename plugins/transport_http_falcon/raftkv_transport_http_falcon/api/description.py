@@ -6,10 +6,10 @@
 
 The description is the only source for the parameters that `req.query()` accepts, the right that the router demands,
 `/openapi.json`, and the table of routes in the built site. For a new route, write its handler and add its path to
-`serving/routes.py` and to the overview in docs/http-api.md; new parameters go into `parameters`, new documents into
-`schemas`.
+`serving/routes.py` and to the overview in docs/reference/http-api.md; new parameters go into `parameters`, new
+documents into `schemas`.
 
-Texts are Markdown. Links are relative to docs/http-api.md.
+Texts are Markdown. Links are relative to docs/reference/http-api.md.
 """
 
 from __future__ import annotations
@@ -154,8 +154,8 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`empty_range`, `bad_precondition`, `whole_store`, `bad_content_type`, `bad_lease`, `bad_name`, "
         "`malformed_body`, `partial_body`, `bad_last_event_id`, `bad_percent_encoding`, "
         "`future_revision`, …: the request itself is wrong; `malformed_request`, `bad_host`, "
-        "`bad_target`: it is not valid HTTP; `check_refused`: a [write check](plugins.md#a-write-check) refuses a "
-        "value, and the idempotency key is used up",
+        "`bad_target`: it is not valid HTTP; `check_refused`: a [write check](../extend/plugins.md#a-write-check) "
+        "refuses a value, and the idempotency key is used up",
     ),
     ((401,), "`unauthorized`: the token is missing, unknown or expired, or no name has the certificate's subject"),
     (
@@ -174,10 +174,11 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
     ((408,), "`header_timeout`, `body_timeout`: the request did not arrive in time"),
     (
         (409,),
-        "`sealed`: the store refuses writes until its [engine is changed](clustering.md#change-the-engine); retries "
-        "of writes applied before, with their idempotency key, still get their answer. `held`: another client holds "
+        "`sealed`: the store refuses writes until its [engine is changed](../run/clustering.md#change-the-engine); "
+        "retries of writes applied before, with their idempotency key, still get their answer. "
+        "`held`: another client holds "
         "it; `not_a_number`; `lease_exists`; `foreign_key`: a key stored among the claims is not a claim; "
-        "`quota_exceeded`: a [quota](limits.md#quotas) is full; "
+        "`quota_exceeded`: a [quota](../run/limits.md#quotas) is full; "
         "`check_failed`: a write check raised; `check_missing`: some members lack the check for a rule; "
         "`no_exchange`, `too_many_tokens`: the token cannot be exchanged; "
         "`not_granted`: the name does not have the right or token to remove; "
@@ -200,7 +201,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
     (
         (429,),
         "`overloaded` (a queue is full, or long reads use all the capacity), `dedupe_full`; `rate_limited`, "
-        "`too_many_watches`, `too_many_leases`: the caller is at [a limit](limits.md#rates). Retry after "
+        "`too_many_watches`, `too_many_leases`: the caller is at [a limit](../run/limits.md#rates). Retry after "
         "`Retry-After`",
     ),
     ((500,), "`internal_error`, `storage_failed`: see the node's log"),
@@ -208,9 +209,9 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         (503,),
         "`unavailable` and others: no leader, no quorum, the node process is starting; `node_away`: it is "
         "not running; `stood_still`: the node was paused, and the write may be "
-        "[an old one](consistency.md#writes-that-arrive-late); "
-        "`faulty`: [its data is damaged](damage.md), so use another node; "
-        "`no_leader`: the node is [cut off](consistency.md#watches), so wait at another node; "
+        "[an old one](../use/consistency.md#writes-that-arrive-late); "
+        "`faulty`: [its data is damaged](../run/damage.md), so use another node; "
+        "`no_leader`: the node is [cut off](../use/consistency.md#watches), so wait at another node; "
         "`no_data`: the node is new or has lost its disk, so read at another; "
         "`names_unconfirmed`: the node has no leader to confirm [names](#names-and-rights); "
         "`check_late`: a write check did not answer in time; "

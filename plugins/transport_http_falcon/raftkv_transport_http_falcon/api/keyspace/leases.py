@@ -62,7 +62,7 @@ class LeasesResource(Resource):
     """GET: list leases. POST: create one."""
 
     @reads(
-        "[list leases](coordination.md#leases)",
+        "[list leases](../use/coordination.md#leases)",
         document(schemas.Leases, *READ_HEADERS),
         "after.lease",
         "limit.some",

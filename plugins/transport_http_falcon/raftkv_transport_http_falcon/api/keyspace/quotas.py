@@ -29,7 +29,9 @@ _LIFTED: Final = -1
 class QuotasResource(Resource):
     """GET and HEAD: list quotas. PUT: create or change one. DELETE: remove one."""
 
-    @reads("[list quotas](limits.md#quotas) with their use", document(schemas.Quotas), "timeout_s", right="any")
+    @reads(
+        "[list quotas](../run/limits.md#quotas) with their use", document(schemas.Quotas), "timeout_s", right="any"
+    )
     async def on_get(self, req: Request, resp: Response) -> None:
         binary = wants_msgpack(req)
         rows = [
@@ -76,7 +78,11 @@ class UsageResource(Resource):
     """GET and HEAD."""
 
     @reads(
-        "[keys and bytes by folder](limits.md#see-the-use)", document(schemas.Usage), "prefix", "after", "timeout_s"
+        "[keys and bytes by folder](../run/limits.md#see-the-use)",
+        document(schemas.Usage),
+        "prefix",
+        "after",
+        "timeout_s",
     )
     async def on_get(self, req: Request, resp: Response) -> None:
         query, binary = req.query(), wants_msgpack(req)

@@ -99,7 +99,7 @@ class CheckResource(Resource):
     """POST only."""
 
     @writes(
-        "ask the [write checks](plugins.md#a-write-check) about a transaction, and write nothing",
+        "ask the [write checks](../extend/plugins.md#a-write-check) about a transaction, and write nothing",
         document(schemas.Checked),
         "timeout_s",
         body={JSON: schemas.Transaction, MSGPACK: None},

@@ -145,7 +145,7 @@ class UpgradeResource(Resource):
     """POST `/v1/upgrade`: raise the store to the newest format, if all members read it."""
 
     @writes(
-        "[finish an upgrade](clustering.md#restart-upgrade)",
+        "[finish an upgrade](../run/upgrades.md)",
         Answer(204, {}, ("Raftkv-Format",)),
         "timeout_s",
         right="admin",

@@ -73,7 +73,7 @@ class CompactResource(Resource):
 class ScrubResource(Resource):
     """POST only. It answers once the scrubs have begun."""
 
-    @writes("[scrub the store of every member](damage.md#the-scrub)", Answer(204, {}), right="admin")
+    @writes("[scrub the store of every member](../run/damage.md#the-scrub)", Answer(204, {}), right="admin")
     async def on_post(self, req: Request, resp: Response) -> None:
         await req.store.scrub()
         resp.status = 204

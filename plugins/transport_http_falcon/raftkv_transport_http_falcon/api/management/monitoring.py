@@ -56,7 +56,7 @@ class ClusterResource(Resource):
     """GET `/v1/cluster`: every member's state, and the findings of `raftkv doctor`."""
 
     @Operation(
-        "[the cluster's health](health.md#over-http)",
+        "[the cluster's health](../run/health.md#over-http)",
         "metrics",
         (document(schemas.Cluster),),
         ("statuses",),
@@ -77,7 +77,7 @@ class ClusterResource(Resource):
 class TopResource(Resource):
     """GET `/v1/top`: what each caller uses, over all members."""
 
-    @reports("[who uses what](limits.md#who-uses-what)", document(schemas.Top), right="any")
+    @reports("[who uses what](../run/limits.md#who-uses-what)", document(schemas.Top), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         req.query()
         respond(req, resp, await req.store.top())

@@ -65,7 +65,7 @@ class LimitsResource(Resource):
     """PATCH: change a user's limits. The clients' listener has it too, for the console."""
 
     @writes(
-        "[set or lift a name's limits](limits.md#rates)",
+        "[set or lift a name's limits](../run/limits.md#rates)",
         document(schemas.Limited),
         body={JSON: schemas.LimitChanges, MSGPACK: None},
         right="admin",
