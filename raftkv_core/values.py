@@ -249,7 +249,7 @@ class Change(NamedTuple):
 
 
 class ChangesPage(NamedTuple):
-    """Changes after a revision. A page splits a revision only if that revision alone exceeds the limit.
+    """Changes after a revision. A page never splits a revision, so a wide one makes it exceed its limit.
 
     `revision` is the newest revision that the page covers; request the next page with it.
     """

@@ -76,7 +76,8 @@ from raftkv_server.node.storage.checks import (
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.incoming_copy import IncomingCopy
-from raftkv_server.node.storage.log_retention import growing_segment_bytes, log_budget, tail
+from raftkv_server.node.storage.log_retention import log_budget
+from raftkv_server.node.storage.log_trimmer import LogTrimmer
 from raftkv_server.node.storage.notes_file import NotesFile
 from raftkv_server.node.storage.snapshot_file import SnapshotFile, make_storage
 from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
@@ -101,11 +102,9 @@ from raftkv_server.reads.leader import LeaderTimer
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.tls.monitor import TlsMonitor
 from raftkv_server.wal import Disk, DurableLog, RealDisk, SyncExecutor, ThreadExecutor
-from raftkv_server.wal.format import FRAME_ALIGN
 
 __all__ = ["Assembly", "NodeEnvironment"]
 
-TRIM_EVERY_ENTRIES: Final = 1_000
 LOG_RESERVE_BYTES: Final = 16 << 20
 
 SpoolSnapshot = Callable[[Callable[[], ReadTransaction], SenderLimits], Awaitable[Snapshot]]
@@ -171,10 +170,7 @@ class Assembly:
         self._begins_log = begins_log
         self._log: DurableLog | None = None
         self._has_replayed = False
-        self._segment_bytes, self._log_reserve_bytes = env.config.log.segment_bytes, env.log_reserve_bytes
-        self._trimmed_index = self._shortened_index = 0
-        self._trimmed_at_bytes = 0
-        """`committer.logged_bytes` at the last trim."""
+        self._log_reserve_bytes = env.log_reserve_bytes
         self._leader_timer = LeaderTimer(self._publish_leader_state)
         self.maintenance_due = False
         """A reader process ended, and may have left stale readers in storage."""
@@ -219,6 +215,9 @@ class Assembly:
 
     def _build(self, snapshot_file: SnapshotFile | None, make_engine: EngineFactory | None) -> None:
         """The order matters: each part uses those before it, and is told of applied entries after them."""
+        offered = capabilities(self.env.config, self.env.registry)
+        self._replicated = "replicated" in offered
+        self._trimmer = LogTrimmer(self.env.config.log, is_replicated=self._replicated)
         self._build_machine(snapshot_file)
         low_bytes = low_bytes_of(self.storage, self.env.config.limits)
         self._build_write_path(snapshot_file, low_bytes)
@@ -232,7 +231,6 @@ class Assembly:
         self.stopping = False
         """The engine is stopping; do not call it any more."""
         self._replays = make_engine is None
-        offered = capabilities(self.env.config, self.env.registry)
         self._build_read_path(offered)
         self._build_status(offered)
         self._build_server()
@@ -420,7 +418,6 @@ class Assembly:
         """Build the parts that know how fresh this node's data and users are."""
         config, machine = self.env.config, self.machine
         self.barrier = ReadBarrier(self._read_index, self.committer.visible)
-        self._replicated = "replicated" in offered
         self._lease_reads = "lease_reads" in offered
         has_read_index = {"replicated", "linearizable_reads"} <= offered
         self.lag_monitor = LagMonitor(machine, self.engine, self.env.clock, alone=not has_read_index)
@@ -592,7 +589,7 @@ class Assembly:
             disk=self.env.log_disk,
             on_failed=self._fail,
             sync=config.log.sync,
-            segment_bytes=self._segment_bytes,
+            segment_bytes=self._trimmer.segment_bytes,
             reserve_bytes=self._log_reserve_bytes,
             stall_s=config.log.stall_s,
             random_bytes=self.env.random_bytes,
@@ -612,17 +609,15 @@ class Assembly:
 
     def _size_log(self) -> None:
         if (env := self.env).is_guest:
-            self._segment_bytes = growing_segment_bytes(env.config.log, env.used_bytes(env.data.path))
-            self._log_reserve_bytes = min(env.log_reserve_bytes, self._segment_bytes // 2)
+            self._trimmer.fit(env.used_bytes(env.data.path))
+            self._log_reserve_bytes = min(env.log_reserve_bytes, self._trimmer.segment_bytes // 2)
             if self._log is not None:
-                self._log.resize(self._segment_bytes, self._log_reserve_bytes)
+                self._log.resize(self._trimmer.segment_bytes, self._log_reserve_bytes)
 
     def _on_acknowledged(self, index: int) -> None:
-        """Tell a guest's readers, and let its log be trimmed every few segments: an entry may take a whole frame."""
+        """Tell a guest's readers, and keep its log short."""
         self.store.acknowledged(index)
-        segments = 2 if self.storage_durable else 8  # a snapshot file costs more
-        if (index - self._shortened_index) * FRAME_ALIGN >= segments * self._segment_bytes:
-            self._shortened_index = index
+        if self._trimmer.needs_commit(index, is_storage_durable=self.storage_durable):
             self._spawn(self._make_durable(index), "shortening the log")
 
     async def _make_durable(self, index: int) -> None:
@@ -727,26 +722,9 @@ class Assembly:
         )
 
     def _on_durable(self, durable: Position) -> None:
-        """Trim the log, except for a tail from which slow followers are served, if there can be any.
-
-        Trimming may be expensive for the engine, so this waits for `TRIM_EVERY_ENTRIES` entries or a full segment.
-        """
-        index = self._droppable(durable.index)
-        logged = self.committer.logged_bytes
-        entries_max = self._segment_bytes // FRAME_ALIGN if self.env.is_guest else TRIM_EVERY_ENTRIES
-        due = index - self._trimmed_index >= entries_max or logged - self._trimmed_at_bytes >= self._segment_bytes
-        if due and index > self._trimmed_index and self.started and not (self.stopping or self.triage.is_repairing):
-            self._trimmed_index, self._trimmed_at_bytes = index, logged
+        may_trim = self.started and not (self.stopping or self.triage.is_repairing)
+        if may_trim and (index := self._trimmer.next_trim(durable.index, self.committer.logged_bytes, self._log)):
             self.engine.trim(index)
-
-    def _droppable(self, durable_index: int) -> int:
-        """Return the index up to which the log may be trimmed: everything durable in storage, except the tail for
-        slow followers, which is limited in entries and in bytes."""
-        if not self._replicated:
-            return durable_index
-        keep_entries, keep_bytes = tail(self.env.config.log)
-        beyond_bytes = 0 if self._log is None else self._log.index_behind(keep_bytes)
-        return min(durable_index, max(durable_index - keep_entries, beyond_bytes))
 
     def _on_epoch(self, cluster_id: bytes, history_id: bytes) -> None:
         """Record an epoch that begins or is joined in the data directory and the log, before storage commits it."""

@@ -38,6 +38,9 @@ from raftkv_server.process.observability import get_logger
 
 __all__ = ["Fork", "holds_more", "preload"]
 
+NEWEST_KNOWN_PYTHON: Final = (3, 14)
+"""A fork ends with private calls of CPython. Raise this once the matrix passes with forks on a newer one."""
+
 _PR_SET_NAME, _PR_SET_MM, _PR_SET_MM_MAP = 15, 35, 14
 if system.IS_LINUX:  # a node in one process imports this module too
     _libc: Final = ctypes.CDLL(None, use_errno=True)
@@ -47,9 +50,10 @@ if system.IS_LINUX:  # a node in one process imports this module too
 def preload(config: Config, own_fds: Collection[int] = ()) -> bool:
     """Import what the node's processes need, and return whether they may be forks.
 
-    They may not with an engine or transport of another distribution, which expects a new interpreter, or if the
-    kernel does not let a fork change its command line. Ask `holds_more` too, once the plugins' checks have run."""
-    if holds_more(own_fds):
+    They may not with an engine or transport of another distribution, which expects a new interpreter, on an
+    unknown Python, or if the kernel does not let a fork change its command line. Ask `holds_more` too, once the
+    plugins' checks have run."""
+    if sys.implementation.name != "cpython" or sys.version_info[:2] > NEWEST_KNOWN_PYTHON or holds_more(own_fds):
         return False
     registry = keep_registry(config)
     selected = [("storage", config.storage), ("consensus", config.consensus)]

@@ -46,6 +46,7 @@ from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.quotas import QuotaMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.digest_check import DigestCheck
+from raftkv_server.node.storage.log_trimmer import LogTrimmer
 from raftkv_server.node.writes.leader_tasks import Ticker
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.reads.feed import Feed
@@ -115,10 +116,11 @@ def _() -> Patches:
 
 @bug("trim-beyond-durable", "the log is trimmed up to what is applied, not to what storage holds durably", seeds=10)
 def _() -> Patches:
-    def droppable(parts: Any, _durable_index: int) -> int:
-        return int(parts.machine.applied.index)
-
-    return [(Assembly, "_droppable", droppable)]
+    on_durable = Assembly._on_durable
+    return [
+        (Assembly, "_on_durable", lambda parts, _durable: on_durable(parts, parts.machine.applied)),
+        (LogTrimmer, "_droppable", lambda _trimmer, index, _log: index),
+    ]
 
 
 @bug("half-an-entry", "an entry's rows and its position reach storage in two commits", seeds=20)

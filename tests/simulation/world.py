@@ -19,9 +19,9 @@ from raftkv_core.interfaces.consensus import Member
 from raftkv_server.fsm import apply, quotas, state
 from raftkv_server.fsm.keys import wide
 from raftkv_server.locks import claims
-from raftkv_server.node import assembly, runtime
+from raftkv_server.node import runtime
 from raftkv_server.node.reads import watch_registry
-from raftkv_server.node.storage import committer
+from raftkv_server.node.storage import committer, log_trimmer
 from raftkv_testing.processes import own_tasks
 from raftkv_testing.simulation.context import seeded
 from raftkv_testing.simulation.network import SimulatedNetwork
@@ -332,7 +332,7 @@ def small(world: World) -> Iterator[None]:
     constants: list[tuple[Any, str, Any]] = [
         (replication, "BATCH_BYTES_MAX", plan.batch_bytes),
         (replication, "INFLIGHT_BYTES_MAX", plan.inflight_bytes),
-        (assembly, "TRIM_EVERY_ENTRIES", TRIM_EVERY_ENTRIES),
+        (log_trimmer, "TRIM_EVERY_ENTRIES", TRIM_EVERY_ENTRIES),
         (committer, "SYNC_EVERY_LOG_BYTES", SYNC_EVERY_LOG_BYTES),
         (runtime, "POLL_INTERVAL_S", plan.poll_s),
         (state, "DIGEST_EVERY_INDEXES", plan.digest_every),

@@ -36,6 +36,7 @@ MODULES = (
     "raftkv_core.interfaces.storage",
     "raftkv_core.interfaces.consensus",
     "raftkv_core.interfaces.log",
+    "raftkv_core.interfaces.store",
     "raftkv_core.interfaces.transport",
     "raftkv_core.interfaces.extensions",
     "raftkv_server.frontend.streams",

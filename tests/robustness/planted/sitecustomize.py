@@ -84,7 +84,7 @@ def trimmed_too_far() -> None:
     import lmdb
 
     from raftkv_server.fsm.state import StateMachine
-    from raftkv_server.node import assembly
+    from raftkv_server.node.storage import log_trimmer
 
     write, end = StateMachine.write_commit, StateMachine.end_commit
 
@@ -97,8 +97,8 @@ def trimmed_too_far() -> None:
     lmdb.open = partial(lmdb.open, sync=False)
     StateMachine.write_commit = unsynced  # type: ignore[method-assign]
     StateMachine.end_commit = planted  # type: ignore[method-assign]
-    assembly.TRIM_EVERY_ENTRIES = 1  # type: ignore[misc]
-    assembly.Assembly._droppable = lambda _self, durable_index: durable_index  # type: ignore[method-assign]
+    log_trimmer.TRIM_EVERY_ENTRIES = 1  # type: ignore[misc]
+    log_trimmer.LogTrimmer._droppable = lambda _self, durable_index, _log: durable_index  # type: ignore[method-assign]
 
 
 def rights_for_ever() -> None:

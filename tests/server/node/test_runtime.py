@@ -28,9 +28,9 @@ from raftkv_core.errors import (
 from raftkv_core.registry import Registry
 from raftkv_server.frontend import worker
 from raftkv_server.node import runtime as runtime_module
-from raftkv_server.node.assembly import TRIM_EVERY_ENTRIES
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.storage.log_retention import tail
+from raftkv_server.node.storage.log_trimmer import TRIM_EVERY_ENTRIES
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.python_build import this_python
 
@@ -527,11 +527,11 @@ def test_the_tail_for_slow_followers_is_bounded_in_bytes(run: Run, start_node: A
     """
 
     async def work() -> None:
-        monkeypatch.setattr("raftkv_server.node.assembly.TRIM_EVERY_ENTRIES", 1)
+        monkeypatch.setattr("raftkv_server.node.storage.log_trimmer.TRIM_EVERY_ENTRIES", 1)
         trimmed: list[int] = []
         async with start_node() as node:
             parts = node.parts
-            monkeypatch.setattr(parts, "_replicated", True)
+            monkeypatch.setattr(parts._trimmer, "_is_replicated", True)
             parts.env.config.log.keep_bytes = 17 << 20
             really_trim = parts.engine.trim
 

@@ -6,6 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+from raftkv_core.config import Config
+from raftkv_server.process import forks
+
 PARENT = """
 import gc, os, socket, sys
 from raftkv_server.process.forks import Fork
@@ -30,3 +33,10 @@ def test_the_parents_garbage_closes_no_descriptor_of_a_fork(tmp_path: Path) -> N
     (tmp_path / "child" / "__main__.py").write_text(CHILD)
     ended = subprocess.run([sys.executable, "-c", PARENT], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
+
+
+def test_an_unknown_python_starts_new_interpreters(monkeypatch) -> None:
+    """Its private calls may have changed."""
+    monkeypatch.setattr(forks, "holds_more", lambda _own: False)
+    monkeypatch.setattr(forks, "NEWEST_KNOWN_PYTHON", (3, sys.version_info.minor - 1))
+    assert not forks.preload(Config())

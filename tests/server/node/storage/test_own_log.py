@@ -14,8 +14,8 @@ from raftkv_core import commands
 from raftkv_core.config import Selected
 from raftkv_core.errors import DataDirectoryError, IdentityMismatch, PluginError
 from raftkv_core.hookspecs import ConsensusPlugin
-from raftkv_server.node import assembly
 from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.node.storage import log_trimmer
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.registry import registry_of
 from tests.server.node.journal import Journal
@@ -126,7 +126,7 @@ def test_a_journal_knows_its_history_before_storage_does(run: Any, start: Start)
 
 def test_a_stopped_engine_is_told_nothing(run: Any, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """The last commit comes after the engine's stop, when its log is closed and cannot be trimmed."""
-    monkeypatch.setattr(assembly, "TRIM_EVERY_ENTRIES", 1)
+    monkeypatch.setattr(log_trimmer, "TRIM_EVERY_ENTRIES", 1)
 
     async def work() -> list[str]:
         async with start() as node:

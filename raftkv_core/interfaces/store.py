@@ -1,0 +1,232 @@
+"""What a plugin can do with its `Store`: use the keys, manage the cluster, and report to the operator."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
+from raftkv_core.values import (
+    ChangesPage,
+    Finding,
+    History,
+    Lease,
+    Outcome,
+    Quota,
+    Record,
+)
+
+__all__ = ["ClusterStore", "DataStore", "Range", "ReadInfo", "ReportingStore", "Usage"]
+
+Usage = tuple[list[tuple[bytes, int, int]], bytes | None]
+"""Folders with their keys and bytes; then the key after which the next page begins, or None."""
+
+
+class ReadInfo(NamedTuple):
+    """The level and state that a read actually had."""
+
+    level: Level
+    revision: int
+    """The store's revision in the snapshot that answered the read."""
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed
+    """The last applied log index in that snapshot."""
+
+
+class Range(NamedTuple):
+    """A page of a range. `more`: there are rows beyond the page. `count`: number of rows in the whole range; None
+    unless requested."""
+
+    rows: list[tuple[bytes, Record]]
+    more: bool
+    count: int | None  # type: ignore[assignment]  # hides tuple.count
+    info: ReadInfo
+
+
+class DataStore(Protocol):
+    """Reads, watches and writes keys: the part of `Store` that most plugins need.
+
+    Times are in seconds. Every method may raise `Unavailable`; reads at an old revision may raise `Compacted`.
+    `stale` reads use local data only. `min_revision` makes any read wait until that revision is visible on this node.
+    `max_lag_s` applies to stale reads: they see every write that was acknowledged at least that long ago, or raise
+    Unavailable. A node that cannot guarantee that by itself asks the leader.
+    """
+
+    async def get(
+        self,
+        key: bytes,
+        *,
+        level: Level = "linearizable",
+        revision: int | None = None,
+        min_revision: int | None = None,
+        max_lag_s: float | None = None,
+        timeout_s: float | None = None,
+    ) -> tuple[Record | None, ReadInfo]: ...
+
+    async def get_many(
+        self, keys: Sequence[bytes], *, level: Level = "linearizable", timeout_s: float | None = None
+    ) -> tuple[list[Record | None], ReadInfo]:
+        """Return the newest record of each key, all from one revision; None for a key that does not exist."""
+
+    async def range(
+        self,
+        start: bytes,
+        end: bytes | None,
+        *,
+        level: Level = "linearizable",
+        revision: int | None = None,
+        min_revision: int | None = None,
+        max_lag_s: float | None = None,
+        limit: int = 100,
+        keys_only: bool = False,
+        count: bool = False,
+        reverse: bool = False,
+        bytes_max: int | None = None,
+        columns: bool = False,
+        timeout_s: float | None = None,
+    ) -> Range:
+        """Return rows with start <= key < end. `start` b"" means the first key; `end` None means no upper bound.
+
+        The page ends after `limit` rows, or with the row at which its keys and values reach `bytes_max` bytes.
+        With `columns`, its rows may be the quicker `paging.Columns`, which are read-only and lack attributes.
+        """
+
+    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        """Propose an encoded command (`raftkv_core.commands`) and wait for its outcome.
+
+        Returns the state machine's answer, which may be a refusal. Raises NotApplied (or its subclasses Overloaded,
+        NoSpace and Unavailable), InvalidRequest or OutcomeUnknown.
+        """
+
+    async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        """Answer a transaction without a write in any branch, as a linearizable read of one revision.
+
+        The outcome is the one that `propose` would give, but no log entry is written and no idempotency key is used
+        up. Raises InvalidRequest for any other command; `raftkv_server.fsm.keys.query.only_reads` tells them apart.
+        """
+
+    def watch(
+        self,
+        after: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        is_patient: bool = True,
+        heartbeat_s: float = 15.0,
+        is_early: bool = False,
+    ) -> AsyncIterator[ChangesPage]:
+        """Yield pages of changes as they happen. Raises Compacted if it may have missed a compacted change.
+
+        A page may have no changes in the range; its revision is still the place to resume. At least one page arrives
+        every `heartbeat_s`. If the node process is down, a patient watch waits and continues; otherwise it raises
+        Unavailable, so that the client can use another node.
+
+        Stale reads and `changes` on this node see every change that a watch has got. `is_early` is ignored.
+        """
+
+    async def changes(
+        self,
+        after: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        limit: int = 1_000,
+        from_compacted: bool = False,
+        is_early: bool = False,
+    ) -> ChangesPage:
+        """Return events with revision > `after` in the key range, straight from storage.
+
+        A page is limited in more ways than `limit`, and may be empty although more changes follow. Continue at its
+        revision. Storage first catches up with what watches have got; `is_early` skips that wait, for a caller that
+        continues with a watch.
+
+        Raises Compacted if `after` is below the compacted revision. With `from_compacted` it may be one below: the
+        page then has the changes of the compacted revision without their previous records, and without puts that the
+        same revision replaced. If this node lacks them, as after it installed a snapshot, the error's `compacted` is
+        that revision.
+        """
+
+    async def history(
+        self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
+    ) -> History:
+        """Return the kept versions of a key with a revision below `before`, as a linearizable read. A page of large
+        values has fewer than `limit`."""
+
+    async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
+        """Return the revision that the store had at a time (milliseconds since 1970), to about a second; the newest
+        one for a time in the future. Raises Compacted if the history does not reach back so far, and Refused
+        (`no_times`) if the store has no format 5."""
+
+    async def lease(
+        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
+    ) -> tuple[Lease | None, ReadInfo]:
+        """Return the lease with its keys; None if it has ended or never existed, or with `owner`, if another user
+        made it."""
+
+    async def leases(
+        self,
+        first: int = 1,
+        *,
+        limit: int = 100,
+        level: Level = "linearizable",
+        timeout_s: float | None = None,
+        owner: str | None = None,
+    ) -> tuple[list[Lease], ReadInfo]:
+        """Return leases in order of their ids, starting at `first`, without their keys. With `owner`, return
+        only those that this user made."""
+
+    async def quotas(self, *, level: Level = "linearizable", timeout_s: float | None = None) -> list[Quota]:
+        """Return the quotas, in the order of their prefixes."""
+
+    async def usage(self, prefix: bytes, *, after: bytes | None = None, timeout_s: float | None = None) -> Usage:
+        """Add up a page of the keys below `prefix` by their next `/`; those without one count under `prefix`."""
+
+
+class ClusterStore(Protocol):
+    """Shows and changes the cluster. Every method may raise `Unavailable`."""
+
+    async def status(self) -> dict[str, Any]:
+        """Return the node's status, as in `/v1/status`."""
+
+    async def statuses(self) -> dict[str, dict[str, Any]]:
+        """Return `status()` of this node, then of each member that answers within two seconds, by node id. It is
+        empty for a member that cannot send it, such as one of release 0.1.2. Needs no quorum."""
+
+    async def scrub(self) -> None:
+        """Have this node and each member that answers begin a scrub. Their statuses show it until it has ended."""
+
+    async def members(self) -> Sequence[MemberStatus]:
+        """Return the members as seen by the leader, or by this node if it cannot reach one."""
+
+    async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
+        """Add a member. Any node accepts this call and the next two, and forwards them to the leader.
+
+        Returns when the new member has caught up and can vote, which takes as long as copying the store. Raises
+        InvalidRequest (`member_exists`, `membership_unsupported`, …), Refused (`sealed`), Unavailable (nothing was
+        changed) or OutcomeUnknown (check the members).
+        """
+
+    async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
+        """Remove a member. A leader hands over leadership first. Also raises InvalidRequest (`no_such_member`,
+        `last_member`)."""
+
+    async def transfer_leadership(self, node_id: str | None, *, timeout_s: float | None = None) -> None:
+        """Make that member the leader; None chooses the most up-to-date one. Returns when the old leader has stepped
+        down."""
+
+    async def backup(self) -> Snapshot:
+        """Begin a snapshot of all data that this node has applied, as `raftkv restore` reads it. Always close it."""
+
+
+class ReportingStore(Protocol):
+    """Tells the operator what a plugin does. Every method may raise `Unavailable`."""
+
+    async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
+        """Publish a transport's metrics, summed over its processes, by name. `/v1/status` and `/metrics` show them
+        until the next call. Names that end in `_total` are counters."""
+
+    async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
+        """Publish what an operator must act on, for `raftkv doctor` and its alert. The findings replace those that
+        `source`, such as the plugin's name, told before. A node that restarts forgets them, so repeat the call."""
+
+    async def audit(self, event: Mapping[str, Any]) -> None:
+        """Append an event to this node's audit log, if it has one. Values are text, integers or None."""

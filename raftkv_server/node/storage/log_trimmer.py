@@ -1,0 +1,55 @@
+"""Decides when the log is trimmed, and how far."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.config import LogSettings
+from raftkv_server.node.storage.log_retention import growing_segment_bytes, tail
+from raftkv_server.wal import DurableLog
+from raftkv_server.wal.format import FRAME_ALIGN
+
+__all__ = ["LogTrimmer"]
+
+TRIM_EVERY_ENTRIES: Final = 1_000
+
+
+class LogTrimmer:
+    """Trimming may be expensive for the engine, so it waits for `TRIM_EVERY_ENTRIES` entries or a full segment."""
+
+    def __init__(self, settings: LogSettings, *, is_replicated: bool) -> None:
+        self.segment_bytes = settings.segment_bytes
+        self._settings = settings
+        self._is_replicated = is_replicated
+        self._entries_max = TRIM_EVERY_ENTRIES
+        self._trimmed_index = self._trimmed_at_bytes = self._committed_index = 0
+
+    def fit(self, directory_bytes: int) -> None:
+        """Keep the log in proportion to a small data directory. An entry may take a whole frame."""
+        self.segment_bytes = growing_segment_bytes(self._settings, directory_bytes)
+        self._entries_max = self.segment_bytes // FRAME_ALIGN
+
+    def needs_commit(self, index: int, *, is_storage_durable: bool) -> bool:
+        """Return True every few segments of a fitted log. The caller then makes `index` durable in storage."""
+        segments = 2 if is_storage_durable else 8  # a snapshot file costs more
+        if index - self._committed_index < segments * self._entries_max:
+            return False
+        self._committed_index = index
+        return True
+
+    def next_trim(self, durable_index: int, logged_bytes: int, log: DurableLog | None) -> int | None:
+        """Return the index up to which the caller must trim now. `log` is None if the engine keeps its own."""
+        index = self._droppable(durable_index, log)
+        entries, new_bytes = index - self._trimmed_index, logged_bytes - self._trimmed_at_bytes
+        if entries <= 0 or (entries < self._entries_max and new_bytes < self.segment_bytes):
+            return None
+        self._trimmed_index, self._trimmed_at_bytes = index, logged_bytes
+        return index
+
+    def _droppable(self, durable_index: int, log: DurableLog | None) -> int:
+        """All that is durable in storage may go, except a tail for slow followers, limited in entries and bytes."""
+        if not self._is_replicated:
+            return durable_index
+        keep_entries, keep_bytes = tail(self._settings)
+        beyond_bytes = 0 if log is None else log.index_behind(keep_bytes)
+        return min(durable_index, max(durable_index - keep_entries, beyond_bytes))
