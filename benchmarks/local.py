@@ -15,6 +15,7 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from raftkv_client import Client
+from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_http_port
 
 PROGRAM = """
@@ -70,6 +71,7 @@ def main() -> None:
     for _ in range(parser.parse_args().rounds):
         with TemporaryDirectory() as one, TemporaryDirectory() as other:
             rounds.append((inside(one), with_node(other)))
+    print(this_python())
     print("| | `file:` | `up --nodes 1` | ratio | goal |\n|---|---|---|---|---|")
     for name, goal in GOALS.items():
         ours, theirs = (median(each[side][name] for each in rounds) for side in (0, 1))

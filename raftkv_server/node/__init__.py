@@ -32,6 +32,9 @@ Read it in this order:
     findings               what an operator must act on
     quotas                 counting new quotas; the warning for full ones
     restart_check          whether the node would come back after a restart
+    shared_options         what all members must have in common
+    preferred_leader       moving leadership to the member with the highest priority
+    systemd                telling systemd that the node is ready
     users, audit           sending the users to workers; the audit log
     environment, faults    the clock and network given to plugins; blaming a plugin for its errors
 """

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from raftkv_core import system
 from raftkv_core.errors import StorageError
 from raftkv_core.generations import Generations, HeldGeneration
 
@@ -66,14 +68,13 @@ def test_a_reader_on_its_way_in_gets_a_whole_store(tmp_path: Path, monkeypatch: 
     generations = opened(tmp_path)
     looks = iter([lambda: None, lambda: replaced(generations, "second"), generations.tidy])
 
-    def at_this_moment(folder: Path) -> int:
+    def at_this_moment(folder: Path, flags: int) -> int:
         next(looks, lambda: None)()
-        descriptor = open_folder(folder)
+        descriptor = system.open_file(folder, flags)
         next(looks, lambda: None)()
         return descriptor
 
-    open_folder = module._open_folder
-    monkeypatch.setattr(module, "_open_folder", at_this_moment)
+    monkeypatch.setattr(module, "system", SimpleNamespace(open_file=at_this_moment, lock=system.lock))
     assert (held(tmp_path).folder / "data").read_text() == "second"
 
 

@@ -122,6 +122,8 @@ def test_joins_that_are_refused(node: Deployment, query: str, said: bytes) -> No
 
 
 ROUTES = [
+    ("http", "POST", "/v1/check"),
+    ("http", "POST", "/v1/exchange"),
     ("http", "GET", "/v1/kv/a"),
     ("http", "HEAD", "/v1/kv/a"),
     ("http", "PUT", "/v1/kv/a"),

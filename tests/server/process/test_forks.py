@@ -6,7 +6,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-from raftkv_core.config import Config
 from raftkv_server.process import forks
 
 PARENT = """
@@ -39,4 +38,4 @@ def test_an_unknown_python_starts_new_interpreters(monkeypatch) -> None:
     """Its private calls may have changed."""
     monkeypatch.setattr(forks, "holds_more", lambda _own: False)
     monkeypatch.setattr(forks, "NEWEST_KNOWN_PYTHON", (3, sys.version_info.minor - 1))
-    assert not forks.preload(Config())
+    assert not forks.preload(None)  # it returns before it reads the configuration

@@ -15,7 +15,16 @@ def test_members_are_summed_and_missing_ones_named():
     )
     rates = {"writes": 4, "write_bytes": 200, "reads": 2}
     assert top["callers"] == [
-        {"name": "red", "address": "", **rates, "refusals": 2, "watches": 4, "leases": 7, "limits": {}}
+        {
+            "name": "red",
+            "address": "",
+            **rates,
+            "refusals": 2,
+            "watches": 4,
+            "leases": 7,
+            "limits": {},
+            "scan_debt_s": 0,
+        }
     ]
     assert top["prefixes"] == [{"prefix": "red/", **rates}]
     assert [(each["node_id"], each["reason"]) for each in top["missing"]] == [
