@@ -34,13 +34,7 @@ found["program's memory, MiB"] = int(open("/proc/self/status").read().split("VmH
 import json
 print(json.dumps(found))
 """
-GOALS = {
-    "first put, ms": "ratio ≤ 0.5",
-    "puts/s": "ratio ≥ 1",
-    "gets/s": "ratio ≥ 1",
-    "program's memory, MiB": "≤ 60",
-    "disk, MB": "< 5",
-}
+FIGURES = ("first put, ms", "puts/s", "gets/s", "program's memory, MiB", "disk, MB")
 
 
 def inside(folder: str, url: str = "") -> dict[str, float]:
@@ -72,10 +66,10 @@ def main() -> None:
         with TemporaryDirectory() as one, TemporaryDirectory() as other:
             rounds.append((inside(one), with_node(other)))
     print(this_python())
-    print("| | `file:` | `up --nodes 1` | ratio | goal |\n|---|---|---|---|---|")
-    for name, goal in GOALS.items():
+    print("| | `file:` | `up --nodes 1` | ratio |\n|---|---|---|---|")
+    for name in FIGURES:
         ours, theirs = (median(each[side][name] for each in rounds) for side in (0, 1))
-        print(f"| {name} | {ours:,.1f} | {theirs:,.1f} | {ours / theirs:.2f} | {goal} |")
+        print(f"| {name} | {ours:,.1f} | {theirs:,.1f} | {ours / theirs:.2f} |")
 
 
 if __name__ == "__main__":

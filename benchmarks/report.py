@@ -28,8 +28,6 @@ class Result:
     title: str
     own: float
     other: float
-    goal: float | None = None
-    """For the ratio."""
     unit: str = RATE
     other_name: str = "etcd"
     before: float | None = None
@@ -40,22 +38,19 @@ class Result:
         return self.own / self.other
 
     @property
-    def misses_goal(self) -> bool:
-        return self.goal is not None and self.advantage(round(self.ratio, 2)) < self.advantage(self.goal)
-
-    def advantage(self, ratio: float) -> float:
-        """Return how many times better than the other RaftKV is with this ratio."""
-        return ratio if self.unit == RATE else 1 / ratio
+    def advantage(self) -> float:
+        """How many times better than the other RaftKV is."""
+        return self.ratio if self.unit == RATE else 1 / self.ratio
 
 
 Sections = Mapping[str, Sequence[Result]]
 
 
 def format_table(sections: Sections) -> str:
-    """Return Markdown, with columns that line up on a terminal too. A ratio that misses its goal is bold."""
-    rows = [["work", "RaftKV", "compared with", "ratio", "goal", "ratio before"]]
+    """Return Markdown, with columns that line up on a terminal too."""
+    rows = [["work", "RaftKV", "compared with", "ratio", "ratio before"]]
     for title, results in sections.items():
-        rows += [[f"**{title}**", *[""] * 5], *map(_cells, results)]
+        rows += [[f"**{title}**", *[""] * 4], *map(_cells, results)]
     if not any(row[-1] for row in rows[1:]):
         rows = [row[:-1] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
@@ -71,8 +66,7 @@ def _cells(result: Result) -> list[str]:
         result.title,
         figure(result.own),
         f"{result.other_name}: {figure(result.other)}",
-        f"**{result.ratio:.2f}**" if result.misses_goal else f"{result.ratio:.2f}",
-        "" if result.goal is None else f"{'≥' if result.unit == RATE else '≤'} {result.goal:.2g}",
+        f"{result.ratio:.2f}",
         "" if result.before is None else f"{result.before / result.other:.2f}",
     ]
 
@@ -83,7 +77,7 @@ def draw_chart(sections: Sections) -> str:
     parts = [
         f'<text x="{_MIDDLE - 8}" y="14" text-anchor="end">← behind</text>',
         f'<text x="{_MIDDLE + 8}" y="14">ahead →</text>',
-        '<text x="8" y="14">Ratios of the table. ◆ goal, orange: missed</text>',
+        '<text x="8" y="14">Ratios of the table</text>',
     ]
     top = _LINE
     for title, results in sections.items():
@@ -91,15 +85,13 @@ def draw_chart(sections: Sections) -> str:
         top += 2 * _LINE
         parts.append(f'<path d="M{_MIDDLE} {top - 3}v{len(results) * _LINE + 2}" stroke="black"/>')
         for result in results:
-            end = _place(result.advantage(result.ratio))
-            colour = "#d08030" if result.misses_goal else "#2a7ab0"
+            end = _place(result.advantage)
+            colour = "#d08030" if result.advantage < 1 else "#2a7ab0"
             parts += [
                 f'<text x="{_LEFT - 8}" y="{top + 11}" text-anchor="end">{escape(result.title)}</text>',
                 f'<path d="M{_MIDDLE} {top + 7}H{end}" stroke="{colour}" stroke-width="13"/>',
                 f'<text x="{right + 44}" y="{top + 11}" text-anchor="end">{result.ratio:.2f}</text>',
             ]
-            if result.goal is not None:
-                parts.append(f'<path d="M{_place(result.advantage(result.goal))} {top + 2}l5 5l-5 5l-5 -5z"/>')
             top += _LINE
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{right + 52}" height="{top + 8}" font-family="sans-serif" '

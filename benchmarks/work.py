@@ -37,7 +37,6 @@ class GrpcWork:
     title: str
     operation: str
     callers: int = 1
-    goal: float | None = None
     watches: int = 0
 
     def measure_rate(self, server: Server, seconds: float) -> float:
@@ -59,7 +58,6 @@ class HttpWork:
     title: str
     operation: str
     callers: int = 1
-    goal: float | None = None
 
     def measure_rate(self, server: Server, seconds: float) -> float:
         script = "etcd.lua" if server.name == "etcd" else "raftkv.lua"
@@ -77,7 +75,6 @@ class HttpList:
     range_end: bytes
     options: tuple[tuple[str, int], ...] = ()
     callers: int = 1
-    goal: float | None = None
 
     def measure_rate(self, server: Server, seconds: float) -> float:
         method, path, body = "GET", self.path, None

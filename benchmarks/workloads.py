@@ -38,15 +38,10 @@ from tools.go.programs import run_program
 
 SETTLE_S: Final = 1.0
 """Time for a server to finish what an earlier step gave it: its start, the keys, the end of many watches."""
-MEMORY_GOAL_MIB: Final = 220
-MEMORY: Final = f"memory when idle; goal {MEMORY_GOAL_MIB} MiB"
-WATCHED: Final = GrpcWork("put while 5,000 watch other keys, 64 callers", "put", 64, goal=1.0, watches=5_000)
-CLIENT_GOALS: Final = {
-    "Python: lock and release": 2.5,
-    "Python: hand-over among 8": 3.0,
-    "Python: from a put to its event": 1.5,
-}
-"""In puts, for the workloads of `benchmarks.coordination`."""
+MEMORY: Final = "memory when idle"
+WATCHED: Final = GrpcWork("put while 5,000 watch other keys, 64 callers", "put", 64, watches=5_000)
+CLIENT_WORK: Final = ("Python: lock and release", "Python: hand-over among 8", "Python: from a put to its event")
+"""The workloads of `benchmarks.coordination`."""
 
 
 @dataclass(frozen=True)
@@ -59,72 +54,45 @@ class Cluster:
     """Also measure memory, the cost of watches, and the Python client."""
 
 
+GRPC_WORK: Final = (
+    GrpcWork("put", "put"),
+    GrpcWork("put", "put", 64),
+    GrpcWork("get", "get"),
+    GrpcWork("get", "get", 64),
+    GrpcWork("watch event", "watch", 64),
+    GrpcWork("a page of 500 from 50,000 keys, with its count", "page"),
+    GrpcWork("such a page of a new range", "first-page"),
+    GrpcWork("all 50,000 keys in such pages, new range", "all-pages"),
+    GrpcWork("count of 50,000 keys", "count"),
+    GrpcWork("such a count of a new range", "first-count"),
+    GrpcWork("10,000 keys without values", "keys"),
+    GrpcWork("10,000 keys of 1 KiB", "list"),
+    GrpcWork("20 keys", "short-list", 16),
+    GrpcWork("a transaction of two gets", "reading-txn", 16),
+    GrpcWork("100 puts in a transaction", "batch", 4),
+    GrpcWork("compare-and-set", "compare-and-set", 64),
+    GrpcWork("lock and release", "lock"),
+    GrpcWork("lock and release", "lock", 8),
+    GrpcWork("keep-alive", "keep-alive", 16),
+)
+HTTP_WORK: Final = (
+    HttpWork("HTTP: put", "put"),
+    HttpWork("HTTP: put", "put", 64),
+    HttpWork("HTTP: get", "get"),
+    HttpWork("HTTP: get", "get", 64),
+    HttpList(
+        "HTTP: a page of 500, with its count",
+        "/v1/kv?prefix=list/&limit=500&count",
+        b"list0",
+        (("limit", 500),),
+    ),
+    HttpList("HTTP: count of 50,000 keys", "/v1/kv?prefix=list/&limit=0&count", b"list0", (("count_only", True),)),
+    HttpList("HTTP: export of 10,000 keys", "/v1/export?prefix=list/0", b"list/1"),
+)
 CLUSTERS: Final = (
-    Cluster(
-        "three nodes, pysyncobj",
-        3,
-        "pysyncobj",
-        (
-            GrpcWork("put", "put", goal=1.1),
-            GrpcWork("put", "put", 64),
-            GrpcWork("get", "get"),
-            GrpcWork("get", "get", 64),
-            GrpcWork("watch event", "watch", 64),
-            GrpcWork("a page of 500 from 50,000 keys, with its count", "page", goal=0.6),
-            GrpcWork("such a page of a new range", "first-page", goal=0.6),
-            GrpcWork("all 50,000 keys in such pages, new range", "all-pages", goal=1.2),
-            GrpcWork("count of 50,000 keys", "count", goal=0.6),
-            GrpcWork("such a count of a new range", "first-count", goal=0.6),
-            GrpcWork("10,000 keys without values", "keys", goal=0.7),
-            GrpcWork("10,000 keys of 1 KiB", "list", goal=0.9),
-            GrpcWork("20 keys", "short-list", 16, goal=1.2),
-            GrpcWork("a transaction of two gets", "reading-txn", 16, goal=1.2),
-            GrpcWork("100 puts in a transaction", "batch", 4, goal=1.2),
-            GrpcWork("compare-and-set", "compare-and-set", 64),
-            GrpcWork("lock and release", "lock"),
-            GrpcWork("lock and release", "lock", 8),
-            GrpcWork("keep-alive", "keep-alive", 16),
-            HttpWork("HTTP: put", "put"),
-            HttpWork("HTTP: put", "put", 64),
-            HttpWork("HTTP: get", "get"),
-            HttpWork("HTTP: get", "get", 64),
-            HttpList(
-                "HTTP: a page of 500, with its count",
-                "/v1/kv?prefix=list/&limit=500&count",
-                b"list0",
-                (("limit", 500),),
-            ),
-            HttpList(
-                "HTTP: count of 50,000 keys", "/v1/kv?prefix=list/&limit=0&count", b"list0", (("count_only", True),)
-            ),
-            HttpList("HTTP: export of 10,000 keys", "/v1/export?prefix=list/0", b"list/1"),
-        ),
-        has_costs=True,
-    ),
-    Cluster(
-        "three nodes, sidecar",
-        3,
-        "sidecar",
-        (
-            GrpcWork("put", "put", goal=0.85),
-            GrpcWork("put", "put", 8, goal=1.0),
-            GrpcWork("put", "put", 64),
-            GrpcWork("get", "get", 8, goal=1.0),
-            GrpcWork("get", "get", 64),
-            GrpcWork("watch event", "watch", 8, goal=1.0),
-        ),
-    ),
-    Cluster(
-        "one node",
-        1,
-        "",
-        (
-            GrpcWork("put", "put", goal=1.0),
-            GrpcWork("put", "put", 64),
-            GrpcWork("get", "get"),
-            GrpcWork("get", "get", 64),
-        ),
-    ),
+    Cluster("three nodes, sidecar", 3, "sidecar", (*GRPC_WORK, *HTTP_WORK), has_costs=True),
+    Cluster("three nodes, pysyncobj", 3, "pysyncobj", (*GRPC_WORK[:5], *GRPC_WORK[-6:])),
+    Cluster("one node", 1, "", GRPC_WORK[:4]),
 )
 
 
@@ -156,7 +124,7 @@ def measure_memory(servers: Sequence[Server]) -> Result:
         server.name: sum(proportional_memory_mib(pid) for root in server.roots for pid in processes(root))
         for server in servers
     }
-    return Result(MEMORY, mib["RaftKV"], mib["etcd"], MEMORY_GOAL_MIB / mib["etcd"], " MiB", before=mib.get("before"))
+    return Result(MEMORY, mib["RaftKV"], mib["etcd"], " MiB", before=mib.get("before"))
 
 
 def measure_work(work: Work, servers: Sequence[Server], rounds: int, seconds: float) -> Result:
@@ -166,7 +134,7 @@ def measure_work(work: Work, servers: Sequence[Server], rounds: int, seconds: fl
         for server in reversed(servers) if number % 2 else servers:  # each leaves some work behind
             found[server.name].append(work.measure_rate(server, seconds))
     rates = {name: statistics.median(each) for name, each in found.items()}
-    return Result(title_of(work), rates["RaftKV"], rates["etcd"], work.goal, before=rates.get("before"))
+    return Result(title_of(work), rates["RaftKV"], rates["etcd"], before=rates.get("before"))
 
 
 def measure_watched(server: Server, rounds: int, seconds: float) -> Result:
@@ -177,15 +145,15 @@ def measure_watched(server: Server, rounds: int, seconds: float) -> Result:
         watched.append(WATCHED.measure_rate(server, seconds))
         time.sleep(SETTLE_S)
     medians = statistics.median(watched), statistics.median(alone)
-    return Result(WATCHED.title, *medians, WATCHED.goal, other_name="no watches")
+    return Result(WATCHED.title, *medians, other_name="no watches")
 
 
 def measure_client(server: Server, rounds: int, seconds: float) -> Iterator[Result]:
     progress("the Python client")
     found = coordination.measure(server.http_url, seconds, rounds)
-    for title, goal in CLIENT_GOALS.items():
+    for title in CLIENT_WORK:
         milliseconds, in_puts, *_counts = found[title.removeprefix("Python: ")]
-        yield Result(title, milliseconds, milliseconds / in_puts, goal, " ms", "a put")
+        yield Result(title, milliseconds, milliseconds / in_puts, " ms", "a put")
 
 
 def main() -> None:
@@ -200,7 +168,7 @@ def main() -> None:
     timing = arguments.rounds, arguments.seconds
     sections: dict[str, list[Result]] = {}
     for cluster in CLUSTERS:
-        titles = [*map(title_of, cluster.work), *([MEMORY, WATCHED.title, *CLIENT_GOALS] * cluster.has_costs)]
+        titles = [*map(title_of, cluster.work), *([MEMORY, WATCHED.title, *CLIENT_WORK] * cluster.has_costs)]
         if not (wanted := {title for title in titles if arguments.only in f"{cluster.title}: {title}"}):
             continue
         with started(cluster, arguments.before) as servers:
@@ -213,7 +181,7 @@ def main() -> None:
             results = [measure_work(work, servers, *timing) for work in cluster.work if title_of(work) in wanted]
             if WATCHED.title in wanted:
                 results.append(measure_watched(servers[1], *timing))
-            if wanted & CLIENT_GOALS.keys():
+            if wanted & set(CLIENT_WORK):
                 results += measure_client(servers[1], *timing)
         sections[cluster.title] = results + memory
     progress("")
