@@ -451,7 +451,12 @@ class Assembly:
             insecure_listeners=insecure_listeners(config, self.env.registry),
             exposed_listeners=exposed_listeners(config, self.env.registry),
             preferred_leader=PreferredLeader(
-                config.node.leader_priority, self.engine, self.env.clock, self.env.logger
+                config.node.leader_priority,
+                self.engine,
+                self.env.clock,
+                logger,
+                self.env.data.transfer_file,
+                now_s=self.env.now_s(),
             ),
             write_checks=write_checks(config, self.env.registry),
             shared_options=shared_options(config, self.env.registry),

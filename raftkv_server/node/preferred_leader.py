@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from math import inf
+from pathlib import Path
 from typing import Any, Final
 
 from raftkv_core.errors import RequestError
@@ -27,12 +28,19 @@ TRANSFER_TIMEOUT_S: Final = 10.0
 
 
 class PreferredLeader:
-    def __init__(self, priority: int, engine: Consensus, clock: Clock, logger: Any) -> None:
+    def __init__(
+        self, priority: int, engine: Consensus, clock: Clock, logger: Any, transfer_file: Path, *, now_s: float
+    ) -> None:
+        """The time of `transfer_file` keeps an operator's choice over a restart."""
         self._priority = priority
         self._engine = engine
         self._clock = clock
         self._logger = logger
+        self._transfer_file = transfer_file
         self._held_until = self._others_hold_until = -inf
+        if transfer_file.exists():
+            age_s = max(0, now_s - transfer_file.stat().st_mtime)
+            self._held_until = clock.monotonic() + HOLD_S - age_s
         self._calm_s = CALM_S
         self._seen: object = None
         self._seen_at = 0.0
@@ -42,6 +50,10 @@ class PreferredLeader:
     def hold(self) -> None:
         """Note that an operator has chosen the leader."""
         self._held_until = self._clock.monotonic() + HOLD_S
+        try:
+            self._transfer_file.touch(0o600)
+        except OSError as error:  # a bad disk may be the reason for the transfer
+            self._logger.warning("a restart will forget that an operator chose the leader", reason=str(error))
 
     def status(self) -> dict[str, int]:
         held_s = round(max(0, self._held_until - self._clock.monotonic()))
@@ -60,7 +72,7 @@ class PreferredLeader:
         me, members = own["node_id"], [member.node_id for member in self._engine.members()]
         statuses = {**await ask_others(self._engine, [each for each in members if each != me]), me: own}
         now = self._clock.monotonic()
-        # It is remembered here too, because the member that the operator asked may restart.
+        # It is remembered here too, because the member that the operator asked may be removed.
         self._others_hold_until = max(
             self._others_hold_until, *(now + each.get("leader_held_s", 0) for each in statuses.values())
         )

@@ -102,6 +102,7 @@ class Layout:
         self.socket_file = self.run / "socket"
         self.crashes_file = self.run / "crashes"
         self.pid_file = self.run / "node.pid"
+        self.transfer_file = self.run / "transferred"
 
     def node_socket(self) -> Path:
         """Return the path of the node socket. Raises Unavailable if no node has recorded one."""

@@ -26,7 +26,7 @@ from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK
 from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run, slow_restarts
 from tests.robustness.test_cluster import ALL, APART
-from tests.robustness.test_upgrade import released
+from tests.support.old_code import released
 from tools.testing.needs import missing
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.etcd, pytest.mark.timeout(600)]

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -12,7 +13,7 @@ from raftkv_server.node.preferred_leader import PreferredLeader
 from raftkv_testing.simulation.virtual import run_virtual
 
 
-def tries_of(changes):
+def tries_of(changes, transfer_file):
     """Return when `b`, of priority 2, asks `a` in vain. `changes(now)` alters statuses; None: that member is away."""
     tries = []
 
@@ -40,7 +41,7 @@ def tries_of(changes):
             transfer_leadership=transfer,
         )
         clock = SimpleNamespace(monotonic=lambda: round(loop.time() - began), sleep=asyncio.sleep)
-        preferred = PreferredLeader(2, engine, clock, Mock())
+        preferred = PreferredLeader(2, engine, clock, Mock(), transfer_file, now_s=1_000)
         task = asyncio.ensure_future(preferred.run(lambda: status("b")))
         await asyncio.sleep(660)
         assert task.cancel()
@@ -61,6 +62,16 @@ def tries_of(changes):
         pytest.param(lambda now: {"c": {"leader_held_s": 600 * (now < 7)}}, [605], id="an operator has chosen"),
     ],
 )
-def test_when_a_member_asks_to_lead(changes, tries):
+def test_when_a_member_asks_to_lead(changes, tries, tmp_path):
     """The times are simulated."""
-    assert tries_of(changes) == tries
+    assert tries_of(changes, tmp_path / "transferred") == tries
+
+
+def test_an_operators_choice_outlasts_a_restart(tmp_path):
+    """The operator may have asked the preferred member itself, so that no other member knows of the choice."""
+    file = tmp_path / "transferred"
+    PreferredLeader(2, Mock(), Mock(monotonic=lambda: 0), Mock(), file, now_s=1_000).hold()
+    os.utime(file, (2_000, 2_000))  # the time of day was set back, which must not lengthen the wait
+    assert tries_of(lambda _now: {}, file) == [600]
+    os.utime(file, (0, 0))
+    assert tries_of(lambda _now: {}, file)[0] == 35
