@@ -37,6 +37,8 @@ class Host(Node):
         self.files: Files = {}
         self.recorded: Files = {}
         """The files as they were deployed; none on a host of an earlier release."""
+        self.deployment = b""
+        """The id of the last run of `deploy` that changed the host, if any."""
         self.options: Options = {}
         self.wheels: dict[str, str] = {}
         """Checksums of the release's wheels, by name."""
@@ -54,8 +56,9 @@ class Host(Node):
         """Read the host's state. `data_dir` is the one in the node's folder."""
         found = self.ssh.download([ETC + CONFIGURATION, _RECORD])
         self.recorded = {path.removeprefix(_RECORD): each for path, each in found.items() if path.startswith(_RECORD)}
+        self.deployment = self.recorded.pop("deployment", b"").strip()
         options = parse(found.get(ETC + CONFIGURATION, b""), f"{self.place}:{ETC}{CONFIGURATION}")
-        places = {name: ETC + name for name in (CONFIGURATION, *named_files(options))} | PLACES
+        places = {name: ETC + name for name in (CONFIGURATION, *named_files(options), *self.recorded)} | PLACES
         found = self.ssh.download([*places.values()])
         self.files = {name: found[path] for name, path in places.items() if path in found}
         own = f"/var/lib/raftkv/{self.id}"
@@ -81,7 +84,8 @@ class Host(Node):
     def raftkv(self, *words: str) -> bytes:
         variables = self.uploads.get(f"{self.id}/host.env", b"")
         assert isinstance(variables, bytes)
-        return self.ssh.run(shlex.join(["env", *variables.decode().split(), _PROGRAM, *words]))
+        lines = [line for line in variables.decode().splitlines() if line.startswith("RAFTKV_")]
+        return self.ssh.run(shlex.join(["env", *lines, _PROGRAM, *words]))
 
     def check(self) -> bool:
         """Upload and try the new files and release, and return whether they are good. The node goes on."""

@@ -53,6 +53,8 @@ def deploy_machines(
             if host.installed == host.id:
                 adopt_edits(draft, host, machines.generated(host.id))
         machines.update(draft, [host.id for host in reached if host.installed != host.id])
+        if any(host.has_data and not (host.deployment or _has_begun(draft, host.id)) for host in reached):
+            _record_founders(draft)  # `install.sh` alone has begun the cluster
         rollout = Rollout(cluster, hosts)
         for host in reached:
             host.obstacle = _obstacle(draft, host, hosts, rollout.voters, start)
@@ -71,30 +73,41 @@ def _inspect(draft: Draft, host: Host) -> None:
     """Raises ConfigError if the host does not belong to this folder."""
     cluster, options = draft.cluster, draft.options(f"{host.id}/{CONFIGURATION}")
     host.inspect(str(options.get(("node", "data_dir"), "data")))
-    host.may_join = draft.get(f"{host.id}/{BEGUN}") is None and ("cluster", "members", host.id) not in options
+    host.may_join = not _has_begun(draft, host.id) and ("cluster", "members", host.id) not in options
     if host.installed and host.options.get(("cluster", "id")) != cluster.choices.id:
         raise ConfigError(
             f"{host.place} has a node of another cluster; nothing was changed. To give that up, run there: "
             "systemctl disable --now raftkv && mv /etc/raftkv /etc/raftkv.old"
         )
-    last = host.recorded.get("deployment", b"").strip()
-    if last not in (draft.get(_DEPLOYMENTS) or b""):
+    if host.deployment not in (draft.get(_DEPLOYMENTS) or b""):
         raise ConfigError(
             f"{host.place} was deployed from a newer copy of this folder; nothing was changed. Update yours. To "
-            f"overrule that deployment, add the line {last.decode()} to {cluster.folder / _DEPLOYMENTS}"
+            f"overrule that deployment, add the line {host.deployment.decode()} to {cluster.folder / _DEPLOYMENTS}"
         )
     if host.installed not in ("", *cluster.hosts, *cluster.removed):
         raise ConfigError(f"{host.place} has {host.installed}, which this folder does not know; update your copy")
 
 
+def _has_begun(draft: Draft, node_id: str) -> bool:
+    return draft.get(f"{node_id}/{BEGUN}") is not None
+
+
+def _record_founders(draft: Draft) -> None:
+    for node_id in draft.cluster.current:
+        if ("cluster", "members", node_id) in draft.options(f"{node_id}/{CONFIGURATION}"):
+            draft.changes[f"{node_id}/{BEGUN}"] = b""
+
+
 def _obstacle(draft: Draft, host: Host, hosts: Sequence[Host], voters: Sequence[str], start: Sequence[str]) -> str:
     """Return why a node must not be started."""
-    init, has_begun = f"raftkv init {draft.cluster.argument('')}", draft.get(f"{host.id}/{BEGUN}") is not None
+    init, has_begun = f"raftkv init {draft.cluster.argument('')}", _has_begun(draft, host.id)
     has_leader = any(each.status.get("leader") for each in hosts)
-    if not host.has_data and (has_begun or (has_leader and host.id in voters)):
+    may_have_voted = host.id in voters and (has_leader or host.may_join)
+    if not host.has_data and (has_begun or (may_have_voted and host.id not in start)):
+        consent = f"delete {host.id}/{BEGUN}" if has_begun else f"pass --start {host.id}"
         return (
             f"its data is gone; replace it with `{init} --add {host.place}`, or after a total loss use `{init} "
-            f"--restore`. If it has never run, delete {host.id}/{BEGUN}"
+            f"--restore`. If it has never run, {consent}"
         )
     if not (host.has_data or host.may_join or all(each.processor for each in hosts)):
         return "a cluster begins only when all its hosts can be reached"
@@ -111,11 +124,12 @@ def _compare(draft: Draft, host: Host, hosts: Sequence[Host]) -> None:
     """Note which files the host needs. Raises ConfigError for a change that would split the cluster."""
     files = _read(draft, host, [CONFIGURATION, *PLACES, *named_files(draft.options(f"{host.id}/{CONFIGURATION}"))])
     if host.installed == host.id:
+        files |= _read(draft, host, [*host.recorded])  # `install.sh` alone also takes files that no option names
         if host.has_data:
             check_rolling(host.id, host.files, files)
         # An edit on the host may not be in effect yet, so it counts as a change too.
         changes = [*describe_changes(host.files, files), *describe_changes(host.files | host.recorded, files)]
-        host.changes = list(dict.fromkeys(changes))
+        host.changes = [*dict.fromkeys(changes), *(f"no {name}" for name in host.recorded if name not in files)]
         if host.is_switching or not host.running:
             host.changes.append("its last start was not completed" if host.running else "it does not run")
     else:

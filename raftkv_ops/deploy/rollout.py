@@ -160,6 +160,8 @@ class Rollout:
         for node in self.changing:
             if not node.needs_start:
                 self._apply(node)
+            elif not node.running and node.ask().get("ready"):  # it has returned since the plan
+                node.running = node.id
         # These add nothing to the majority now, and may need each other to get well.
         dead = [node for node in self.changing if not node.running or not self._votes(node)]
         if not dead and all(node.status for node in self._nodes) and not self._await_leader():

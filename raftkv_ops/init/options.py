@@ -23,6 +23,7 @@ __all__ = [
     "differing",
     "dump",
     "edit",
+    "holds_secret",
     "is_founding",
     "is_local",
     "named_files",
@@ -76,7 +77,11 @@ def differing(old: Options, new: Options) -> Options:
 def describe(key: Key, value: Any) -> str:
     if value is None:
         return f"no {'.'.join(key)}"
-    return f"{'.'.join(key)} = {MASK if any(map(is_secret, key)) else _text(value)}"
+    return f"{'.'.join(key)} = {MASK if holds_secret(key, value) else _text(value)}"
+
+
+def holds_secret(key: Key, value: Any) -> bool:
+    return any(is_secret(part) for path, _value in _nested({key: value}) for part in path)
 
 
 def is_founding(key: Key) -> bool:
@@ -93,9 +98,18 @@ def is_local(key: Key) -> bool:
 
 def named_files(options: Options) -> list[str]:
     """Return the files that the node reads from its configuration's folder."""
-    names = [value for key, value in options.items() if key[-1].endswith("_file") and key[-1] != "audit_file"]
+    names = [value for key, value in _nested(options) if key[-1].endswith("_file") and key[-1] != "audit_file"]
     paths = [PurePosixPath(name) for name in (*names, *options.get(PLUGIN_FILES, ())) if isinstance(name, str)]
     return sorted({str(path) for path in paths if path.parts and {"/", "..", "~"}.isdisjoint(path.parts)})
+
+
+def _nested(options: Options) -> Iterator[tuple[Key, Any]]:
+    """Yield these options, and those within their lists of tables."""
+    for key, value in options.items():
+        yield key, value
+        for table in value if isinstance(value, list) else ():
+            if isinstance(table, dict):
+                yield from _nested(dict(_leaves(table, key)))
 
 
 def _name(key: Key) -> str:
@@ -131,5 +145,12 @@ def _leaves(table: Mapping[str, Any], path: Key) -> Iterator[tuple[Key, Any]]:
         elif (*path, name) in (PLUGIN_FILES, PLUGIN_FILES[:1]) and isinstance(value, list):
             yield PLUGIN_FILES, [str(each).removeprefix(ETC).removeprefix("./") for each in value]
         else:
-            is_file = name.endswith("_file") and isinstance(value, str)
-            yield (*path, name), value.removeprefix(ETC) if is_file else value
+            yield (*path, name), _relative(name, value)
+
+
+def _relative(name: str, value: Any) -> Any:
+    if isinstance(value, list):
+        return [_relative("", each) for each in value]
+    if isinstance(value, dict):
+        return {key: _relative(key, each) for key, each in value.items()}
+    return value.removeprefix(ETC) if name.endswith("_file") and isinstance(value, str) else value

@@ -24,6 +24,7 @@ from raftkv_ops.init.options import (
     differing,
     dump,
     edit,
+    holds_secret,
     is_founding,
     is_local,
     named_files,
@@ -84,6 +85,11 @@ def merge_options(
             f"{node_id} alone has {describe(*each)}"
             for each in differing(wanted, options).items()
             if not is_founding(each[0])
+        ]
+        draft.notes += [
+            f"{'.'.join(key)} holds a secret, which .gitignore does not keep out of git"
+            for key, value in options.items()
+            if value and holds_secret(key, value)
         ]
         merged[node_id] = edit(text, differing(present[node_id], options))
         draft.changes[record_of(node_id)] = dump(wanted)

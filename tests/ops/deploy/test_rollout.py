@@ -102,3 +102,11 @@ def test_an_outage_is_named_and_needs_consent(states: str, capsys: pytest.Captur
         plan.confirm(dry_run=False, yes=False)
     plan.carry_out()
     assert len(events) == len(states)
+
+
+def test_a_node_that_returned_since_the_plan_is_not_taken_for_dead() -> None:
+    """The question and the checks take minutes. By now the majority needs that node."""
+    plan, nodes, events = planned("++-")
+    nodes[1].is_up, nodes[2].is_up = False, True
+    plan.carry_out()
+    assert events == ["node2", "node3", "node1"]

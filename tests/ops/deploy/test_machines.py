@@ -1,0 +1,80 @@
+"""Which nodes a deployment starts, and with which files, on hosts in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raftkv_ops.deploy.host import Host
+from raftkv_ops.deploy.machines import deploy_machines
+from raftkv_ops.deploy.ssh import Ssh
+from raftkv_ops.init.cluster import Cluster, Files
+from raftkv_ops.init.options import parse
+from tests.ops.init.test_init import contents
+from tests.ops.init.test_restore import init
+
+pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb]
+
+Plan = Callable[..., str]
+DEPLOYED = {"deployment": b"first\n"}
+NODES = ("node1", "node2", "node3")
+
+
+@pytest.fixture
+def plan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Plan:
+    """Returns the output of a dry run, in which the first `count` hosts run their nodes and the others are empty."""
+    init(tmp_path, "--hosts", "kv1,kv2,kv3")
+    (tmp_path / "deployments").write_bytes(DEPLOYED["deployment"])
+    (wheel := tmp_path / "raftkv-1-any.whl").touch()
+    monkeypatch.setattr(Ssh, "lock", lambda _ssh: None)
+
+    def show(count: int, recorded: Files, *start: str) -> str:
+        def inspect(host: Host, _data_dir: str) -> None:
+            host.processor = "x86_64"
+            if host.id in NODES[:count]:
+                host.files = contents(tmp_path / host.id)
+                del host.files["install.sh"], host.files[".written"]
+                host.recorded, host.options = host.files | recorded, parse(host.files["raftkv.toml"], "")
+                host.deployment = host.recorded.pop("deployment", b"")
+                host.running, host.has_data = host.id, True
+                members = [{"node_id": each, "role": "follower"} for each in NODES]
+                host.status = {"leader": "node1" if count > 1 else None, "members": members}
+
+        monkeypatch.setattr(Host, "inspect", inspect)
+        deploy_machines(Cluster.read(tmp_path), [wheel], "", start, dry_run=True, yes=True)
+        return "".join(capsys.readouterr())
+
+    return show
+
+
+def test_a_cluster_from_the_installer_alone_counts_as_begun(plan: Plan) -> None:
+    """Two empty members would be a majority."""
+    assert plan(1, {}).count("its data is gone") == 2
+
+
+def test_an_interrupted_first_run_can_be_finished(plan: Plan, tmp_path: Path) -> None:
+    """Once there is a leader, the operator must say that the last node is new. That starts none that has run."""
+    assert "node3 on kv3: start" in plan(1, DEPLOYED)
+    assert "If it has never run, pass --start node3" in plan(2, DEPLOYED)
+    assert "node3 on kv3: start" in plan(2, DEPLOYED, "node3")
+    (tmp_path / "node3/begun").touch()
+    assert "its data is gone" in plan(2, DEPLOYED, "node3")
+
+
+def test_lists_of_tables_name_files_and_hide_secrets(plan: Plan, tmp_path: Path) -> None:
+    """As several issuers of JWTs do. The operator hears that git would take the secret."""
+    (tmp_path / "raftkv.toml").write_text('[[sign_in.own.issuers]]\nkeys_file = "ci.pem"\nclient_secret = "hush"\n')
+    (tmp_path / "ci.pem").touch()
+    said = plan(3, DEPLOYED)
+    assert said.count("\n  ci.pem\n") == 3
+    assert "hush" not in said
+    assert "sign_in.own.issuers holds a secret" in said
+
+
+def test_a_file_that_no_option_names_stays(plan: Plan, tmp_path: Path) -> None:
+    """`install.sh` alone installs all files of a node's folder, and deletes those that a later folder lacks."""
+    (tmp_path / "node1/rules.json").write_text("new")
+    said = plan(3, DEPLOYED | {"rules.json": b"old"})
+    assert (said.count("\n  rules.json\n"), said.count("\n  no rules.json\n")) == (1, 2)
