@@ -5,13 +5,14 @@ VENV := .venv
 PYTHON ?=
 ARGS ?=
 
+VERSION = $(shell cat raftkv_client/VERSION)
 PINS := $(wildcard constraints/*.txt)
 INSTALLED := $(VENV)/.installed
 TOX := $(VENV)/.tox-installed
 DEV := $(VENV)/.dev-installed
 RUN_TOX = $(VENV)/bin/python -m tox run --quiet --skip-missing-interpreters false -e
 
-.PHONY: help up test matrix soak fuzz sidecar dist bench lint types docs dev constraints clean
+.PHONY: help up test matrix soak fuzz sidecar dist image freeze bench lint types docs dev constraints clean
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 
@@ -52,6 +53,14 @@ sidecar: $(TOX) ## build the Go program of the consensus engine "sidecar", if it
 dist: $(INSTALLED) ## build the wheels for x86-64 and arm64 hosts into dist/, with the Go program inside
 	@exec $(VENV)/bin/python -m tools.packaging.wheels
 
+image: ## build the container image raftkv:VERSION, and save it into dist/; needs Docker
+	docker build --tag raftkv:$(VERSION) .
+	mkdir -p dist
+	docker save --output dist/raftkv-$(VERSION)-image.tar raftkv:$(VERSION)
+
+freeze: dev sidecar ## record this commit as a release in tests/released, or in the folder ARGS
+	@exec $(VENV)/bin/python -m tests.released.freeze $(ARGS)
+
 lint: $(TOX) ## check style with ruff
 	@exec $(RUN_TOX) lint
 
@@ -71,7 +80,7 @@ clean: ## remove everything that make created, except data directories
 	find . -name __pycache__ -prune -exec rm -rf {} +
 	find . -name '*.egg-info' -prune -exec rm -rf {} +
 
-$(INSTALLED): requirements.txt pyproject.toml $(PINS) tools/venv.sh
+$(INSTALLED): requirements.txt pyproject.toml raftkv_client/VERSION $(PINS) tools/venv.sh
 	@PYTHON="$(PYTHON)" tools/venv.sh $(VENV) -r requirements.txt
 	@touch $@
 

@@ -24,8 +24,9 @@ PLUGIN = ROOT / "plugins" / "consensus_sidecar_grpc"
 PACKAGE = "raftkv_consensus_sidecar_grpc"
 PROGRAM = PLUGIN / PACKAGE / "bin" / "raftkv-sidecar"
 CLIENT = "raftkv_client"
+VERSION = f"{CLIENT}/VERSION"
 SOURCES = (
-    "pyproject.toml",  # for the version
+    VERSION,
     "tools/__init__.py",
     "tools/go/*.py",
     "tools/sidecar.py",
@@ -64,6 +65,8 @@ class Wheel(bdist_wheel):
         shutil.rmtree(built, ignore_errors=True)
         self._add_client(built)
         shutil.copytree(ROOT / "constraints", built / "raftkv_ops" / "constraints")  # for install.sh
+        (built / "raftkv_core").mkdir()
+        shutil.copy(ROOT / VERSION, built / "raftkv_core")
         if self.root_is_pure:
             self.warn(f'without the program of the consensus engine "sidecar": {self.distribution.missing()[0]}')
             self._add_sources(built / PACKAGE / "source")

@@ -13,8 +13,10 @@ import sys
 from importlib import import_module
 
 from raftkv_core._moved import Finder
+from raftkv_core._version import __version__
 
 TYPE_CHECKING = False  # importing `typing` would slow down the start of every command
+
 if TYPE_CHECKING:
     from raftkv_core.errors import (
         Compacted,
@@ -52,8 +54,6 @@ if TYPE_CHECKING:
     )
     from raftkv_core.interfaces.transport import Change, DataStore, Finding, InProcessTransport, Store
     from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
-
-__version__ = "0.1.5"
 
 __all__ = [
     "ROW_BYTES_MAX",

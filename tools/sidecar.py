@@ -44,9 +44,7 @@ PROTOS = (PLUGIN / "proto" / "consensus.proto", MODULE / "internal" / "peerpb" /
 LICENSES = "THIRD-PARTY-LICENSES.txt"
 """In the module's folder; packed into each wheel, like the program."""
 
-_FOUND = re.search(r'^version = "(.+)"', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
-assert _FOUND is not None
-VERSION = _FOUND[1]
+VERSION = (ROOT / "raftkv_client" / "VERSION").read_text().strip()
 PROGRAM = GoProgram("raftkv-sidecar", MODULE, "./cmd/raftkv-sidecar", {"main.version": VERSION})
 
 

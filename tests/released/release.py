@@ -1,17 +1,12 @@
-"""What a release is asked, and how `format-6/` was made: its data directories, its backups, and its answers.
+"""What a release is asked, and how `make freeze` records its data directories, its backups, and its answers.
 
-The tests here ask today's code the same. To make the files again, run this with the release's own code, from a
-checkout of it that has its packages installed:
-
-    git worktree add --detach ../release 192b25f
-    cd ../release && make dev && make sidecar
-    .venv/bin/python .../tests/released/release.py .../tests/released/format-6
+The tests here ask today's code the same.
 
 Each directory is packed as its node left it, without `run/`, which is made anew at each start. Then the release opens
 it once more, and its answers are noted. `format-1/` is of b2d7fa3, made by this file as 4fcc963 has it;
 `format-2/` is of 4610ecd, made by this file as 1ef6be5 has it; `format-3/` is of 1ef6be5, made by this file as
 35d2be9 has it; `format-4/` is of 35d2be9, made by this file as a201a8f has it; `format-5/` is of a201a8f, made by
-this file as 192b25f has it.
+this file as 192b25f has it; `format-6/` is of 192b25f.
 """
 
 from __future__ import annotations
@@ -53,7 +48,7 @@ Request = tuple[str, str, str, Mapping[str, str]]
 ADMIN = "the-token-of-the-file"
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 FORMAT = 6
-"""That of the release which this file records."""
+"""The newest format whose features this file asks about."""
 
 
 def for_gateway(message: Any) -> bytes:
@@ -733,7 +728,7 @@ sys.exit(main())
 """`raftkv`, on a machine that crashes in the middle of a change of engine."""
 
 
-def main(into: Path) -> None:
+def record(into: Path) -> None:
     into.mkdir(exist_ok=True)
     told: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as name:
@@ -785,7 +780,3 @@ def save(notes: dict[str, Any], file: Path) -> None:
     """JSON, an entry a line."""
     lines = [f"{json.dumps(name)}: {json.dumps(value, ensure_ascii=False)}" for name, value in notes.items()]
     file.write_text("{\n" + ",\n".join(lines) + "\n}\n")
-
-
-if __name__ == "__main__":
-    main(Path(sys.argv[1]))

@@ -1,16 +1,13 @@
-"""Lists the public classes, methods and arguments of a release, a line each; runs with the code of any release.
+"""Lists the public classes, methods and arguments of a release, a line each.
 
-    ../release/.venv/bin/python -I tests/released/signatures.py ../release > tests/released/format-6/signatures.txt
-
-The public modules are those of the release's `docs/public-api.md`. Before that page, they were those of
-`offered.txt`. A line has the form that `offered.txt` describes, and each default is written as `...`.
+The public modules are those of `docs/public-api.md`. A line has the form that `offered.txt` describes, and each
+default is written as `...`.
 """
 
 from __future__ import annotations
 
 import inspect
 import re
-import sys
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -23,17 +20,7 @@ class _AnyDefault:
 
 
 def public_modules(checkout: Path) -> list[str]:
-    page = checkout / "docs/public-api.md"
-    if page.exists():
-        return re.findall(r"^\| \[`([\w.]+)`\]", page.read_text(), re.MULTILINE)
-    offered = re.findall(r"^\[python (.+)\]", Path(__file__).with_name("offered.txt").read_text(), re.MULTILINE)
-    roots = [checkout, *checkout.glob("plugins/*")]
-    paths = {name: name.replace(".", "/") for name in offered}
-    return [
-        name
-        for name, path in paths.items()
-        if any((root / path).is_dir() or (root / f"{path}.py").exists() for root in roots)
-    ]
+    return re.findall(r"^\| \[`([\w.]+)`\]", (checkout / "docs/public-api.md").read_text(), re.MULTILINE)
 
 
 def is_ours(thing: Any) -> bool:
@@ -66,6 +53,7 @@ def lines(module: Any) -> Iterator[str]:
                 yield describe(f"{name}.{member}", getattr(thing, member, None))
 
 
-if __name__ == "__main__":
-    for path in public_modules(Path(sys.argv[1])):
-        print(f"[python {path}]", *lines(import_module(path)), sep="\n")
+def list_signatures(checkout: Path) -> Iterator[str]:
+    for path in public_modules(checkout):
+        yield f"[python {path}]"
+        yield from lines(import_module(path))

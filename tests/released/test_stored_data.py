@@ -29,7 +29,7 @@ from tests.support.commands import said_here
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
 
 HERE = Path(__file__).parent
-RELEASES = ("format-1", "format-2", "format-3", "format-4", "format-5", "format-6")
+RELEASES = sorted(folder.name for folder in HERE.glob("format-*"))
 NOTED: dict[str, dict[str, Any]] = {
     f"{release}/{name}": noted
     for release in RELEASES

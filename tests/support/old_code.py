@@ -1,11 +1,6 @@
 """Lets a node run the code of a release.
 
-`tests/released/code-6.tar.xz` is the last release's code, because a clone may lack the commit. It was made so:
-
-    git archive 192b25f pyproject.toml raftkv_core raftkv_server raftkv_client 'plugins/*/raftkv_*' \\
-        plugins/consensus_sidecar_grpc/sidecar ':!*_test.go' ':!*/THIRD-PARTY-LICENSES.txt' \\
-        | xz -9e > tests/released/code-6.tar.xz
-
+`tests/released/code-6.tar.xz` is the last release's code, because a clone may lack the commit. It is of 192b25f;
 `code-5.tar.xz` is of a201a8f, `code-4.tar.xz` of 35d2be9, `code-3.tar.xz` of 1ef6be5, and `code-2.tar.xz` of 4610ecd.
 """
 
@@ -34,6 +29,7 @@ def released(code: str, folder: Path, engine: str) -> tuple[str, ...]:
     """Return the command prefix that makes a node run the released code."""
     unpack(RELEASED / f"{code}.tar.xz", folder)
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+    version = project.get("version") or (folder / "raftkv_client/VERSION").read_text().strip()
     with (folder / "raftkv_core/__init__.py").open("a") as package:
         package.write(f"__version__ = {THEN!r}\n")
     if not (folder / "raftkv_server").exists():  # a deployment starts `raftkv_server.cli`, once `raftkv_core.cli`
@@ -42,7 +38,7 @@ def released(code: str, folder: Path, engine: str) -> tuple[str, ...]:
         shutil.copy(folder / "raftkv_core/cli/__main__.py", folder / "raftkv_server/cli.py")
     about = folder / "raftkv.dist-info"
     about.mkdir()
-    (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: raftkv\nVersion: {project['version']}\n")
+    (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: raftkv\nVersion: {version}\n")
     points = project["entry-points"]["raftkv.v1"]
     (about / "entry_points.txt").write_text(
         "[raftkv.v1]\n" + "".join(f"{each} = {points[each]}\n" for each in points)
@@ -50,7 +46,7 @@ def released(code: str, folder: Path, engine: str) -> tuple[str, ...]:
     if engine == "sidecar":
         plugin = folder / "plugins/consensus_sidecar_grpc"
         place = plugin / "raftkv_consensus_sidecar_grpc/bin/raftkv-sidecar"
-        program = replace(PROGRAM, module=plugin / "sidecar", stamps={"main.version": project["version"]})
+        program = replace(PROGRAM, module=plugin / "sidecar", stamps={"main.version": version})
         place.parent.mkdir()
         place.symlink_to(build(program))
     packages = ":".join(map(str, [folder, *(folder / "plugins").iterdir()]))

@@ -24,6 +24,7 @@ class Distribution:
     """A folder with a pyproject.toml."""
 
     directory: Path
+    version: str
     project: dict[str, Any]
     packages: dict[str, Path]
     """The installed packages with their folders, including nested packages."""
@@ -31,10 +32,6 @@ class Distribution:
     @property
     def name(self) -> str:
         return str(self.project["name"])
-
-    @property
-    def version(self) -> str:
-        return str(self.project["version"])
 
     @property
     def roots(self) -> dict[str, Path]:
@@ -63,4 +60,5 @@ def _read(path: Path) -> Distribution:
         }
     else:
         packages = {name: path.parent.joinpath(*name.split(".")[1:]) for name in setup["packages"]}
-    return Distribution(path.parent, values["project"], packages)
+    version = (path.parent / setup["dynamic"]["version"]["file"]).read_text().strip()
+    return Distribution(path.parent, version, values["project"], packages)

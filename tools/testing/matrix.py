@@ -158,7 +158,7 @@ def make_environments(tox: Tox, environments: Sequence[str]) -> None:
 
     tox compares its own settings and the pins, but ignores changes in editable projects.
     """
-    projects = ("pyproject.toml", "docs/examples/*/pyproject.toml")
+    projects = ("pyproject.toml", "raftkv_client/VERSION", "docs/examples/*/pyproject.toml")
     files = [path for pattern in projects for path in sorted(ROOT.glob(pattern))]
     digest = hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()
     stamps = {name: WORK / name / "projects.sha256" for name in environments}

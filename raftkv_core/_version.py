@@ -1,0 +1,17 @@
+"""Reads the release's version.
+
+It stands in `raftkv_client/VERSION`, because that folder must also build alone. A wheel has a copy beside this file.
+"""
+
+from __future__ import annotations
+
+import os
+
+__all__ = ["__version__"]
+
+_HERE = os.path.dirname(__file__)
+_IN_WHEEL = os.path.join(_HERE, "VERSION")
+_IN_CHECKOUT = os.path.join(_HERE, os.pardir, "raftkv_client", "VERSION")
+
+with open(_IN_WHEEL if os.path.exists(_IN_WHEEL) else _IN_CHECKOUT, encoding="utf-8") as _file:
+    __version__ = _file.read().strip()

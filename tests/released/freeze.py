@@ -1,0 +1,64 @@
+"""Records this commit as a release, so that later code is tested against it: `make freeze`.
+
+For the release's format N it writes `code-N.tar.xz`, `modules-N.txt`, and `format-N/` with data directories, backups,
+answers and signatures. It never replaces the files of a release.
+"""
+
+from __future__ import annotations
+
+import argparse
+import lzma
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from raftkv_core.commands.operations import Op, format_of
+from tests.released.release import record
+from tests.released.signatures import list_signatures
+from tools.packaging.distributions import product
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+FORMAT = max(map(format_of, Op))
+CODE = (
+    *("pyproject.toml", "raftkv_*", "plugins/*/raftkv_*", "plugins/consensus_sidecar_grpc/sidecar"),
+    *(":!raftkv_testing", ":!*_test.go", ":!*/THIRD-PARTY-LICENSES.txt"),
+)
+"""What a node needs to run, as paths for git."""
+
+
+def git(*words: str) -> bytes:
+    return subprocess.run(["git", *words], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
+
+
+def list_modules() -> list[str]:
+    return sorted(
+        f"{package}.{file.stem}".removesuffix(".__init__")
+        for package, folder in product(ROOT).packages.items()
+        for file in folder.glob("*.py")
+    )
+
+
+def freeze(into: Path) -> None:
+    names = (f"code-{FORMAT}.tar.xz", f"modules-{FORMAT}.txt", f"format-{FORMAT}")
+    if taken := [name for name in names if (into / name).exists()]:
+        sys.exit(f"error: {into} already has {', '.join(taken)}; name another folder: make freeze ARGS=FOLDER")
+    if git("status", "--porcelain", "--", "pyproject.toml", "raftkv_*", "plugins"):
+        sys.exit("error: the product differs from the last commit; commit or stash the changes first")
+    with tempfile.TemporaryDirectory() as folder:  # so that a failure leaves no half of a release
+        code, modules, data = (Path(folder, name) for name in names)
+        code.write_bytes(lzma.compress(git("archive", "HEAD", *CODE)))
+        modules.write_text("\n".join(list_modules()) + "\n")
+        record(data)
+        (data / "signatures.txt").write_text("\n".join(list_signatures(ROOT)) + "\n")
+        into.mkdir(parents=True, exist_ok=True)
+        for made in (code, modules, data):
+            print(shutil.move(made, into))
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", nargs="?", type=Path, default=HERE, help="default: tests/released")
+    freeze(parser.parse_args().folder)
