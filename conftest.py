@@ -30,6 +30,8 @@ from hypothesis import HealthCheck, settings
 
 from tools.testing.needs import EXAMPLES, MACHINE, PLUGINS, environment_faults, missing
 
+gc.set_threshold(50_000)  # with the default, garbage collection takes a third of the time to collect the tests
+
 settings.register_profile(
     "patient", deadline=None, derandomize=True, database=None, suppress_health_check=[HealthCheck.too_slow]
 )
