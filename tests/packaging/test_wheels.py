@@ -79,11 +79,12 @@ def wheels(tree: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Pa
 
 def test_the_wheel_holds_every_file_of_the_packages(wheels: dict[str, Path]) -> None:
     """The core's and the plugins': modules, py.typed, generated code, the program; and nothing else."""
-    expected = {"raftkv_client.py", "raftkv_client-stubs/__init__.pyi"}
+    expected = {"raftkv_client.py", "raftkv_client-stubs/__init__.pyi", "raftkv_core/VERSION"}
+    expected |= {f"raftkv_ops/constraints/{pins.name}" for pins in ROOT.glob("constraints/*.txt")}
     for package, folder in PRODUCT.roots.items():
         files = {path for path in folder.rglob("*") if path.is_file() and "__pycache__" not in path.parts}
         if package in CLIENT.packages:
-            files = {path for path in files if path.suffix in (".py", ".typed")}
+            files = {path for path in files if path.suffix in (".py", ".typed") or path.name == "DESIGN.md"}
             expected |= {f"{package}-stubs/{path.relative_to(folder)}" for path in files}
         else:
             expected |= {Path(package, path.relative_to(folder)).as_posix() for path in files}
