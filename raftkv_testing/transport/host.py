@@ -33,7 +33,7 @@ from raftkv_server.rates.messages import Accountant
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.machine_store import MachineStore
 from raftkv_testing.transport.node import StandInNode
-from raftkv_testing.transport.sockets import listening, members, numeric
+from raftkv_testing.transport.sockets import listening, members, numeric, open_files
 from raftkv_testing.transport_client import DEADLINE_S, accepts
 
 __all__ = ["Host", "InProcessHost", "ProcessHost", "Refused"]
@@ -182,13 +182,13 @@ class InProcessHost(Host):
         super().__init__(plugin, settings)
         self._factory = factory
         self._transport: InProcessTransport | None = None
-        self._others: set[Address] = set()
+        self._others: set[str] = set()
         self._tasks_before: set[asyncio.Task[Any]] = set()
         self.misused: list[str] = []
         """Attributes of the store that it tried to use although they are not in the protocol."""
 
     def start(self) -> None:
-        self._others = listening({os.getpid()})
+        self._others = open_files({os.getpid()})
         self._tasks_before = self.loop.tasks()
 
         async def start() -> InProcessTransport:
@@ -208,7 +208,7 @@ class InProcessHost(Host):
             self.loop.run(_turns())
 
     def bound(self) -> set[Address]:
-        return listening({os.getpid()}) - self._others
+        return listening({os.getpid()}, besides=self._others)
 
     def left(self) -> list[str]:
         return [f"task {task.get_coro()}" for task in self.loop.tasks() - self._tasks_before]

@@ -7,7 +7,7 @@ import ipaddress
 import resource
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -15,7 +15,7 @@ from typing import Final
 from raftkv_core.addresses import Address
 from raftkv_testing.transport_client import ANSWER_S, open_socket
 
-__all__ = ["end_sending", "listening", "members", "memory_bytes", "numeric", "recorded"]
+__all__ = ["end_sending", "listening", "members", "memory_bytes", "numeric", "open_files", "recorded"]
 
 _TCP_LISTEN: Final = "0A"
 _UNIX_ACCEPTS: Final = 0x10000
@@ -59,14 +59,21 @@ def memory_bytes(pids: set[int]) -> int:
     return pages * resource.getpagesize()
 
 
-def listening(pids: set[int]) -> set[Address]:
-    """Return the TCP and UNIX addresses on which the processes accept connections."""
+def open_files(pids: set[int]) -> set[str]:
+    """Return the kernel's names of the files and sockets that the processes have open."""
     own = set()
     for pid in pids:
         with suppress(OSError):
             for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                 with suppress(OSError):
                     own.add(str(descriptor.readlink()))
+    return own
+
+
+def listening(pids: set[int], besides: Iterable[str] = ()) -> set[Address]:
+    """Return the TCP and UNIX addresses on which the processes accept connections, except for the sockets in
+    `besides`, an earlier result of `open_files`."""
+    own = open_files(pids).difference(besides)
     return {address for inode, address in _accepting() if f"socket:[{inode}]" in own}
 
 

@@ -35,6 +35,7 @@ SOURCES = "".join(
     for path in sorted([*(ROOT / folder).rglob("*.py"), *(ROOT / folder).rglob("*.go")])
     if "tests" not in path.parts and not path.name.endswith("_test.go")
 )
+JOINED_SOURCES = re.sub(r"\"\s*\+?\s*\n\s*f?\"", "", SOURCES)  # split literals, in Python or Go
 
 
 def messages(text: str) -> list[str]:
@@ -110,9 +111,8 @@ def test_every_file_is_there_and_no_other(tmp_path: Path) -> None:
 @pytest.mark.parametrize("message", MESSAGES)
 def test_every_message_exists(message: str) -> None:
     """Each documented message appears in the source."""
-    everything = re.sub(r"\"\s*\+?\s*\n\s*f?\"", "", SOURCES)  # join split literals, in Python or Go
     for fragment in filter(None, (piece.strip() for piece in message.split("…"))):
-        assert fragment in everything, fragment
+        assert fragment in JOINED_SOURCES, fragment
 
 
 def refusals() -> Iterator[str]:

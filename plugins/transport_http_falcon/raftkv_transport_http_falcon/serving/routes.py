@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Final, Literal, NamedTuple, cast
 
 from falcon.asgi import Response
@@ -63,7 +64,7 @@ class Route:
     otherwise: Responder | None = None
     """The responder for other methods; None: problem 405."""
 
-    @property
+    @cached_property
     def methods(self) -> dict[str, Operation]:
         """The description of each method."""
         found = cast("dict[str, Responder]", map_http_methods(self.resource))
