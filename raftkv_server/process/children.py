@@ -20,7 +20,6 @@ from collections.abc import Mapping, Sequence
 from typing import IO, Final
 
 from raftkv_server._util.gc_tuning import tune_gc
-from raftkv_server.process.forks import Fork
 
 __all__ = [
     "PARENT_PID",
@@ -120,6 +119,8 @@ class Child:
         # The child inherits the mask. A tool that has renewed a certificate may send SIGHUP to every process.
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
         try:
+            from raftkv_server.process.forks import Fork  # noqa: PLC0415 - slow, and only a parent needs it
+
             self._process = (Fork if is_fork else _execute)(command, environ, pass_fds, output)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
