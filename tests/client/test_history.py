@@ -221,6 +221,7 @@ def test_other_changes_stop_a_revert_among_leases(
 
 
 @pytest.mark.parametrize("upgrade", [[], [c.format_5()]], ids=["format 4", "format 5"])
+@pytest.mark.long
 def test_a_revert_between_many_leases_fits_into_its_command(served: Any, db: Client, upgrade: Any) -> None:
     """The longest keys alternate with keys that have a lease, so not every range can have a compare."""
     keys = [b"%0479d" % number for number in range(1_000)]

@@ -202,7 +202,9 @@ class Sender:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 9))])
-@pytest.mark.parametrize("released", [2, 3, 4, 5, 6], indirect=True)
+@pytest.mark.parametrize(
+    "released", [*(pytest.param(form, marks=pytest.mark.long) for form in (2, 3, 4, 5)), 6], indirect=True
+)
 def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: int) -> None:
     """Outcomes, revisions, digests and what is compacted, after each of a thousand entries."""
     code, form = released
@@ -222,6 +224,7 @@ def lease_with_keys(lease: int, count: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize("released", [4], indirect=True)
+@pytest.mark.long
 def test_what_format_5_corrects_keeps_its_result_until_then(released: tuple[Path, int]) -> None:
     """Leases with more keys than one command deleted, a transaction beyond 16 MiB, and a name that ends the key of an
     admin with its lease."""

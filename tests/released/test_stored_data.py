@@ -116,6 +116,7 @@ def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> Non
 
 
 @pytest.mark.backup
+@pytest.mark.long
 def test_a_backup_target_is_restored(tmp_path: Path) -> None:
     """The full backup and the changes after it give the keys, names and quotas that the release had."""
     name = "format-6/target"

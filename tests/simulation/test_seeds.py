@@ -131,6 +131,7 @@ def test_a_copy_over_a_thin_link_outlasts_every_timeout(seed: int) -> None:
     assert result.faults["long copies"] == 1
 
 
+@pytest.mark.long
 def test_whole_nodes_compare_what_they_hold() -> None:
     """The digests match under all faults. A planted bug shows that they are really compared."""
     for seed in range(2):
@@ -138,6 +139,7 @@ def test_whole_nodes_compare_what_they_hold() -> None:
 
 
 @pytest.mark.parametrize(("seed", "what"), REGRESSIONS)
+@pytest.mark.long
 def test_a_seed_that_failed_once_fails_no_more(seed: int, what: str) -> None:
     """The bug that the seed found stays fixed."""
     assert not run_seed(seed).complaint, what
@@ -179,6 +181,7 @@ def test_a_seed_that_fails_says_how_to_see_it_again(capsys: pytest.CaptureFixtur
     assert again[again.index("\nseed ") :] == said[said.index("\nseed ") :]
 
 
+@pytest.mark.long
 def test_a_history_that_was_not_judged_is_no_success(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker gives up on a register that takes too long."""
     monkeypatch.setattr(clients, "linearizable", partial(linearizable, steps_max=0))

@@ -102,6 +102,7 @@ def test_one_that_stands_still_is_noticed(place: OneNode, monkeypatch: pytest.Mo
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_a_node_is_not_ready_while_its_sidecar_stands_still(tmp_path: Path) -> None:
     """This uses the real sidecar with its default timeouts; the reason names the sidecar."""
     config = Config(
@@ -132,6 +133,7 @@ def test_a_node_is_not_ready_while_its_sidecar_stands_still(tmp_path: Path) -> N
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_none_of_them_leads_once_that_was_refused(place: OneNode) -> None:
     """The running sidecar learns it at once, and later ones before they take part."""
 
@@ -226,6 +228,7 @@ def test_a_first_one_that_fails_for_a_moment_is_tried_again(place: OneNode) -> N
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_one_that_dies_while_the_others_are_waited_for_is_replaced(place: OneNode) -> None:
     """The wait can take hours at the first start of a cluster; the next sidecar asks again."""
     place.plan(ask="stall")
@@ -272,6 +275,7 @@ def test_a_full_disk_is_called_that(place: OneNode, monkeypatch: pytest.MonkeyPa
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_a_misfit_later_on_stops_the_node(place: OneNode) -> None:
     """Another sidecar would fail in the same way."""
 

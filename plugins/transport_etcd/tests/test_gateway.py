@@ -278,6 +278,7 @@ def test_a_client_cannot_pile_up_requests(server):
     assert (len(server.store.commands), server.worker.metrics["connections_dropped_total"]) == (1, 1)
 
 
+@pytest.mark.long
 def test_a_slow_reader_of_a_watch_loses_nothing_and_holds_little(server):
     """The worker buffers little for a slow client, and reads the rest from the history later."""
     watch = server.json().responses("Watch/Watch", create_request={"key": b"a"})

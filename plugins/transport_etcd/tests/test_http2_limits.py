@@ -171,6 +171,7 @@ def test_tiny_frames_let_other_clients_take_turns(server, monkeypatch):
     eventually(lambda: server.store.commands, "the put")
 
 
+@pytest.mark.long
 def test_half_a_request_is_freed_when_its_client_leaves(server):
     """It must not wait for the garbage collector, which a worker runs seldom."""
     with open_socket(server.address) as client:
@@ -269,6 +270,7 @@ def test_an_unfinished_message_of_a_stream_times_out(server, etcd):
         next(watch)
 
 
+@pytest.mark.long
 def test_streams_that_send_ahead_are_slowed_and_not_failed(serve):
     """While the server is busy with a stream, its window closes, no deadline runs, and little memory is held."""
     server = serve(bodies_bytes_max=4 << 20)
@@ -348,6 +350,7 @@ def test_the_client_with_the_most_unread_answers_is_dropped(serve, monkeypatch):
         next(streams[-1])
 
 
+@pytest.mark.long
 def test_one_large_event_for_many_watchers_drops_none(serve):
     """It is queued for all before any can read, and together they get ten times the limit."""
     server = serve(answers_bytes_max=4 << 20)

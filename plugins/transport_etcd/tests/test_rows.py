@@ -34,6 +34,7 @@ NUMBERS = st.integers(0, 3) | st.integers(0, 2**63 - 1) | st.integers(0, 62).map
 
 
 @given(st.lists(st.tuples(st.binary(min_size=1), st.builds(Record, NUMBERS, NUMBERS, NUMBERS, NUMBERS, st.binary()))))
+@pytest.mark.long
 def test_no_row_affects_its_neighbours(rows) -> None:
     """Rows are encoded together, whatever their widths, and whichever fields they lack."""
     assert encode_rows(rows) == pb.RangeResponse(kvs=[key_value(*row) for row in rows]).SerializeToString()

@@ -116,6 +116,7 @@ def test_a_move_in_parts_can_be_repeated(run: Run, db: Client, monkeypatch: pyte
     assert stored(db) == {f"b/{name}": b"1" for name in names} | {"b/200": b"new"}
 
 
+@pytest.mark.long
 def test_the_largest_values_are_moved(run: Run, db: Client) -> None:
     """Each takes a transaction of its own."""
     large = bytes(LARGE_VALUE_BYTES_MAX)

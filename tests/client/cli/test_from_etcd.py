@@ -42,6 +42,7 @@ def test_revisions_continue_above_etcds(run: Run, db: Client, options: tuple[str
     assert db.get("k3") is None
 
 
+@pytest.mark.long
 def test_a_long_file_is_checked_before_it_is_written(run: Run, db: Client) -> None:
     """Then it takes several transactions, but one for a few changes."""
     data = export(1_100)

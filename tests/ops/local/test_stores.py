@@ -90,6 +90,7 @@ def test_write_checks_apply(tmp_path: Path) -> None:
             db.put("ports/a", json="one")
 
 
+@pytest.mark.long
 def test_it_is_a_good_guest(tmp_path: Path) -> None:
     """It changes nothing in the process, and a forked child gets an error and keeps no lock."""
     code = """if True:

@@ -158,6 +158,7 @@ def test_a_long_description_stays_on_the_line_of_its_word(tmp_path: Path) -> Non
 @pytest.mark.http
 @pytest.mark.lmdb
 @pytest.mark.parametrize("line", ["raftkv g", "raftkv up --storage l", "raftkv config sh"])
+@pytest.mark.long
 def test_no_plugins_library_is_imported(line: str, tmp_path: Path) -> None:
     """The user waits for a completion, so it imports only the modules that know the names."""
     words = line.split(" ")

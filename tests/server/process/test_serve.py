@@ -118,6 +118,7 @@ def serve(tmp_path: Path, until: Callable[..., object]) -> Iterator[Serve]:
     made.clean_up()
 
 
+@pytest.mark.long
 def test_a_node_starts_and_stops(serve: Serve) -> None:
     """The node and the supervisor log to the same stream, and SIGTERM exits with 0. Only the resolved
     configuration stays in run/, readable only by its owner."""

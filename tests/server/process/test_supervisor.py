@@ -320,7 +320,7 @@ def test_restarts_come_later_each_time_until_the_node_is_ready(fakes: Fakes) -> 
     assert supervised.wake_at == pytest.approx(fakes.time + 1.0)
 
 
-@pytest.mark.parametrize("code", [2, 3, 6])
+@pytest.mark.parametrize("code", [2, *(pytest.param(code, marks=pytest.mark.long) for code in (3, 6))])
 def test_a_node_that_refuses_is_not_started_again(fakes: Fakes, code: int) -> None:
     """Refusals and fatal faults would repeat, so the supervisor exits with the node's status."""
     supervised = fakes.start("good", "good")
@@ -335,7 +335,15 @@ def test_a_node_that_refuses_is_not_started_again(fakes: Fakes, code: int) -> No
     assert fakes.notes("term") == ["t0 term"]
 
 
-@pytest.mark.parametrize(("behaviour", "code"), [("exit2", 2), ("exit3", 3), ("exit6", 6), ("exit0", 1)])
+@pytest.mark.parametrize(
+    ("behaviour", "code"),
+    [
+        ("exit2", 2),
+        pytest.param("exit3", 3, marks=pytest.mark.long),
+        pytest.param("exit6", 6, marks=pytest.mark.long),
+        ("exit0", 1),
+    ],
+)
 def test_a_node_that_never_was_ready_ends_everything(fakes: Fakes, behaviour: str, code: int) -> None:
     """A failed first start is reported to the user, instead of being retried forever."""
     supervised = fakes.start(behaviour, "good", "imports")

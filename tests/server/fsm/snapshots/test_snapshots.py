@@ -158,6 +158,7 @@ def test_every_flipped_bit_is_found(storages: Storages, sample: bytes) -> None:
             receive(storages, bytes(damaged))
 
 
+@pytest.mark.long
 def test_every_shortened_or_lengthened_stream_is_found(storages: Storages, sample: bytes) -> None:
     """A stream that ends early or late is refused, and so is one that lacks a byte in the middle."""
     for at in range(0, len(sample), 1 if storages.kind == "memory" else 23):

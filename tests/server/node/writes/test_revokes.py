@@ -25,6 +25,7 @@ from tests.server.node.writes.test_proposer import Bench, ticks
     ("keys", "formats", "removed", "form"),
     [(1_024, (1, 3, 4, 5), 1_024, 3), (3_000, (1, 3, 4, 5), 3_000, 5), (3_000, (1, 3, 4), 1_024, 3)],
 )
+@pytest.mark.long
 def test_a_large_lease(
     run: Run, connected: Any, eventually: Any, monkeypatch: Any, keys: int, formats: Any, removed: int, form: int
 ) -> None:
