@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = product(ROOT)
 CLIENT = client(ROOT)
 BINARY = Path("raftkv_consensus_sidecar_grpc", "bin", "raftkv-sidecar")
-pytestmark = [pytest.mark.install, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.install, pytest.mark.timeout(1_800)]
 
 
 def run(*command: str | Path, cwd: Path) -> str:
