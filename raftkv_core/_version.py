@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import os
 
-__all__ = ["__version__"]
+__all__ = ["VERSION_FILE", "__version__"]
 
 _HERE = os.path.dirname(__file__)
 _IN_WHEEL = os.path.join(_HERE, "VERSION")
 _IN_CHECKOUT = os.path.join(_HERE, os.pardir, "raftkv_client", "VERSION")
+VERSION_FILE = _IN_WHEEL if os.path.exists(_IN_WHEEL) else _IN_CHECKOUT
 
-with open(_IN_WHEEL if os.path.exists(_IN_WHEEL) else _IN_CHECKOUT, encoding="utf-8") as _file:
+with open(VERSION_FILE, encoding="utf-8") as _file:
     __version__ = _file.read().strip()

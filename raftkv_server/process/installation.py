@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-import raftkv_core
+from raftkv_core._version import VERSION_FILE
 
 __all__ = ["was_replaced"]
 
@@ -16,7 +16,7 @@ __all__ = ["was_replaced"]
 def _stamp() -> tuple[int, int] | None:
     """Identify the file with the version. pip writes it anew at each installation."""
     try:
-        found = Path(raftkv_core.__file__).stat()
+        found = Path(VERSION_FILE).stat()
     except OSError:
         return None
     return found.st_ino, found.st_mtime_ns
