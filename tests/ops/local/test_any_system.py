@@ -102,7 +102,7 @@ def test_a_store_starts_small_and_grows(tmp_path: Path) -> None:
         assert [each.value.count(number) for number, each in enumerate(db.range("large/"))] == [1_000_000] * 40
 
 
-@pytest.mark.parametrize("scheme", ["file", pytest.param("memory", marks=pytest.mark.long)])
+@pytest.mark.parametrize("scheme", ["file", "memory"])
 @pytest.mark.long
 def test_a_program_need_not_close(scheme: str, tmp_path: Path) -> None:
     """The store outlasts the main thread, serves exit handlers, and ends without a word or a temporary file."""
