@@ -44,7 +44,7 @@ from packing import faults, stamp_of  # noqa: E402 - found through the path abov
 class Product(Distribution):
     def missing(self) -> list[str]:
         """Return why the program cannot be packed; empty if it can."""
-        return faults(PROGRAM, PLUGIN / "sidecar", self.get_version())
+        return faults(PROGRAM, PLUGIN / "sidecar", (ROOT / VERSION).read_text().strip())
 
     def has_ext_modules(self) -> bool:
         """Return whether the wheel has the program, which ties it to a platform as a compiled module would."""
