@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
@@ -126,8 +127,14 @@ class Lab:
         wait_for(is_saved, "the upload")
         return str(status["history_id"])
 
-    def reader(self, environ: Mapping[str, str]) -> Reader:
-        return Reader(self.home, enter=self.enter, environ={**self.environ, **environ})
+    @contextmanager
+    def reader(self, environ: Mapping[str, str]) -> Iterator[Reader]:
+        """This reader waits longer than others, as one command may install three hosts."""
+        with (
+            Reader(self.home, enter=self.enter, environ={**self.environ, **environ}) as reader,
+            mock.patch("tools.docs.terminals.DEADLINE_S", 6 * DEADLINE_S),
+        ):
+            yield reader
 
     def _inside(self, script: str) -> None:
         """Run commands in the shell that holds the namespaces and cgroups."""

@@ -13,8 +13,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from raftkv_core import __version__
+from raftkv_ops.deploy.rollout import on_all
 from raftkv_ops.init.options import edit, parse
 from raftkv_testing.deployment import wait_for
+from tests.hosts import company
 from tests.hosts.lab import HERE, MARKS, PATIENT, TARGET, THREE, Lab
 from tests.hosts.wheels import build_released, build_wheel
 from tests.support.old_code import THEN
@@ -36,6 +38,16 @@ audience = "raftkv"
 algorithms = ["EdDSA"]
 keys_file = "issuer.pem"
 names = {{ job = "red" }}
+"""
+EXAMPLES = f"""
+write_check.use = ["schema", "no_secrets", "freeze"]
+sign_in.use = ["jwt", "introspect"]
+sign_in.introspect.url = "http://{company.HOST}:{company.PORT}/introspect"
+sign_in.jwt.issuers = [
+    {{ issuer = "ci", audience = "kv", algorithms = ["EdDSA"], keys_file = "ci.pem", names = {{ ci = "red" }} }},
+]
+service.use = ["webhook"]
+service.webhook = {{ url = "http://{company.HOST}:{company.PORT}/changes", prefix = "red/" }}
 """
 BROKEN = """from raftkv_core import WriteCheck, WriteCheckPlugin, hookimpl
 
@@ -83,7 +95,14 @@ def begin(lab: Lab) -> None:
 def check(lab: Lab) -> None:
     """Every member enforces every feature, the newest backup restores, and the doctor is content."""
     mark = secrets.token_hex(8)
-    for url in lab.run('echo "$RAFTKV_URL"').strip().split(","):
+    has_examples = (lab.home / "opaque.token").exists()
+    examples = [
+        ("opaque.token", f"red/{mark}", "1", "HTTP/1.1 204"),
+        ("opaque.token", "blue/job", "1", "may not write"),
+        ("$RAFTKV_TOKEN_FILE", "prod/price", "9", "prod/ is frozen: the sale is on"),
+    ]
+
+    def check_member(url: str) -> None:
         for token, key, value, answer in [
             ("red.token", "red/mark", mark, "HTTP/1.1 204"),
             ("job.token", "red/job", "1", "HTTP/1.1 204"),
@@ -92,15 +111,21 @@ def check(lab: Lab) -> None:
             ("$RAFTKV_TOKEN_FILE", "flags/a", "junk", "schema"),
             ("$RAFTKV_TOKEN_FILE", "config/a", "PRIVATE KEY", "contains a private key"),
             ("$RAFTKV_TOKEN_FILE", "small/more", "1", "quota_exceeded"),
+            *(examples if has_examples else ()),
         ]:
             options = f'-sSi --retry 5 --cacert mycluster/ca.pem -H "Authorization: Bearer $(cat {token})"'
             said = lab.run(f"curl {options} -X PUT --data-binary '{value}' {url}/v1/kv/{key}")
             assert answer in said, (url, key, said)
         assert mark in lab.run(f"ETCDCTL_ENDPOINTS={url.replace(':8080', ':2379')} etcdctl get red/mark")
+
+    on_all(check_member, lab.run('echo "$RAFTKV_URL"').strip().split(","))
+    if has_examples:
+        wait_for(lambda: f"red/{mark}" in (lab.home / "posted").read_text(), "the webhook")
     epoch = lab.wait_saved()
-    lab.run(f"raftkv backups verify --epoch {epoch}; rm -f newest; raftkv backups fetch newest --epoch {epoch}")
+    backups = [f"raftkv backups verify --epoch {epoch}", f"rm -f newest; raftkv backups fetch newest --epoch {epoch}"]
+    doctor, *_ = on_all(lab.run, ["raftkv doctor", *backups])
     assert mark.encode() in (lab.home / "newest").read_bytes()
-    assert "checked 3 of 3 members: nothing needs action" in lab.run("raftkv doctor")
+    assert "checked 3 of 3 members: nothing needs action" in doctor
 
 
 def releases(lab: Lab) -> set[str]:
@@ -109,7 +134,7 @@ def releases(lab: Lab) -> set[str]:
 
 def starts(lab: Lab) -> list[str]:
     """Return what changes with each restart of a node."""
-    return [lab.on(host, "systemctl show --property InvocationID raftkv") for host in (1, 2, 3)]
+    return on_all(lambda host: lab.on(host, "systemctl show --property InvocationID raftkv"), (1, 2, 3))
 
 
 def upgrade(lab: Lab) -> None:
@@ -147,6 +172,21 @@ def finished_upgrade(lab: Lab) -> None:
     lab.run("raftkv finish-upgrade --yes")
     assert "cannot read the store" in lab.refusal("--wheel old")
     assert releases(lab) == {__version__}
+
+
+def example_plugins(lab: Lab) -> None:
+    """The three of the plugin guide: one as a wheel, and two as files. A second issuer comes with them."""
+    examples, folder = ROOT / "docs/examples", lab.home / "mycluster"
+    source = shutil.copytree(examples / "raftkv-freeze", lab.home / "freeze")
+    shutil.copy(build_wheel(source, source / "dist"), folder / "plugins")
+    for name in ("introspect", "webhook"):
+        shutil.copy(examples / f"raftkv-{name}/raftkv_{name}.py", folder / "plugins")
+    shutil.copy(folder / "issuer.pem", folder / "ci.pem")
+    shared = folder / "raftkv.toml"
+    shared.write_bytes(edit(shared.read_bytes(), parse(EXAMPLES.encode(), "")))
+    lab.run(f"python {shlex.quote(company.__file__)} >posted 2>company.log &")
+    lab.deploy()
+    lab.run(f"raftkv put freeze/prod/ 'the sale is on'; echo {company.TOKEN} >opaque.token")
 
 
 def self_repair(lab: Lab) -> None:
@@ -222,12 +262,18 @@ def total_loss(lab: Lab) -> None:
     assert "had 4 members" not in lab.run(f"raftkv init mycluster --restore {TARGET} --hosts {THREE}")
     lab.deploy("--wheel dist")
     assert lab.run("raftkv get rotting").strip() == "INTACT-VALUE"
+    position = "raftkv/positions/webhook"  # a restore has no history, so the webhook must begin anew
+    lab.run(f"raftkv delete {position}")
+    wait_for(
+        lambda: lab.run(f"raftkv put red/a 1 &>/dev/null; raftkv get {position} 2>/dev/null || true"), "the webhook"
+    )
 
 
 STEPS = [
     upgrade,
     way_back,
     finished_upgrade,
+    example_plugins,
     self_repair,
     changed_setting,
     misspelt_setting,
