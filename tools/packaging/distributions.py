@@ -60,5 +60,6 @@ def _read(path: Path) -> Distribution:
         }
     else:
         packages = {name: path.parent.joinpath(*name.split(".")[1:]) for name in setup["packages"]}
-    version = (path.parent / setup["dynamic"]["version"]["file"]).read_text().strip()
+    written = values["project"].get("version")  # in the older trees that benchmarks compare with
+    version = written or (path.parent / setup["dynamic"]["version"]["file"]).read_text().strip()
     return Distribution(path.parent, version, values["project"], packages)
