@@ -152,7 +152,7 @@ def _metadata(source: Path, folder: Path) -> Path:
     project = product(source).project
     info = folder / "metadata" / "raftkv.dist-info"
     info.mkdir(parents=True, exist_ok=True)
-    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: raftkv\nVersion: {project['version']}\n")
+    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: raftkv\nVersion: {product(source).version}\n")
     points = "".join(f"{name} = {module}\n" for name, module in project["entry-points"]["raftkv.v1"].items())
     (info / "entry_points.txt").write_text(f"[raftkv.v1]\n{points}")
     return info.parent

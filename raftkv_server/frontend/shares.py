@@ -6,6 +6,7 @@ new one. Admins are never closed or refused for their share.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sized
 from enum import IntEnum
 from itertools import islice
@@ -17,6 +18,8 @@ __all__ = ["CROWDED", "Activity", "Shares"]
 
 CROWDED: Final = 0.9
 """From this part of a limit on, the rest is kept for the names that hold little."""
+HOLD_S: Final = 0.9
+"""A watch is refused this late, or clients that retry at once would keep the worker busy."""
 CANDIDATES_MAX: Final = 64
 """The connection to close is the least active of a name's newest ones."""
 
@@ -73,12 +76,13 @@ class Shares(Generic[ConnectionT]):
         min(islice(reversed(most), CANDIDATES_MAX), key=lambda each: each.activity).abort()
         return True
 
-    def require_room_to_wait(self, connection: ConnectionT, connections_max: int) -> None:
+    async def require_room_to_wait(self, connection: ConnectionT, connections_max: int) -> None:
         """Raise Overloaded in a crowded worker, if the connection's name has its equal part already. Its watches
         would otherwise displace each other without end."""
         if len(self._connections) > CROWDED * connections_max and (share := self._owners.get(connection)):
             own = len(self._held[share])
             if own > 1 and own * len(self._held) >= sum(map(len, self._held.values())):
+                await asyncio.sleep(HOLD_S)
                 raise _refusal(share, "connections_max")
 
     def require_room(

@@ -76,11 +76,15 @@ COMMANDS_TARGET: Final = 32
 while this process still reads other requests; with one frame per iteration, the two would take turns. Fewer make
 smaller groups, and thus more syncs."""
 
+LARGE_BYTES: Final = 16 << 10
+AHEAD_BYTES: Final = 256 << 10
+"""Large commands go to the socket only about so much at a time, as no renewal or read can pass them there."""
+
 ResultT = TypeVar("ResultT")
 
 
-_Gathered = tuple[bytes, int, asyncio.Future[Outcome]]
-"""A command that was not written yet, its timeout in ms, and the future of its outcome."""
+_Gathered = tuple[bytes, int, float, asyncio.Future[Outcome]]
+"""A command that was not written yet, its timeout in ms, when that began, and the future of its outcome."""
 
 
 class NodeClient:
@@ -202,7 +206,7 @@ class NodeClient:
         self.seen.end()
         self.leader_monitor.update(LeaderState.PRESENT)  # requests now fail with `node_away`
         gathered, self._gathered = self._gathered, []
-        for _command, _timeout_ms, future in gathered:
+        for *_request, future in gathered:
             _fail(future, self.unavailable())
         commands, self._commands = self._commands, {}
         for future in commands.values():
@@ -234,8 +238,9 @@ class NodeClient:
         future: asyncio.Future[Outcome] = self._loop.create_future()
         if not self._gathered:
             self._loop.call_soon(self.flush)
-        self._gathered.append((command, max(1, int(timeout_s * 1_000)), future))
-        self._deadlines.watch((self._loop.time() + timeout_s + GRACE_S, future, self._fail_timed_out))
+        began = self._loop.time()
+        self._gathered.append((command, max(1, int(timeout_s * 1_000)), began, future))
+        self._deadlines.watch((began + timeout_s + GRACE_S, future, self._fail_timed_out))
         if len(self._gathered) >= COMMANDS_TARGET:
             self.flush()
         return await future
@@ -289,17 +294,24 @@ class NodeClient:
         gathered, self._gathered = self._gathered, []
         now = self._pause_detector.check()
         if now < self._pause_detector.distrusted_until:
-            for _command, _timeout_ms, future in gathered:
+            for *_request, future in gathered:
                 _fail(future, self._pause_detector.refusal())
             return
         messages: list[WorkerMessage] = []
         batch: list[bytes] = []
-        size = 0
+        size = large_bytes = 0
         timeout_ms = 0
         first_id = self._next_id
-        for command, wanted_ms, future in gathered:
+        for command, allowed_ms, began, future in gathered:
             if future.done():  # timed out or cancelled before it was sent
                 continue
+            wanted_ms = allowed_ms
+            if len(command) > LARGE_BYTES:
+                if large_bytes >= AHEAD_BYTES:
+                    self._gathered.append((command, allowed_ms, began, future))
+                    continue
+                large_bytes += len(command)
+                wanted_ms = max(1, allowed_ms - int((self._loop.time() - began) * 1_000))
             if batch and (wanted_ms != timeout_ms or size + len(command) > FRAME_BYTES_TARGET):
                 messages.append(Propose(first_id, timeout_ms, batch, now))
                 batch, size, first_id = [], 0, self._next_id
@@ -311,6 +323,8 @@ class NodeClient:
         if batch:
             messages.append(Propose(first_id, timeout_ms, batch, now))
         protocol.flush(*messages)
+        if self._gathered:
+            self._loop.call_soon(self.flush)
 
     def _request(self, timeout_s: float, *, changes: bool) -> tuple[int, asyncio.Future[Any]]:
         if self._protocol is None:
@@ -326,7 +340,7 @@ class NodeClient:
         return request_id, future
 
     def _fail_timed_out(self, future: asyncio.Future[Outcome]) -> RequestError:
-        if any(waiting is future for _command, _timeout_ms, waiting in self._gathered):
+        if any(waiting is future for *_request, waiting in self._gathered):
             return Unavailable("the node was too busy to take the command in time; retry")
         return _no_answer(future)
 

@@ -275,8 +275,8 @@ class ServerConnection(asyncio.Protocol):
         if self in self.shared.connections:
             self.shared.shares.assign(self, share)
 
-    def require_room_to_wait(self) -> None:
-        self.shared.shares.require_room_to_wait(self, self._limits.connections_max)
+    async def require_room_to_wait(self) -> None:
+        await self.shared.shares.require_room_to_wait(self, self._limits.connections_max)
 
     @property
     def activity(self) -> Activity:

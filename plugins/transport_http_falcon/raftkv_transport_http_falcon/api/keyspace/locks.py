@@ -58,7 +58,7 @@ class LockResource(Resource):
             claims = await req.store.claims(self.KIND).standing(text)
         else:
             req.scope[LONG_POLL] = True
-            req.scope[CONNECTION].require_room_to_wait()
+            await req.scope[CONNECTION].require_room_to_wait()
             close = await req.store.open_watch()
             try:
                 with close.guard():

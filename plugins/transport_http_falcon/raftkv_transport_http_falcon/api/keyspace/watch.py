@@ -70,7 +70,7 @@ class WatchResource(Resource):
         if last := req.text_field(b"last-event-id"):
             after = _resumed(last)  # an EventSource reconnects with the same URL and this header
         store = req.store
-        req.scope[CONNECTION].require_room_to_wait()
+        await req.scope[CONNECTION].require_room_to_wait()
         if after is None:
             after = await _current_revision(req.store, start, end)
         if store.is_limited:  # the watch itself begins after the status is sent
@@ -107,7 +107,7 @@ class ChangesResource(Resource):
         after = query.number("after")
         store = req.store
         if wait_s is not None:
-            req.scope[CONNECTION].require_room_to_wait()
+            await req.scope[CONNECTION].require_room_to_wait()
         if store.is_limited and wait_s is not None:  # refuse one too many before its reads hurry a storage commit
             (await store.open_watch())()
         if after is None:
