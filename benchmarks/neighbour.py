@@ -43,6 +43,8 @@ FLOODS: Final = {"puts": 32, "large": 4, "lists": 8, "watches": 150, "claims": 8
 CROWD: Final = {"streams": 1_100 * min(8, os.cpu_count() or 1), "huge": 100, "huge gets": 8, "counts": 8, "status": 8}
 LISTED_KEYS: Final = 5_000
 PUTS_PER_S: Final = 200
+BLUE_CONNECTIONS_MAX: Final = 64
+"""Without a bound, a stall would make blue a crowd too."""
 WARM_S: Final = 1.5
 """Time for a flood to connect, and to use up the second that it has saved."""
 RATIO_MAX: Final = 2.0
@@ -61,9 +63,11 @@ def flood(url: str, token: str, lease: str, kinds: Mapping[str, int] = FLOODS) -
 
 async def put_steadily(url: str, token: str, seconds: float) -> list[float]:
     """Return the milliseconds of each put. A slow one does not hold back the next, so a stall counts in full."""
+    connections = asyncio.Semaphore(BLUE_CONNECTIONS_MAX)
 
     async def put(number: int, due: float) -> float:
-        await db.put(f"blue/{number % 1_000}", bytes(256))
+        async with connections:
+            await db.put(f"blue/{number % 1_000}", bytes(256))
         return 1_000 * (time.monotonic() - due)
 
     async with AsyncClient(url, token=token) as db:

@@ -29,6 +29,8 @@ DISCONNECT_DELAY_S: Final = 0.01
 """Time in which the loop notices that clients have left."""
 RETRY_INTERVAL_S: Final = 1.0
 ACCEPT_BATCH_MAX: Final = 64
+FULL_BATCH_MAX: Final = 8
+"""In a full worker, displaced clients may return at once and without end. Short turns keep the others quick."""
 SPARE_HANDSHAKES: Final = 64
 """TLS connections above the limit that may finish their handshake, to learn why they are refused."""
 TLS_SHUTDOWN_TIMEOUT_S: Final = 86_400.0
@@ -109,8 +111,10 @@ class Acceptor:
             is_readable.clear()
             if not self._room():
                 await asyncio.sleep(DISCONNECT_DELAY_S)
+            free = self.connections_max - len(self._connections) - len(self.opening)
+            batch = min(ACCEPT_BATCH_MAX, max(free, FULL_BATCH_MAX))
             try:
-                for _ in range(min(self._room(), ACCEPT_BATCH_MAX) or ACCEPT_BATCH_MAX):
+                for _ in range(min(self._room(), batch) or batch):
                     self._admit(listener.accept()[0])
             except (BlockingIOError, ConnectionError):  # nobody else waits, or a client has given up
                 continue

@@ -241,13 +241,15 @@ class Reader:
         return "" if got is None else _difference(typed[0].text, typed[0].output, self.ports.shown(got))
 
     def _interrupt(self, terminal: Terminal, text: str) -> str:
-        """Check `text`: the output since the last check, then `^C`, then the output until the command ends."""
-        since, ctrl_c, rest = re.split(r"^(\^C)$", f"{text}\n", maxsplit=1, flags=re.MULTILINE)
+        """Check `text`: the output since the last check, then perhaps `^C` and the output until the command ends."""
+        since, *rest = re.split(r"^\^C$", f"{text}\n", maxsplit=1, flags=re.MULTILINE)
         got = terminal.wait_for(lambda text: same_text(since, self.ports.shown(text)))
         if got is not None:
             return _difference("(what it printed since)", since, self.ports.shown(got))
+        if not rest:
+            return ""
         got = self.ports.shown(terminal.interrupt())
-        return "" if same_text(rest, got) else _difference(ctrl_c, rest, got)
+        return "" if same_text(rest[0], got) else _difference("^C", rest[0], got)
 
     def _typed(self, text: str) -> str:
         """Adapt a command to this machine."""

@@ -17,6 +17,7 @@ from typing import Final, cast
 from raftkv_core.commands.principal import user_of
 from raftkv_core.commands.records import (
     CHANGE_DELETE,
+    CHANGE_HEAD,
     CHANGE_KEY,
     KEY_LENGTH,
     KEY_PREFIX,
@@ -57,6 +58,7 @@ _EXAMINED_MAX: Final = 1_000
 """Limit on changes examined for one page, unless `limit` is higher."""
 _PAGE_BYTES: Final = 4 << 20
 """Size of the records after which a page ends."""
+_QUICK_HISTORY_BYTES: Final = 256 << 10
 _HEAD_BYTES: Final = 512
 """What a list of keys needs of a record, with the usual attributes."""
 _MOD_REVISION: Final = slice(10, 18)
@@ -215,9 +217,17 @@ def changes(
 
 
 def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> bool:
-    """Return whether the page after `after` is quick to read: few revisions follow, and none of them is wide."""
-    newest = read_state(txn).revision
-    return newest - after <= revisions_max and not any(
+    """Return whether the page after `after` is quick to read: few revisions follow, none of them is wide, and they
+    have replaced no large values. The page reads those whole, whatever their keys, to verify their checksums."""
+    state = read_state(txn)
+    newest = state.revision
+    if newest - after > revisions_max:
+        return False
+    if 0 <= after < newest:
+        for _key, head in txn.scan_heads("changes", change_key(after + 1, 0), change_key(after + 1, 1), _HEAD_BYTES):
+            if state.history_total - CHANGE_HEAD.unpack_from(head)[-1] > _QUICK_HISTORY_BYTES:
+                return False
+    return not any(
         txn.get("changes", change_key(revision, _EXAMINED_MAX)) for revision in range(max(after, 0) + 1, newest + 1)
     )
 

@@ -31,8 +31,8 @@ _REMEDIES: Final = {
     (f"/{AUTH}/", "/v3/auth/"): "users and roles cannot be managed here; use `raftkv token`",
     (f"/{CLUSTER}/", "/v3/cluster/"): "members cannot be changed here; use `raftkv members`",
     (f"/{MAINTENANCE}/Downgrade", "/v3/maintenance/downgrade"): (
-        "this is RaftKV, which has no etcd version to downgrade; to return to an older release, see "
-        "docs/run/upgrades.md"
+        "this is RaftKV, which has no etcd version to downgrade; to return to an older release, install it again, "
+        "and after `raftkv finish-upgrade` also run `raftkv restore` with a backup that it made"
     ),
 }
 

@@ -216,3 +216,10 @@ def test_a_page_ends_with_the_row_that_reaches_its_bytes(begun: Node) -> None:
     ):
         rows, more, count = reads.range_rows(Pending(begun.machine), b"a", b"z", count=True, **options)
         assert (len(rows), more, count) == (length, length < 3, 3), options
+
+
+def test_changes_of_large_values_are_not_quick_to_read(begun: Node) -> None:
+    """Hundreds of new watches of other keys would each read them on the event loop."""
+    begun.do(commands.put(b"large", bytes(300_000)), commands.put(b"large", b""), commands.put(b"small", b""))
+    view = Pending(begun.machine)
+    assert [reads.has_few_changes(view, after, 10) for after in range(4)] == [False, False, True, True]
