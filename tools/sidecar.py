@@ -172,12 +172,12 @@ def _run_tests(go: Go, *, race: bool) -> tuple[Counter[str], list[str], str]:
         elif event["Action"] in ("pass", "fail", "skip") and "Test" in event:
             counts[event["Action"]] += 1
             names.append(f"{where[0]}:{where[1]}")
-            if event["Action"] == "fail":
-                broken += said.get(where, [])
-        elif event["Action"] in ("fail", "build-fail"):
-            broken += said.get(where, [])
+            if event["Action"] != "fail":
+                said.pop(where, None)
+        elif event["Action"] in ("fail", "build-fail"):  # includes the tests that a crash left without a result
+            broken += ["".join(lines) for (package, _), lines in said.items() if package == where[0]]
     if done.returncode and not counts["fail"]:
-        counts["fail"] = 1  # the build failed
+        counts["fail"] = 1  # the build failed, or a test crashed
     return counts, names, "".join(broken)
 
 

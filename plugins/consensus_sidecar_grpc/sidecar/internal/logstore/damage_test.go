@@ -1,11 +1,9 @@
-// The race detector ends the process when bbolt follows a pointer of a damaged page.
-//go:build !race
-
 package logstore
 
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"maps"
 	"os"
 	"path/filepath"
@@ -175,5 +173,20 @@ func TestValueThatLooksLikeABatchIsNone(t *testing.T) {
 		if found, err := reopened(folder); found != expected {
 			t.Fatal(shift, err)
 		}
+	}
+}
+
+// Metadata that needs branch and overflow pages is no damage.
+func TestLargeMetadataIsNoDamage(t *testing.T) {
+	folder := scratch(t)
+	log, _, _ := filled(folder)
+	for number := range 40 {
+		appendBatch(log, smallSegment)
+		check(log.Set(fmt.Append(nil, number), make([]byte, 200*number)))
+	}
+	expected := must(contentOf(log))
+	check(log.Close())
+	if found, err := reopened(folder); found != expected {
+		t.Fatal(err)
 	}
 }

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
-	"hash/fnv"
 	"io/fs"
 	"maps"
 	"os"
@@ -58,28 +57,10 @@ func readMetadata(directory string) (*metadata, error) {
 		return nil, err
 	}
 	defer db.Close()
-	if err := transact(db.View, func(tx *bbolt.Tx) error { return m.read(tx, len(data)) }); err != nil {
+	if err := transact(db.View, func(tx *bbolt.Tx) error { return m.read(tx, data) }); err != nil {
 		return nil, damaged(m.path, "term, vote and the list of segments cannot be read back (%v)", err)
 	}
 	return m, nil
-}
-
-// hasBothHeaders checks bbolt's two meta pages. Without the newer one, bbolt would silently go back by a transaction,
-// and forget a vote. No crash tears one, as its content is the first 80 bytes of a sector.
-func hasBothHeaders(data []byte) bool {
-	const start, pageSizeAt, checksumAt, end = 16, 24, 72, 80
-	for range 2 {
-		if len(data) < end {
-			return false
-		}
-		sum, pageSize := fnv.New64a(), int(binary.NativeEndian.Uint32(data[pageSizeAt:]))
-		sum.Write(data[start:checksumAt])
-		if sum.Sum64() != binary.NativeEndian.Uint64(data[checksumAt:]) || len(data) < pageSize {
-			return false
-		}
-		data = data[pageSize:]
-	}
-	return true
 }
 
 // transact runs a transaction. On a damaged page bbolt panics or reads outside its map; both become errors.
@@ -87,23 +68,25 @@ func transact(run func(func(*bbolt.Tx) error) error, work func(*bbolt.Tx) error)
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if reason := recover(); reason != nil {
-			err = fmt.Errorf("a page is malformed: %v", reason)
+			err = fmt.Errorf("%w: %v", errMalformed, reason)
 		}
 	}()
 	return run(work)
 }
 
-func (m *metadata) read(tx *bbolt.Tx, fileBytes int) error {
-	if tx.Size() > int64(fileBytes) {
+func (m *metadata) read(tx *bbolt.Tx, file []byte) error {
+	if tx.Size() > int64(len(file)) {
 		return errors.New("the file was cut short")
 	}
-	// A damaged length may be gigabytes.
-	clone := func(data []byte) []byte { return bytes.Clone(data[:min(len(data), fileBytes)]) }
+	all := pages{file, uint64(tx.DB().Info().PageSize), map[uint64]bool{}}
+	if err := all.check(uint64(tx.Cursor().Bucket().Root())); err != nil {
+		return err
+	}
 	list := tx.Bucket([]byte(metadb.MetaBucket))
-	m.segments = clone(list.Get([]byte(metadb.MetaKey)))
+	m.segments = bytes.Clone(list.Get([]byte(metadb.MetaKey)))
 	cursor := tx.Bucket([]byte(metadb.StableBucket)).Cursor()
 	for key, value := cursor.Seek(nil); key != nil; key, value = cursor.Next() {
-		m.values[string(clone(key))] = clone(value)
+		m.values[string(key)] = bytes.Clone(value)
 	}
 	stored, computed := list.Get([]byte(checksumKey)), m.checksum(tx)
 	if bytes.HasPrefix(stored, computed[:8]) && !bytes.Equal(stored, computed) {
