@@ -100,8 +100,8 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
-    """Use two workers per core, as many tests wait for processes."""
-    return min(WORKERS_MAX, 2 * len(os.sched_getaffinity(0)))
+    """Use a worker more than there are cores, as many tests wait. Each one must collect all tests."""
+    return min(WORKERS_MAX, 1 + len(os.sched_getaffinity(0)))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -20,7 +20,7 @@ from inspect import iscoroutinefunction
 from pathlib import Path
 from pkgutil import iter_modules
 from traceback import walk_tb
-from types import MappingProxyType
+from types import MappingProxyType, ModuleType
 from typing import Any, Final, get_args
 
 import msgspec
@@ -83,6 +83,9 @@ _DESCRIPTORS: Final[dict[str, type[Any]]] = {
     "raftkv_register_write_check": hookspecs.WriteCheckPlugin,
     "raftkv_register_commands": CommandPlugin,
 }
+_SPECS: Final = ModuleType(hookspecs.__name__)
+"""The hooks alone, because pluggy inspects every name of the module for each entry point."""
+vars(_SPECS).update({name: getattr(hookspecs, name) for name in _DESCRIPTORS})
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +154,7 @@ def load_entry_point(entry: PluginEntryPoint) -> tuple[list[Descriptor], str]:
     try:
         plugin = entry.load()
         manager = pluggy.PluginManager("raftkv")
-        manager.add_hookspecs(hookspecs)
+        manager.add_hookspecs(_SPECS)
         manager.register(plugin, name=entry.name)
         callers = manager.get_hookcallers(plugin) or []
         return found, _fault_of_hooks(callers, plugin) or _call_hooks(callers, found)
