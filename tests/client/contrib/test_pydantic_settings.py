@@ -17,7 +17,7 @@ from pydantic import BaseModel, Field, Json, PositiveInt, StrictInt, ValidationE
 from pydantic_settings import BaseSettings, SettingsError
 
 from raftkv_client import Client
-from raftkv_client.contrib.pydantic_settings import LiveSettings, SettingsSource
+from raftkv_client.contrib.pydantic_settings import LiveSettings, SettingsSource, _warn_once
 from raftkv_client.transactions import put
 from raftkv_testing.deployment import DEADLINE_S
 from tests.support.commands import run_here
@@ -161,6 +161,7 @@ def test_the_first_build_raises(db: Client, prefixes: tuple[str, ...], error: ty
 @pytest.mark.parametrize("typed", [False, True])
 def test_keys_without_a_field_are_named(db: Client, caplog: pytest.LogCaptureFixture, typed: bool) -> None:
     """They stop no start, even if they are not JSON."""
+    _warn_once.cache_clear()  # this process may have run the test on the other kind of store
     name = f"typed-{typed}"
     db.put_many({f"{name}/pool-size": "ask us", f"{name}/database/prot": "a b", f"{name}/DATABASE/PORT": "1"})
     assert settings_of(db, f"{name}/", typed=typed)().database.port == 1
