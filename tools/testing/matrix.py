@@ -207,7 +207,7 @@ def describe_progress(running: Mapping[str, Path]) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(description="Run the tests on every Python of this machine.")
     parser.add_argument("environment", nargs="*", help="only these environments, as py313-gate or lint")
-    parser.add_argument("--all", action="store_true", help="the whole matrix, which takes an hour or more")
+    parser.add_argument("--all", action="store_true", help="the whole matrix, which takes hours")
     arguments = parser.parse_args()
     chosen: list[str] = arguments.environment
     everything: bool = arguments.all
