@@ -111,7 +111,8 @@ build_release() {
     own=$(echo "$work"/wheels/raftkv-*.whl)
     "$release/bin/python" -c 'import sys, zipfile
 pins = zipfile.Path(sys.argv[1], "raftkv_ops/constraints/py%d.%d.txt" % sys.version_info[:2])
-print(pins.read_text() if pins.exists() else "")' "$own" >"$work/pins"
+print(pins.read_text() if pins.exists() else "")' "$own" >"$work/pins" 2>"$work/reason" ||
+        fail "${own##*/} cannot be read ($(tail -n 1 "$work/reason")); copy it again from \`make dist\`"
     "$release/bin/pip" install --quiet --constraint "$work/pins" "${own}[jwt,schema,backup]"
     if [ "$(echo "$work"/wheels/*)" != "$own" ]; then
         "$release/bin/pip" list --format freeze >"$work/pins"
