@@ -126,7 +126,7 @@ def check_numbers(txn: ReadTransaction, model: Model) -> None:
     assert state.clock_ms == model.clock_ms
     assert state.keys == len(model.live)
     assert state.live_bytes == sum(1 + len(key) + len(version.row()) for key, version in model.live.items())
-    assert state.history_total == sum(event.history_bytes() for event in model.after(model.began))
+    assert state.history_total == sum(event.history_bytes() for event in model.after(model.base_revision))
     assert state.dedupe_keys == len(model.dedupe)
     assert state.dedupe_bytes == model.dedupe_bytes()
     assert {key for key, _row in txn.scan("dedupe")} == set(model.dedupe)

@@ -146,6 +146,8 @@ class Model:
         self.revision = 0
         self.compacted = 0
         self.began = 0
+        self.base_revision = 0
+        """That of the genesis. Unlike `began`, it stays when revisions are skipped."""
         self.clock_ms = 0
         self.cluster_id = b""
         self.history_id = b""
@@ -694,7 +696,7 @@ class Model:
         self.settings = dict(settings)
         self.intervals = [settings["tick_ms"]]
         self.grace = self.clock_ms if self.leases else self.grace
-        self.revision = self.compacted = self.began = base_revision
+        self.revision = self.compacted = self.began = self.base_revision = base_revision
 
     def _skip_revisions(self, revision: int) -> None:
         if revision > self.compacted:

@@ -43,10 +43,12 @@ _AROUND_A_DELETION = [
     for step in (("entry", [change, *_STRICT], 0), ("commit",), ("entry", _STRICT, 0))
 ]
 """Random plans seldom keep a deletion in the history until a strict compare looks at it."""
+_AROUND_A_SKIP = [("entry", [each], 0) for each in (_PUT, _DELETE, (Op.SKIP_REVISIONS, 14), _PUT, _PUT)]
 
 
 @given(small_settings, long_lists(steps), st.integers(0, 3))
 @example({name: max(values) for name, values in SMALL_SETTINGS.items()}, _AROUND_A_DELETION, 0)
+@example({name: max(values) for name, values in SMALL_SETTINGS.items()}, _AROUND_A_SKIP, 0)
 @examples(150)
 def test_the_machine_agrees_with_a_model_that_forgets_nothing(
     storages: Storages, first: dict[str, int], plan: list[tuple], seed: int
