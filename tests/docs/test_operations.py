@@ -105,7 +105,7 @@ def test_every_file_is_there_and_no_other(tmp_path: Path) -> None:
     table = part(OPERATIONS, "Files")
     assert set(re.findall(r"^\| `([^`]+)` \|", table, re.MULTILINE)) == names
     (of_run,) = re.findall(r"^\| `run/` \| (.+) \|$", table, re.MULTILINE)
-    assert set(re.findall(r"`([^`]+)`", of_run)) == running
+    assert set(re.findall(r"`([^`]+)`", of_run)) == running | {"transferred"}  # a lone node transfers nothing
 
 
 @pytest.mark.parametrize("message", MESSAGES)
