@@ -161,10 +161,12 @@ class LocalStore(ReadingStore):
         return await ask_members(self._engine, self._status.config.node.id, self._extended_status)
 
     async def scrub(self) -> None:
-        self._status.repair.scrubber.request()
         members = [member.node_id for member in self._engine.members() if member.node_id != self._node_id]
-        others = await ask_others(self._engine, members)
-        await asyncio.gather(*(request_scrub(self._engine, name) for name in others if "scrub" in others[name]))
+        try:
+            others = await ask_others(self._engine, members)
+            await asyncio.gather(*(request_scrub(self._engine, name) for name in others if "scrub" in others[name]))
+        finally:  # this member comes last, because it restarts if it finds damage
+            self._status.repair.scrubber.request()
 
     async def raise_floor(self, revision: int) -> int:
         return self._watched.raise_floor(revision)
