@@ -195,7 +195,7 @@ def test_a_stale_get_of_an_unchanged_key_needs_no_commit(run: Any, bench: Any) -
     run(work())
 
 
-def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any) -> None:
+def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any, eventually: Any) -> None:
     """They share the page of one storage commit."""
 
     async def work() -> None:
@@ -204,6 +204,8 @@ def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any)
             await subscribe(store, b"a", b"b")
             crowd = asyncio.gather(*(poll(store, 1) for _ in range(feed.EARLY_WATCHES_MAX + 1)))
             await store.propose(commands.put(b"a", b""))
+            await eventually(lambda: at.node.parts.committer._watched)  # the worker asks for a commit
+            at.node.parts.committer.show(2)  # if another one was under way, it would wait for the endless pause
             pages = await crowd
             assert [page.revision for page in pages] == [at.node.parts.machine.visible_revision] * len(pages)
             assert len({id(page) for page in pages}) == 1
