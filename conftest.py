@@ -16,6 +16,7 @@ import gc
 import json
 import os
 import signal
+import sys
 import tempfile
 import uuid
 from collections import Counter
@@ -28,6 +29,8 @@ import psutil
 import pytest
 from hypothesis import HealthCheck, settings
 
+from raftkv_core.registry.files import files_in_environment
+from raftkv_core.registry.loading import PluginEntryPoint, installed_entry_points, load_entry_point
 from tools.testing.needs import EXAMPLES, MACHINE, PLUGINS, environment_faults, missing
 
 gc.set_threshold(50_000)  # with the default, garbage collection takes a third of the time to collect the tests
@@ -130,6 +133,24 @@ def patient_listeners() -> Iterator[None]:
     """Let transports in this process take writes from a connection, however long a slow machine kept it waiting."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftkv_server.frontend.accepting.PAUSE_MIN_S", float("inf"))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def plugins_found_once() -> Iterator[None]:
+    """Find and register the installed plugins once, and not for each node and command in this process. A test that
+    changes `sys.path` or names plugin files gets a new search."""
+    path, installed, load_once = [*sys.path], installed_entry_points(), cache(load_entry_point)
+
+    def find() -> list[PluginEntryPoint]:
+        return installed if sys.path == path and not files_in_environment() else installed_entry_points()
+
+    def load(entry: PluginEntryPoint) -> object:
+        return load_once(entry) if any(entry is each for each in installed) else load_entry_point(entry)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raftkv_core.registry.installed_entry_points", find)
+        patch.setattr("raftkv_core.registry.load_entry_point", load)
         yield
 
 

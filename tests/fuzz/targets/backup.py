@@ -24,6 +24,8 @@ from raftkv_server.node.storage.backup import check_backup, read_backup, read_me
 from raftkv_server.node.storage.revisions import moment
 
 EXPECTED = {"restored", "refused"}
+CHUNKS_MAX = 2_000
+"""The reader copies an unfinished row for each chunk, so tiny chunks of a large row would take seconds."""
 _COUNTED = "kv_digest local_digest keys live_bytes aux_rows aux_bytes dedupe_keys dedupe_bytes leases"
 
 
@@ -31,7 +33,7 @@ def run(data: bytes) -> str:
     if not data:
         return ""
     content = data[1:] if data[0] & 1 else _repair(data[1:])
-    size = 1 + 4 * data[0] if data[0] > 1 else len(content) + 1
+    size = max(1 + 4 * data[0], len(content) // CHUNKS_MAX) if data[0] > 1 else len(content) + 1
     chunks = [content[at : at + size] for at in range(0, len(content), size)]
     with suppress(StorageError):  # as a member receives it
         install(chunks, MemoryStorage(Path(), None).begin_restore())
