@@ -22,6 +22,7 @@ import uuid
 from collections import Counter
 from collections.abc import Generator, Iterator, Sequence
 from functools import cache
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -139,11 +140,15 @@ def patient_listeners() -> Iterator[None]:
 @pytest.fixture(scope="session", autouse=True)
 def plugins_found_once() -> Iterator[None]:
     """Find and register the installed plugins once, and not for each node and command in this process. A test that
-    changes `sys.path` or names plugin files gets a new search."""
-    path, installed, load_once = [*sys.path], installed_entry_points(), cache(load_entry_point)
+    changes where plugins come from gets a new search."""
+
+    def sources() -> object:
+        return [*sys.path], metadata.entry_points, files_in_environment()
+
+    usual, installed, load_once = sources(), installed_entry_points(), cache(load_entry_point)
 
     def find() -> list[PluginEntryPoint]:
-        return installed if sys.path == path and not files_in_environment() else installed_entry_points()
+        return installed if sources() == usual else installed_entry_points()
 
     def load(entry: PluginEntryPoint) -> object:
         return load_once(entry) if any(entry is each for each in installed) else load_entry_point(entry)

@@ -5,7 +5,7 @@ Options of `python -m tools.sidecar`:
     (none)       build the program, if its sources or Go have changed
     --optional   build it, if its sources have changed; if that fails, warn and continue
     --check      fail if the package's program is missing or out of date
-    --test       run go vet and the Go tests; with --race, under the race detector
+    --test       run go vet and the short Go tests; with --race, all tests under the race detector
     --generate   write the Go code for the .proto files (needs grpcio-tools) and the licences;
                  with --check, only report whether they are current
 """
@@ -21,7 +21,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections import Counter
+from collections import Counter, defaultdict
 from pathlib import Path
 
 from plugins.consensus_sidecar_grpc import packing
@@ -131,13 +131,14 @@ def test(*, race: bool) -> int:
     except RuntimeError as error:
         print(error)
         return 1
+    short = not race
     if race and shutil.which(os.environ.get("CC", "cc")) is None:
         print("Go's race detector needs a C compiler, so the tests run without it")
         race = False
         skips = {"needs a C compiler (Go's race detector)": 1}
     else:
         skips = {}
-    counts, names, failed_output = _run_tests(go, race=race)
+    counts, names, failed_output = _run_tests(go, race=race, short=short)
     print(failed_output, end="")
     print(f"{counts['pass']} passed, {counts['fail']} failed, {counts['skip'] + len(skips)} skipped")
     if report := os.environ.get("TEST_REPORT"):
@@ -146,22 +147,22 @@ def test(*, race: bool) -> int:
             "failed": counts["fail"],
             "skipped": counts["skip"] + len(skips),
             "skips": skips,
-            "ran": names,
-            "deselected": [],
+            "ran": names["pass"] + names["fail"] + names["skip"],
+            "deselected": names["long"],
         }
         Path(report).write_text(json.dumps(values))
     return int(counts["fail"] > 0 or counts["pass"] == 0)
 
 
-def _run_tests(go: Go, *, race: bool) -> tuple[Counter[str], list[str], str]:
+def _run_tests(go: Go, *, race: bool, short: bool) -> tuple[Counter[str], dict[str, list[str]], str]:
     own = {"GOFLAGS": FLAGS, "GOTOOLCHAIN": "local", "CGO_ENABLED": str(int(race))}
     options = ["-json", "-count=1", "-timeout", "600s", "-parallel", "4"]  # most tests wait for elections
-    command = [str(go.path), "test", *options, *(["-race"] if race else []), "./..."]
+    command = [str(go.path), "test", *options, f"-race={race}", f"-short={short}", "./..."]
     done = subprocess.run(  # noqa: S603 - our own command line
         command, cwd=MODULE, env={**os.environ, **own}, capture_output=True, text=True, check=False
     )
     counts: Counter[str] = Counter()
-    names: list[str] = []
+    names: dict[str, list[str]] = defaultdict(list)
     said: dict[tuple[str, str], list[str]] = {}
     broken = [] if done.returncode in (0, 1) else [done.stderr]
     for line in done.stdout.splitlines():
@@ -170,8 +171,10 @@ def _run_tests(go: Go, *, race: bool) -> tuple[Counter[str], list[str], str]:
         if event["Action"] in ("output", "build-output"):
             said.setdefault(where, []).append(event["Output"])
         elif event["Action"] in ("pass", "fail", "skip") and "Test" in event:
-            counts[event["Action"]] += 1
-            names.append(f"{where[0]}:{where[1]}")
+            is_long = event["Action"] == "skip" and any(each.endswith(": long\n") for each in said[where])
+            outcome = "long" if is_long else event["Action"]
+            counts[outcome] += 1
+            names[outcome].append(f"{where[0]}:{where[1]}")
             if event["Action"] != "fail":
                 said.pop(where, None)
         elif event["Action"] in ("fail", "build-fail"):  # includes the tests that a crash left without a result

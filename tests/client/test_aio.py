@@ -129,6 +129,7 @@ def test_a_watch_or_a_range_can_begin_before_it_is_iterated(store_url: str, run_
     run(store_url, run_loop, program)
 
 
+@pytest.mark.long
 def test_connections_are_bounded(served: Any, run_loop: RunLoop) -> None:
     """Many concurrent calls share the connections. Watches and calls that wait for a lock use extra ones."""
 

@@ -69,6 +69,7 @@ def test_many_keys_share_a_lease(db: Client) -> None:
     assert list(db.range()) == []
 
 
+@pytest.mark.long
 def test_a_range_is_removed_whatever_its_size(db: Client, served: Any) -> None:
     """Keys outside the range remain."""
     for number in range(1_205):

@@ -132,6 +132,7 @@ assert seen == ["1"]
 
 
 @pytest.mark.parametrize("program", [VIEWS, MASTER, LOCKS, WATCHES], ids=["views", "master", "locks", "watches"])
+@pytest.mark.long
 def test_a_child_continues_and_leaves_its_parent_alone(served: Any, program: str) -> None:
     """The child sees changes and losses, and neither closes the parent's connections nor releases its locks."""
     command = [sys.executable, "-c", START + program, f"127.0.0.1:{served.port}"]

@@ -106,6 +106,7 @@ def test_restore_refuses_a_directory_that_holds_data(backup: Path, tmp_path: Pat
         assert node.request("GET", "/v1/kv/mine").body == b"1"
 
 
+@pytest.mark.long
 def test_a_restore_says_what_its_first_start_needs(backup: Path, tmp_path: Path) -> None:
     """The restored node must bootstrap a cluster, and the output says so."""
     restored = Deployment(tmp_path / "new", storage="memory")

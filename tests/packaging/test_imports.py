@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 PUBLIC = re.findall(r"^\| \[`([\w.]+)`\]", (ROOT / "docs/public-api.md").read_text("utf-8"), re.MULTILINE)
 
@@ -49,6 +51,7 @@ def test_plugins_and_examples_use_only_the_public_api() -> None:
     assert private == []
 
 
+@pytest.mark.long
 def test_simulated_parts_need_no_test_library() -> None:
     """Simulations and the consensus contract run where neither pytest nor Hypothesis is installed."""
     kit = ROOT / "raftkv_testing"

@@ -94,6 +94,7 @@ def test_packages_that_were_split_serve_all_their_parts() -> None:
 
 
 @pytest.mark.parametrize("module", ["raftkv_core.cli", "raftkv_core.cli.__main__"])
+@pytest.mark.long
 def test_old_paths_run_as_programs(tmp_path: Path, module: str) -> None:
     """Released plugins and scripts start processes with `python -m`."""
     assert raftkv_core.__version__ in python("-m", module, "version", cwd=tmp_path)

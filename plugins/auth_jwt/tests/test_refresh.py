@@ -45,6 +45,7 @@ def run(scenario):
     asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
+@pytest.mark.long
 def test_an_unknown_kid_fetches_at_most_once_in_ten_seconds(issuer, monkeypatch):
     """A new key works on the client's retry; until that time is over, further unknown ones are refused at once."""
     now = [0.0]
@@ -103,6 +104,7 @@ def test_a_withdrawn_key_stops_working(issuer, tmp_path, monkeypatch, source):
     ],
     ids=["error", "redirect", "page", "large", "empty"],
 )
+@pytest.mark.long
 def test_the_last_keys_outlast_a_failure_of_the_issuer(issuer, answer, reason, name):
     """`run` raises, so that the doctor reports it. An issuer that lists no key has withdrawn them all."""
 

@@ -63,6 +63,7 @@ def test_each_moment_can_be_fetched(rig: Rig) -> None:
 
 @pytest.mark.parametrize("harm", [flip, Path.unlink])
 @pytest.mark.parametrize("what", ["part", "manifest"])
+@pytest.mark.long
 def test_damage_is_named_with_the_newest_moment_left(rig: Rig, harm: Callable[[Path], None], what: str) -> None:
     """No file appears, and the moment in the message can be restored."""
     *_, broken, last = rig.catalog.cuts
@@ -97,6 +98,7 @@ def test_an_older_full_backup_replaces_a_damaged_one(play: Any) -> None:
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
+@pytest.mark.long
 def test_a_moment_in_a_gap_is_not_replaced_in_silence(play: Any, monkeypatch: Any, is_compacted: bool) -> None:
     """The state before an outage comes with a warning. A time at which the store was seen idle needs none."""
     now_s, hours_ago = time.time, [6]

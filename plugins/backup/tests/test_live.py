@@ -38,6 +38,7 @@ def saved_moment(node: Deployment) -> str:
     return datetime.now(timezone.utc).isoformat()
 
 
+@pytest.mark.long
 def test_one_folder_or_key_comes_back(live: Live, monkeypatch: Any) -> None:
     """Its neighbours and leased keys stay as they are, and no decrypted file has a name that a kill would leave."""
     site, node, db = live

@@ -77,6 +77,7 @@ def test_a_schema_fetches_nothing(tmp_path: Path) -> None:
     assert (first, ["the schema is not usable" in each for each in others]) == ("", [True] * 4)
 
 
+@pytest.mark.long
 def test_a_value_that_takes_too_long_is_refused_alone() -> None:
     """This schema needs 2^40 steps. The requests before and after it get their own answers."""
     doubling = {f"{level}": {"allOf": [{"$ref": f"#/$defs/{level + 1}"}] * 2} for level in range(40)}

@@ -11,4 +11,9 @@ class TestDefaults(ConsensusContract):
     """With default settings."""
 
     plugin = PYSYNCOBJ
-    long_tests = ("test_a_snapshot_may_outlast_every_timeout",)
+    long_tests = (
+        "test_a_member_catches_up_over_a_thin_link",
+        "test_a_snapshot_may_outlast_every_timeout",
+        "test_random_faults_break_nothing",
+        "test_the_same_seed_does_the_same",
+    )

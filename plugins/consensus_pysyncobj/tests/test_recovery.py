@@ -49,6 +49,7 @@ def test_the_data_goes_on_in_a_new_history(tmp_path: Path, storage: str) -> None
 @pytest.mark.parametrize(
     "crash", ["history", *(pytest.param(name, marks=pytest.mark.long) for name in ("folders", "cluster", "end"))]
 )
+@pytest.mark.long
 def test_a_crash_leaves_what_can_be_finished(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, storage: str, crash: str
 ) -> None:

@@ -209,6 +209,7 @@ class TestChanges:
 
         asyncio.run(scenario())
 
+    @pytest.mark.long
     def test_a_sidecar_that_dies_leaves_it_open(self, place: OneNode) -> None:
         """The outcome is unknown; the list of members shows it."""
 

@@ -20,8 +20,14 @@ class TestOnFakeSidecar(ConsensusContract):
     plugin = replace(SIDECAR, capabilities=lambda _settings: frozenset({"linearizable_reads"}))
     test_changes_of_membership_are_refused_by_name = None  # the engine passes changes on, whatever it claims here
     long_tests = (
+        "test_a_foreign_log_is_refused",
+        "test_a_log_may_begin_above_nothing",
         "test_a_term_is_never_used_twice",
         "test_reads_work_right_after_an_election_without_writes",
+        "test_replay_waits_for_room",
+        "test_roles_are_told",
+        "test_the_largest_entry_passes",
+        "test_what_is_in_flight_at_a_stop_has_an_honest_outcome",
     )
 
     @pytest.fixture(autouse=True)

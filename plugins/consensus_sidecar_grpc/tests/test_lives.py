@@ -469,6 +469,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 def test_it_does_not_outlive_its_node(tmp_path: Path) -> None:
     """This holds however the node dies; here by kill -9."""
     node = subprocess.Popen(

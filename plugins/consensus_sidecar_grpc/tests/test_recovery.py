@@ -34,6 +34,7 @@ def test_the_log_is_applied_and_a_new_history_begun(tmp_path: Path) -> None:
     assert [each["node_id"] for each in after["members"]] == ["node1"]
 
 
+@pytest.mark.long
 def test_a_crash_leaves_what_can_be_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The crash happens in the last step, which is the engine's."""
     config = make_config(tmp_path / "data", "sidecar")

@@ -13,6 +13,7 @@ class TestContract(ConsensusContract):
     """Every part of the contract that applies to a single node."""
 
     plugin = SOLO
+    long_tests = ("test_random_faults_break_nothing",)
 
 
 class TestOnRealFiles(ConsensusContract):

@@ -22,14 +22,16 @@ class TestByDefault(StorageContract):
 
     plugin = _registered()
     long_tests = (
-        "test_a_crash_in_creation_leaves_a_store_or_none",
-        "test_a_crash_in_activation_leaves_the_old_store_or_the_new",
-        "test_a_crash_in_activation_beside_a_reader",
         "test_a_crash_in_a_commit_leaves_all_of_it_or_nothing",
+        "test_a_crash_in_activation_beside_a_reader",
+        "test_a_crash_in_activation_leaves_the_old_store_or_the_new",
+        "test_a_crash_in_creation_leaves_a_store_or_none",
         "test_a_reader_leaves_the_directory_alone",
         "test_a_reader_that_dies_harms_nobody",
         "test_it_agrees_with_a_dictionary",
+        "test_long_reads_miss_no_row",
         "test_reader_threads_beside_the_writer",
+        "test_what_finds_no_room_never_happened",
     )
     settings: ClassVar = {"reserve_bytes": 1 << 20}
 

@@ -24,6 +24,7 @@ class TestContract(StorageContract):
     """The whole storage contract."""
 
     plugin = _registered()
+    long_tests = ("test_it_agrees_with_a_dictionary", "test_long_reads_miss_no_row")
 
 
 @pytest.fixture

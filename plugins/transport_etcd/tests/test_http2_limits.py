@@ -183,6 +183,7 @@ def test_half_a_request_is_freed_when_its_client_leaves(server):
     eventually(lambda: not exchange.body, "the release")
 
 
+@pytest.mark.long
 def test_random_frames_find_no_defect(server, caplog):
     """Whatever follows a real request, the server raises nothing and frees everything."""
     chance = random.Random(1)
@@ -207,6 +208,7 @@ def test_random_frames_find_no_defect(server, caplog):
     assert [record.message for record in caplog.records if record.levelname != "DEBUG"] == []
 
 
+@pytest.mark.long
 def test_thousands_of_idle_streams_meet_the_workers_limit(serve):
     """Requests beyond the worker's limit are told to retry, and succeed once other streams have ended."""
     server = serve(streams_max=2 * http2.STREAMS_MAX)

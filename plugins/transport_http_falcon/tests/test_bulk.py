@@ -169,6 +169,7 @@ class TestLoad:
             there, here = one.get(path), other.get(path)
             assert (here.body, here.headers["content-type"]) == (there.body, there.headers["content-type"])
 
+    @pytest.mark.long
     def test_a_body_of_any_length(self, serve: Callable[..., Any]) -> None:
         """An import may be larger than the limit for all bodies, with Content-Length or chunked."""
         served = serve(body_bytes_max=2 << 20, bodies_bytes_max=4 << 20)

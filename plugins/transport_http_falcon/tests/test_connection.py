@@ -485,6 +485,7 @@ class TestConnections:
         assert len(answers(received)[0][2]) == 300_000
 
     @pytest.mark.parametrize("end", [b"", b"Connection: close\r\n"])
+    @pytest.mark.long
     def test_a_slow_reader_of_tls_is_waited_for(
         self, serve: Callable[..., Any], eventually: Callable[..., Any], end: bytes
     ) -> None:

@@ -79,6 +79,7 @@ def test_no_environment_variable_decides(gunicorn: Start, tmp_path: Path) -> Non
     assert not (tmp_path / "home").exists()
 
 
+@pytest.mark.long
 def test_a_dead_worker_is_replaced(gunicorn: Start, eventually: Eventually) -> None:
     """After kill -9 of a worker, another one answers, and the counters continue."""
     server = gunicorn()
@@ -176,6 +177,7 @@ def test_fewer_workers_leave_no_socket_behind(gunicorn: Start, eventually: Event
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_no_worker_outlives_its_master(gunicorn: Start, eventually: Eventually, number: signal.Signals) -> None:
     """After kill -9 of the master, all workers end, even stopped ones, and the ports are free."""
     server = gunicorn(workers=2)
@@ -327,12 +329,14 @@ class TestRefusals:
         assert second.process.wait(60) == 2
         assert "Address already in use; another process listens there" in second.output()
 
+    @pytest.mark.long
     def test_an_address_of_another_machine(self, gunicorn: Start) -> None:
         """The error names the setting."""
         server = gunicorn(wait=False, bind="192.0.2.1:0", insecure=True)
         assert server.process.wait(60) == 2
         assert "transport.http.bind = '192.0.2.1:0'" in server.output()
 
+    @pytest.mark.long
     def test_without_a_configuration(self) -> None:
         """Started by hand, the program explains how to start it."""
         environ = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}

@@ -96,6 +96,7 @@ def test_a_move_loses_no_concurrent_write(
     assert (result.returncode, b"the command again" in result.stderr, stored(db)) == (1, True, left)
 
 
+@pytest.mark.long
 def test_a_move_in_parts_can_be_repeated(run: Run, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a failure between parts, each key is in exactly one place."""
     txn = Client.txn

@@ -65,6 +65,7 @@ def test_readers_share_a_lock(run: Run, served: Any) -> None:
         assert run("lock", "job", "--wait", "0", "--", "true").returncode == ExitCode.HELD
 
 
+@pytest.mark.long
 def test_the_manuals_cron_line_needs_nothing_of_a_shell_profile(served: Any, tmp_path: Path) -> None:
     """It runs with cron's PATH and the crontab's variables, once its programs are at the paths that it names."""
     page = (Path(__file__).parents[3] / "docs/reference/command-line.md").read_text()
@@ -159,6 +160,7 @@ def runs(file: Path) -> bool:
 
 
 @pytest.mark.parametrize("kind", ["lock", "elect", "lease", "watch"])
+@pytest.mark.long
 def test_a_stopped_command_leaves_nothing_behind(run: Run, tmp_path: Path, work: str, kind: str) -> None:
     """All its processes have cleaned up and ended before the next holder begins, even those in other sessions."""
     script = f"{work}0 & setsid {work}1 & (setsid {work}2 &); wait"

@@ -416,6 +416,7 @@ def refusal(url: str, *arguments: str) -> str:
     return result.stderr.decode()
 
 
+@pytest.mark.long
 def test_who_answers_instead_of_the_listener_is_named(serve: Callable[..., Any]) -> None:
     """The error suggests the remedy: another scheme, a CA file or the other listener."""
     plain, secure = serve(), serve(tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE)
@@ -502,6 +503,7 @@ def test_an_import_counts_the_keys_that_it_skips(run: Run) -> None:
 
 
 @pytest.mark.parametrize("words", [("export",), ("status",)])
+@pytest.mark.long
 def test_a_full_disk_is_not_blamed_on_the_node(run: Run, served: Any, words: tuple[str, ...]) -> None:
     """The error is the system's, in one line; raw output and printed text end alike."""
     with Path("/dev/full").open("wb") as full:

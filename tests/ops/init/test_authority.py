@@ -54,6 +54,7 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.long
 def test_an_old_authority_is_renewed_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """Old and new certificates pass under the old and the new root, so hosts and clients may change in any order."""
     with monkeypatch.context() as earlier:
@@ -68,6 +69,7 @@ def test_an_old_authority_is_renewed_too(monkeypatch: pytest.MonkeyPatch) -> Non
     assert verified(*new)[0].not_valid_after_utc - verified(*old)[0].not_valid_after_utc > timedelta(days=340)
 
 
+@pytest.mark.long
 def test_the_authority_changes_in_three_rounds() -> None:
     """In each, the hosts that have it and those that do not yet accept each other. A deleted key is replaced."""
     for name in ("c", "other"):
@@ -87,6 +89,7 @@ def test_the_authority_changes_in_three_rounds() -> None:
 
 
 @pytest.mark.needs("openssl")
+@pytest.mark.long
 def test_an_intermediate_authority_signs() -> None:
     """Nodes send the chain and trust the root. Its key is not copied, and later runs find it again."""
     make_authority("root", *STRICT)

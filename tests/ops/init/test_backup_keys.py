@@ -26,6 +26,7 @@ def recipients(node: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("has_second", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_present_added_and_restored_nodes_get_the_new_key(tmp_path: Path, has_second: bool) -> None:
     """The old key stays in the file for as long as `keep` says, and a colleague's key stays a recipient."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")

@@ -107,6 +107,7 @@ def test_an_added_node_waits_under_a_new_id(cluster: Path, tmp_path: Path) -> No
     assert "raftkv members replace node4 node5 " in said_here("init", cluster, "--add", "kv4.example.org").stdout
 
 
+@pytest.mark.long
 def test_a_removed_host_is_forgotten(cluster: Path) -> None:
     """It leaves admin.env, where the operator's lines stay, and gets no certificate. Its id is not given again."""
     environment = cluster / "admin.env"
@@ -135,6 +136,7 @@ def test_renewal_replaces_only_certificates(cluster: Path, tmp_path: Path) -> No
     assert {name for name in after if after[name] != before[name]} == {"node1/node.pem", "node3/node.pem"}
 
 
+@pytest.mark.long
 def test_a_refusal_changes_nothing(cluster: Path) -> None:
     """Each names its cause, with status 2."""
     before, new = contents(cluster.parent), cluster.parent / "new"
@@ -175,6 +177,7 @@ def test_a_damaged_list_of_roots_is_named(cluster: Path, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("parent", ["-x", "backup:1"])
+@pytest.mark.long
 def test_a_printed_path_stays_a_path(parent: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """scp would take the one for an option, and the other for a host."""
     monkeypatch.chdir(tmp_path)

@@ -43,6 +43,7 @@ def changed(before: dict[str, Any], after: dict[str, Any]) -> set[str]:
     return {name for name in after if after[name] != before.get(name)}
 
 
+@pytest.mark.long
 def test_a_pod_is_replaced_under_a_new_id(cluster: Path) -> None:
     """Only its own file changes, and names a new data directory. Renewal changes only the certificate."""
     first = objects(cluster)

@@ -37,6 +37,7 @@ def variable(folder: Path, name: str) -> str:
     )
 
 
+@pytest.mark.long
 def test_the_old_folder_keeps_what_clients_have(tmp_path: Path) -> None:
     """Also after a move. The nodes get new ids and one file; later nodes get no backup."""
     init(tmp_path / "c", "--hosts", HOSTS, "--http-port", "9080", "--backup", "/mnt/backups")
@@ -123,6 +124,7 @@ def test_a_refusal_changes_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", [("--hosts", HOSTS), ("--kubernetes",)], ids=["machines", "kubernetes"])
+@pytest.mark.long
 def test_nodes_get_the_credentials_and_never_the_private_key(tmp_path: Path, place: tuple[str, ...]) -> None:
     """The same whether backups come with the cluster or later. Nothing here contacts the bucket."""
     folder, address = tmp_path / "kv", "s3://bucket/prod"

@@ -69,6 +69,7 @@ def test_pods_get_them_too(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.long
 def test_a_node_differs_on_purpose(tmp_path: Path) -> None:
     """Its edits are shown and kept. A mistake in the shared file changes nothing."""
     init(folder := tmp_path / "c", "--hosts", "kv1,kv2")
@@ -87,6 +88,7 @@ def test_a_node_differs_on_purpose(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("code", ["code-6", pytest.param("code-5", marks=pytest.mark.long)])
+@pytest.mark.long
 def test_an_older_folder_is_adopted(tmp_path: Path, code: str) -> None:
     """Its nodes count as begun and get today's unit and installer, and their common edits become shared."""
     init(folder := tmp_path / "c", "--hosts", "kv1")

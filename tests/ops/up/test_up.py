@@ -216,6 +216,7 @@ def test_serve_starts_a_node_of_up_by_hand(up: Callable[..., Up]) -> None:
     assert serve.returncode == 0
 
 
+@pytest.mark.long
 def test_a_node_that_refuses_is_not_started_again(tmp_path: Path) -> None:
     """The node would refuse again, so it stays down, and the end of its log is shown once."""
     registry = registry_of()
@@ -237,6 +238,7 @@ def test_a_node_that_refuses_is_not_started_again(tmp_path: Path) -> None:
         member.close()
 
 
+@pytest.mark.long
 def test_a_node_that_stands_still_holds_nobody_up(tmp_path: Path) -> None:
     """A paused node is distinguished from a starting one, blocks no poll, and is ready once it resumes."""
     registry = registry_of()

@@ -189,6 +189,7 @@ def test_help_fills_80_columns(words: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize("args", [("--help",), ("plugins",), ("plugins", "--json"), ("version",), ("config", "show")])
+@pytest.mark.long
 def test_no_plugins_library_is_imported(args: tuple[str, ...], outside: Outside) -> None:
     """Start-up time counts, and a library that is missing or broken must not matter here."""
     code = f"{RUN.replace('sys.exit(main())', 'main()')}; print('IMPORTED', *sys.modules)"
@@ -437,6 +438,7 @@ def test_check_finds_what_a_start_would(outside: Outside, engine: str | None, sa
     assert len(result.stderr.splitlines()) == 1
 
 
+@pytest.mark.long
 def test_an_engine_that_cannot_be_loaded_gets_no_directory(outside: Outside) -> None:
     """So a user who then chooses another engine gets no error about the directory's owner."""
     config = "[node]\nbootstrap = true\n[storage]\nuse = 'outside'\n[transport]\nuse = []\n"

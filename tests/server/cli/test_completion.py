@@ -148,6 +148,7 @@ def test_what_plugins_bring_is_completed(tmp_path: Path) -> None:
     assert set(completed(tmp_path, "raftkv up --storage ")) - set(EXAMPLES) == {"lmdb", "memory"}
 
 
+@pytest.mark.long
 def test_a_long_description_stays_on_the_line_of_its_word(tmp_path: Path) -> None:
     """fish would offer its second line as a command."""
     asked = "_RAFTKV_COMPLETE=complete_fish", "_TYPER_COMPLETE_FISH_ACTION=get-args"

@@ -149,6 +149,7 @@ def go_on(node: Node) -> None:
 
 @given(long_lists(actions, 40), long_lists(actions, 20), long_lists(actions, 10), long_lists(actions, 20))
 @examples(60)
+@pytest.mark.long
 def test_every_member_goes_on_with_the_same_data(
     storages: Storages, before: list[Action], here: list[Action], there: list[Action], after: list[Action]
 ) -> None:

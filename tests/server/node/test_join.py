@@ -100,6 +100,7 @@ def test_it_is_asked_for_until_it_is_in(run: Run, config_of: Any, logger: Any, t
 
 
 @pytest.mark.pysyncobj
+@pytest.mark.long
 def test_a_node_that_was_fed_and_does_not_count_asks_again(
     run: Run,
     config_of: Any,

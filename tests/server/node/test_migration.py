@@ -108,6 +108,7 @@ def do_migrate(config: Config, to: str, asked: list[SealedNode] | None = None) -
         pytest.param("sidecar", "sidecar", "memory", marks=[SIDECAR, pytest.mark.long]),
     ],
 )
+@pytest.mark.long
 def test_the_data_goes_on(config: Config, engine: str, to: str, storage: str) -> None:
     """Between any two engines, digest, revisions, changes and members stay the same. A second run has nothing to
     do, and a second seal allows the next migration."""

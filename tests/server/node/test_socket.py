@@ -691,6 +691,7 @@ def test_a_backup_is_a_whole_stream(run: Run, connected: Any) -> None:
     run(work())
 
 
+@pytest.mark.long
 def test_a_receiver_that_does_not_read_holds_the_stream_back(run: Run, connected: Any, eventually: Any) -> None:
     """The node sends no more than the window allows, and a cancelled stream releases its pin."""
 

@@ -138,6 +138,7 @@ def test_a_node_starts_and_stops(serve: Serve) -> None:
         pytest.param("Thread(target=Event().wait, daemon=True).start()", False, marks=pytest.mark.long),
     ],
 )
+@pytest.mark.long
 def test_the_node_is_a_fork_unless_a_plugin_would_lose_something(
     serve: Serve, monkeypatch: pytest.MonkeyPatch, plugin: str, is_fork: bool
 ) -> None:
@@ -171,6 +172,7 @@ def test_a_service_can_use_a_file_that_its_check_has_opened(serve: Serve, monkey
 
 
 @pytest.mark.parametrize(("closes", "status"), [(False, 2), (True, -signal.SIGHUP)])
+@pytest.mark.long
 def test_sighup_ends_the_start_only_if_the_terminal_was_closed(tmp_path: Path, closes: bool, status: int) -> None:
     """The signal arrives during the imports. A start that goes on finds no configuration, and exits with 2."""
     code = f"""
@@ -206,6 +208,7 @@ def test_what_lies_in_the_current_folder_is_no_module(
     assert serve.stop() == 0
 
 
+@pytest.mark.long
 def test_reading_the_configuration_imports_little() -> None:
     """A wrong configuration is refused before any plugin library, event loop or other slow module is imported."""
     code = (
@@ -257,6 +260,7 @@ def test_an_address_that_comes_later_is_waited_for(serve: Serve) -> None:
     assert serve.stop() == 0, serve.said
 
 
+@pytest.mark.long
 def test_a_wrong_configuration_is_refused(serve: Serve) -> None:
     """An unknown key makes `serve` exit with 2 before it creates anything, however the file was passed."""
     serve.write(more="[log]\nsink = true\n")

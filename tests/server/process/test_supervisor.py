@@ -575,6 +575,7 @@ def test_a_signal_stops_in_order(
     assert fakes.notes("term") == ["t0 term", "node term"]
 
 
+@pytest.mark.long
 def test_sighup_stops_only_when_the_terminal_was_closed(
     fakes: Fakes, main: Callable[..., subprocess.Popen[str]]
 ) -> None:
@@ -595,6 +596,7 @@ def test_sighup_stops_only_when_the_terminal_was_closed(
     assert fakes.notes("term") == ["t0 term", "node term"]
 
 
+@pytest.mark.long
 def test_a_second_signal_forces(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
     """A second signal stops everything without waiting."""
     process = main("good", "deaf")

@@ -179,6 +179,7 @@ MANY_SEEDS = [pytest.param(range(first, first + 500), marks=pytest.mark.long) fo
 
 
 @pytest.mark.parametrize("seeds", [range(450, 600), *MANY_SEEDS], ids=str)
+@pytest.mark.long
 def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -> None:
     """Each page, also an empty one, has all changes up to its revision, and every watch reaches the last change."""
     monkeypatch.setattr(feed, "HELD_BYTES", 3 * feed.CHANGE_BYTES)

@@ -45,6 +45,7 @@ def summaries(node):
     return {finding["summary"] for finding in node.status()["findings"]}
 
 
+@pytest.mark.long
 def test_a_service_publishes_and_comes_back_after_a_kill(tmp_path):
     """Status and metrics show what it tells, and how its last process ended."""
     with node_with(tmp_path, "counts").started() as node:

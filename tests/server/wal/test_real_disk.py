@@ -178,6 +178,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 def test_killed_processes_lose_nothing_that_was_called_synced(tmp_path: Path) -> None:
     """After kill -9 in the middle of writes, again and again, every synced entry is there and correct."""
     synced = life = 0

@@ -45,6 +45,7 @@ def said(path: Path) -> str:
 
 
 @pytest.mark.needs("go")
+@pytest.mark.long
 def test_built_once_for_each_state(program: GoProgram) -> None:
     """Unchanged sources are not rebuilt, even if their tests change. Any other change rebuilds, also in a
     subfolder."""

@@ -121,6 +121,7 @@ func TestStoppedLeaderServesNoOldRead(t *testing.T) {
 
 // A leader that stops hands over to the running follower, with its own vote, while the other follower is suspended.
 func TestStopHandsOverToWhoLives(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	for still := range 2 { // the leader asks the first of them first
 		lives, _ := three(t, true)
@@ -143,6 +144,7 @@ func TestStopHandsOverToWhoLives(t *testing.T) {
 // A transfer to a suspended member that lacks entries leaves the leader in place, and writes continue. Once the
 // member is back, it takes over. Raft alone would refuse writes until then.
 func TestTransferToOneThatStandsStill(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	lives, _ := three(t, true)
 	leader := leads(t, lives)

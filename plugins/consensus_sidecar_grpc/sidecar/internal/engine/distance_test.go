@@ -51,6 +51,7 @@ func apart(t *testing.T, delay func()) func(*config.Config) {
 // With pipelines and overlapping rounds, every read covers what was applied before it, through a large entry, a
 // member's restart and a transfer.
 func TestDistantMembers(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, apart(t, func() { time.Sleep(5 * time.Millisecond) }))
 	other := c.others(leader)[0]
@@ -84,6 +85,7 @@ func TestDistantMembers(t *testing.T) {
 }
 
 func TestTransferToAnotherContinent(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, apart(t, func() { time.Sleep(80 * time.Millisecond) }))
 	next := c.others(leader)[0]
@@ -147,6 +149,7 @@ func TestOneCandidateLeavesTimeForOthers(t *testing.T) {
 
 // A leader that waits for a newcomer tells the asking member at once that it was replaced, so the outcome is known.
 func TestAddAcrossATransfer(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, func(settings *config.Config) { settings.PeerTimeoutMS = 7_000 })
 	others, absent := c.others(leader), newMember(t, "n4", nil)

@@ -155,6 +155,7 @@ func TestWhatWasGivenUpIsNotAppended(t *testing.T) {
 // An entry that only a leader has appended gets its position there. Once the next leader's entry is applied at that
 // index, the first one is known to be lost.
 func TestAppendedAndReplaced(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, patiently)
 	rest := c.others(leader)
@@ -190,6 +191,7 @@ func TestFailoverAndReturn(t *testing.T) {
 
 // A node that was killed with its sidecar receives the entries that its storage had not committed.
 func TestNodeComesBackBehind(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 3, nil)
 	for i := range 30 {
@@ -222,6 +224,7 @@ func TestNodeGoesAway(t *testing.T) {
 
 // A leader whose node accepts no entries first hands over, and its sidecar ends later.
 func TestNodeStalls(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 3, func(c *config.Config) { c.NodePatienceMS, c.NodeTimeoutMS = 500, 15_000 })
 	leader := c.leader()
@@ -240,6 +243,7 @@ func TestNodeStalls(t *testing.T) {
 
 // A leader whose node is stuck for a moment does not delay the others, as Raft does not wait for the node.
 func TestStuckNodeHoldsUpNobody(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 3, func(c *config.Config) {
 		c.NodePatienceMS, c.NodeTimeoutMS = 120_000, 240_000
@@ -263,6 +267,7 @@ func TestStuckNodeHoldsUpNobody(t *testing.T) {
 
 // A store that does not fit the log is refused at the start, with the remedy.
 func TestMisfitAtStart(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]
@@ -288,6 +293,7 @@ func TestMisfitAtStart(t *testing.T) {
 
 // After a restart, a single member leads in a new term.
 func TestSingleMemberNeverLeadsATermTwice(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]

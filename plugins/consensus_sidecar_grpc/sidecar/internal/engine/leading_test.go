@@ -7,6 +7,7 @@ import (
 
 	"raftkv/sidecar/internal/config"
 	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/testnode"
 )
 
 // A leader that must not lead hands over at once. It is never elected again, but votes for others, and declines
@@ -46,6 +47,7 @@ func TestRefuseToLead(t *testing.T) {
 // A member that must not lead from its start on is never elected, though it is the first to miss the leader. It
 // requests no votes, so the term stays the same until another member stands for election.
 func TestRefuseToLeadFromTheStart(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, _ := three(t, func(c *config.Config) {
 		if c.NodeID != "n1" {

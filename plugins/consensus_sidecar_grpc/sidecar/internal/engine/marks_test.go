@@ -111,6 +111,7 @@ func TestMarksAreSaved(t *testing.T) {
 
 // A rollback that no running member could see costs writes. The member that has them keeps them, and says so.
 func TestTheOnlyCopyIsKept(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, nil)
 	second, other := c.others(leader)[0], c.others(leader)[1]
@@ -147,6 +148,7 @@ func TestTheMemberAtTheAddressWins(t *testing.T) {
 
 // A member comes back at an address that only it knows.
 func TestAMovedMemberIsNoClone(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, nil)
 	moved := c.others(leader)[0].copied()

@@ -63,6 +63,7 @@ func TestNewcomerGetsAStream(t *testing.T) {
 
 // A new member keeps as much of its log for others as every other member.
 func TestNewcomerKeepsItsLog(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
 	c.members[0].mustSubmit("before")
@@ -112,6 +113,7 @@ func TestLaggardGetsAStream(t *testing.T) {
 // An old leader with many entries of its own, whose log differs from where the others have trimmed theirs, needs only
 // one stream.
 func TestStreamBelowALongTail(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, patiently)
 	rest := c.others(leader)
@@ -153,6 +155,7 @@ func TestStreamBelowALongTail(t *testing.T) {
 
 // An old leader continues from the start of its log, though the entry before that is only in its store.
 func TestLogThatPartsWhereItBegins(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, patiently)
 	for _, m := range c.members {
@@ -211,6 +214,7 @@ func leaveBehind(t *testing.T, change func(*config.Config)) (c *cluster, leader,
 
 // After a stream, the log still has the entries that follow it, however much is written and trimmed meanwhile.
 func TestLogStaysForWhoGotAStream(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	_, leader, laggard := leaveBehind(t, func(c *config.Config) {
 		patiently(c) // this leader is to send the stream
@@ -241,6 +245,7 @@ func TestLogStaysForWhoGotAStream(t *testing.T) {
 
 // The log stays bounded while a stream is sent, however long that takes.
 func TestLogIsBoundedWhileAStreamIsSent(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, leader, laggard := leaveBehind(t, patiently)
 	leader.engine.SetLogBudget(&pb.LogBudget{CopyBytes: 1 << 20})
@@ -317,6 +322,7 @@ func TestLogStaysForWhoIsAway(t *testing.T) {
 
 // A new member whose stream took long votes only once it has the entries that were written meanwhile.
 func TestNewcomerVotesOnceItHasCaughtUp(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, func(c *config.Config) { c.MaxAppendEntries = 1 })
 	leader, newcomer := c.members[0], newMember(t, "n2", nil)
@@ -404,6 +410,7 @@ func TestCrashWhileInstalling(t *testing.T) {
 
 // The log is never trimmed above the store's durable index.
 func TestTrimWaitsForDurable(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]
@@ -436,6 +443,7 @@ func TestTrimWaitsForDurable(t *testing.T) {
 
 // A log whose base was lost is refused, with the remedy.
 func TestLostBase(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]
@@ -459,6 +467,7 @@ func TestLostBase(t *testing.T) {
 
 // A log stays bounded without any call of Trim.
 func TestLogBoundsItself(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, func(c *config.Config) { c.KeepEntries, c.KeepBytes = 20, 1<<20 })
 	m := c.members[0]
@@ -520,6 +529,7 @@ func TestTransfer(t *testing.T) {
 
 // A new member that does not answer or does not catch up is removed again.
 func TestNewcomerThatFails(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]
@@ -606,6 +616,7 @@ func TestLostDirectory(t *testing.T) {
 // A node that began its cluster alone and lost its disk has no peer to ask. Its members call it, so it begins no
 // second cluster.
 func TestLostDirectoryOfOneThatBeganAlone(t *testing.T) {
+	testnode.Long(t)
 	c, _ := three(t, nil)
 	for _, m := range c.members {
 		m.node.SetHistory([]byte("sixteen bytes xx"))
@@ -669,6 +680,7 @@ func TestAllBootstrap(t *testing.T) {
 
 // A member can begin its cluster after a crash between writing the first term and the first entry.
 func TestCrashWhileBootstrapping(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := &cluster{t: t, members: []*member{newMember(t, "n1", nil)}}
 	m := c.members[0]
@@ -720,6 +732,7 @@ func TestWrongBootstrap(t *testing.T) {
 
 // After a change of engine, the log begins above the sealed position, and a new member receives a stream.
 func TestBootstrapAtABase(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := &cluster{t: t, members: []*member{newMember(t, "n1", nil)}}
 	m := c.members[0]
@@ -870,6 +883,7 @@ func TestChangeWithoutAMajority(t *testing.T) {
 
 // A leader that loses the others, and thus its leadership, reports no successful transfer.
 func TestTransferWithoutAMajority(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, nil)
 	for _, m := range c.others(leader) {
@@ -942,6 +956,7 @@ func TestReplacedAfterItWasConfigured(t *testing.T) {
 
 // After a move, a member with the whole log can lead, even if its configuration does not name the others.
 func TestMovedPortsOfWhoIsNotConfigured(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c, whole := three(t, nil)
 	behind := c.others(whole)[0]
@@ -965,6 +980,7 @@ func TestMovedPortsOfWhoIsNotConfigured(t *testing.T) {
 
 // In a cluster that moved, a follower also receives the answer to a change that takes the leader long.
 func TestLongChangeAfterAMove(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	c := moved(t)
 	leader := c.leader()

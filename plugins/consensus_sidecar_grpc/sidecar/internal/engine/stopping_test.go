@@ -9,6 +9,7 @@ import (
 
 	"raftkv/sidecar/internal/peerpb"
 	"raftkv/sidecar/internal/peers"
+	"raftkv/sidecar/internal/testnode"
 )
 
 // stranger belongs to no cluster.
@@ -22,6 +23,7 @@ func (stranger) Closed() string            { return "" }
 // A peer that falls silent after its handshake does not delay the stop. gRPC would wait two minutes for its first
 // bytes.
 func TestStopWhilePeerIsSilent(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	m := begin(t, 1, nil).members[0]
 	silent := newMember(t, "n9", nil).config

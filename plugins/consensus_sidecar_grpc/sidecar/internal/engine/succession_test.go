@@ -79,6 +79,7 @@ func (p *proxy) reset() {
 
 // Neither a reset of all connections, nor a closed port that only one member has reason to try, deposes a leader.
 func TestProxiesDeposeNoHealthyLeader(t *testing.T) {
+	testnode.Long(t)
 	t.Parallel()
 	proxies := map[string]*proxy{}
 	c, leader := patient(t, 3, func(c *config.Config) {
