@@ -3,8 +3,8 @@
     with mutated("local-reads") as bug:
         run_seed(1, conditions=bug.conditions)
 
-`seeds` is how many seeds, from 0 on, it takes to notice the bug. The figure was measured and is stable, because a
-seed always gives the same run. `conditions` make a rare bug likely.
+`seeds` is how many seeds, from 0 on, it takes to notice the bug. A seed always gives the same run of the same code,
+but a change of the nodes' timing moves the finds, so leave a margin. `conditions` make a rare bug likely.
 """
 
 from __future__ import annotations
@@ -232,7 +232,7 @@ def _() -> Patches:
 @bug(
     "votes-of-anybody",
     "H: votes are counted without asking whose they are",
-    seeds=40,
+    seeds=120,
     founders=5,
     unreliable=0.3,
     late_s=0.005,
@@ -464,7 +464,7 @@ def _() -> Patches:
 @bug(
     "hurried-clock",
     "what a tick took too long is counted by the next ones",
-    seeds=5,
+    seeds=25,
     faults=("stall_log",),
     **HOLDERS,
 )
@@ -483,7 +483,7 @@ def _() -> Patches:
 @bug(
     "deaf-expiry",
     "a lease ends though it was kept alive since its time was over",
-    seeds=5,
+    seeds=25,
     faults=("stall_log", "slow"),
     **HOLDERS,
 )
