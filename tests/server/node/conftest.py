@@ -165,6 +165,8 @@ def start_node(tmp_path: Path, logger: Log) -> StartNode:
             await node.start()
             stop = asyncio.Event()
             try:
+                # A new node refuses long keys and newer commands until it has reported its formats.
+                await _eventually(lambda: not node.ready or node.parts.machine.members)
                 yield node
                 if crash:
                     node.parts.node_machine.fatal("the test kills it")

@@ -38,7 +38,6 @@ def test_client_urls_raise_the_format_only_when_advertised(run: Run, connected: 
     async def work() -> None:
         async with connected() as (node, store):
             machine = node.parts.machine
-            await eventually(lambda: machine.members)
             node.parts.advertiser.poll()
             await store.propose(commands.put(b"a", b""))
             assert (await store.client_urls("etcd"), machine.state.form) == ({}, 2)

@@ -30,7 +30,6 @@ def test_a_quota_from_its_upgrade_to_its_warning(
                 return [each["summary"] for each in (await store.status())["findings"] if each["check"] == "quota"]
 
             machine = node.parts.machine
-            await eventually(lambda: machine.members)
             machine.new_cluster_format = 0  # as after an upgrade
             await store.propose(c.format_5())
             with pytest.raises(Refused, match="raftkv finish-upgrade"):

@@ -135,7 +135,6 @@ def test_admission_looks_at_the_command_behind_the_name(run, start_node, eventua
     async def work():
         async with start_node() as node:
             parts = node.parts
-            await eventually(lambda: parts.machine.members)
             reports = dict(parts.machine.members)
             parts.machine.members["node1"] = reports["node1"]._replace(formats=(1, 3))
             head = principal_head(encode_principal("boss", 1))
@@ -162,7 +161,6 @@ def test_the_leader_ends_expired_tokens_through_the_log(run, start_node, eventua
     async def work():
         async with start_node(security=SecuritySettings(audit_file=str(file))) as node:
             parts = node.parts
-            await eventually(lambda: parts.machine.members)
             assert parts.token_expirer.leads
             parts.token_expirer.leads = False
             for letter, end in ends.items():
@@ -267,7 +265,6 @@ def test_the_admin_of_a_token_file_can_have_a_name_in_the_audit_log(
     async def work():
         async with start_node(security=security) as node:
             access = Access(node.store)
-            await eventually(lambda: node.parts.machine.members)
             admin = access.door(token_file=str(tokens)).enter(b"secret")
             for step in (commands.format_5(), commands.format_6()):
                 await node.store.propose(step)
@@ -289,7 +286,6 @@ def test_the_audit_log_names_the_person_behind_a_shared_name(run, start_node, ev
 
     async def work():
         async with start_node(security=SecuritySettings(audit_file=str(file), audit_prefixes=["a"])) as node:
-            await eventually(lambda: node.parts.machine.members)
             engine = node.parts.proposer.engine
             engine.place = lambda entry, place=engine.place: entries.append(entry) or place(entry)
             await node.store.propose(commands.name_add("ops", write=["a"]))
@@ -330,7 +326,6 @@ def test_the_right_to_back_up_needs_a_finished_upgrade(run, connected, eventuall
     async def work():
         async with connected(security=SecuritySettings(audit_file=str(file))) as (node, store):
             machine, names = node.parts.machine, Administration(store)
-            await eventually(lambda: machine.members)
             machine.new_cluster_format = 0  # as after an upgrade
             with pytest.raises(Refused, match="raftkv finish-upgrade"):
                 await names.add("archive", backup=True)

@@ -27,14 +27,13 @@ from tests.server.node.writes.test_proposer import Bench, ticks
 )
 @pytest.mark.long
 def test_a_large_lease(
-    run: Run, connected: Any, eventually: Any, monkeypatch: Any, keys: int, formats: Any, removed: int, form: int
+    run: Run, connected: Any, monkeypatch: Any, keys: int, formats: Any, removed: int, form: int
 ) -> None:
     """Beside a member of an older release, the revoke is not refused and has its released result."""
     monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", formats)
 
     async def work() -> None:
         async with connected() as (node, store):
-            await eventually(lambda: node.parts.machine.members)
             for command in (c.lease_grant(7, 600_000), *attach(keys)):
                 await store.propose(command)
             outcome = await store.propose(c.lease_revoke(7))
@@ -44,13 +43,12 @@ def test_a_large_lease(
     run(work())
 
 
-def test_a_key_outside_the_rules(run: Run, start_node: Any, eventually: Any) -> None:
+def test_a_key_outside_the_rules(run: Run, start_node: Any) -> None:
     """The name's revoke is refused, and the key stays."""
     red = principal_head(encode_principal("red", 1))
 
     async def work() -> None:
         async with start_node() as node:
-            await eventually(lambda: node.parts.machine.members)
             await node.store.propose(c.name_add("red", write=["red/*"]))
             await node.store.propose(red + c.lease_grant(7, 600_000))
             await node.store.propose(c.put(b"secret", b"", lease=7))
@@ -103,12 +101,11 @@ def test_revokes_of_small_leases_go_together(machine: StateMachine, virtual: Any
     virtual(work())
 
 
-def test_a_revoke_needs_no_storage_commit(run: Run, start_node: Any, eventually: Any) -> None:
+def test_a_revoke_needs_no_storage_commit(run: Run, start_node: Any) -> None:
     """It looks at what is applied."""
 
     async def work() -> None:
         async with start_node() as node:
-            await eventually(lambda: node.parts.machine.members)
             await node.parts.committer.pause()
             try:
                 await node.store.propose(c.lease_grant(7, 600_000))

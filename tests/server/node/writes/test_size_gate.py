@@ -24,13 +24,12 @@ LONG = b"k" * LONG_KEY_BYTES_MAX
 LARGE = b"v" * LARGE_VALUE_BYTES_MAX
 
 
-def test_each_limit_is_raised_by_the_first_write_that_needs_it(run: Run, connected: Any, eventually: Any) -> None:
+def test_each_limit_is_raised_by_the_first_write_that_needs_it(run: Run, connected: Any) -> None:
     """Reads and writes at the usual limits leave the way back to an older release open."""
 
     async def work() -> None:
         async with connected() as (node, store):
             state = node.parts.machine.state
-            await eventually(lambda: node.parts.machine.members)
             await store.propose(c.put(LONG[:480], LARGE[: 1 << 20]))
             assert (await store.get(LONG))[0] is None
             assert (state.form, state.sizes) == (2, 0)
@@ -66,7 +65,7 @@ def test_each_limit_is_raised_by_the_first_write_that_needs_it(run: Run, connect
     ids=["silent", "older", "short keys", "small values"],
 )
 def test_one_member_is_enough_to_refuse(
-    run: Run, start_node: Any, eventually: Any, monkeypatch: Any, formats: Any, command: bytes, code: str, text: str
+    run: Run, start_node: Any, monkeypatch: Any, formats: Any, command: bytes, code: str, text: str
 ) -> None:
     """The refusal names it, and changes nothing. Once the member reports more, the same command passes."""
     monkeypatch.setattr("raftkv_server.node.assembly.Assembly._member_ids", lambda _self: ["node1", "node2"])
@@ -74,7 +73,6 @@ def test_one_member_is_enough_to_refuse(
     async def work() -> None:
         async with start_node() as node:
             machine, propose = node.parts.machine, node.parts.proposer.propose
-            await eventually(lambda: machine.members)
             if formats:
                 await propose(c.report("node2", formats, low_space=False), 60)
             with pytest.raises(RequestError, match=text) as raised:
