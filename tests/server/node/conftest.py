@@ -156,7 +156,7 @@ def start_node(tmp_path: Path, logger: Log) -> StartNode:
 
     @asynccontextmanager
     async def start(
-        *, crash: bool = False, registry: Registry | None = None, **sections: Any
+        *, crash: bool = False, wait_for_report: bool = True, registry: Registry | None = None, **sections: Any
     ) -> AsyncIterator[NodeRuntime]:
         config = make_config(tmp_path / "data", **sections)
         with DataDirectory.open(config, environ={}) as data:
@@ -165,8 +165,8 @@ def start_node(tmp_path: Path, logger: Log) -> StartNode:
             await node.start()
             stop = asyncio.Event()
             try:
-                # A new node refuses long keys and newer commands until it has reported its formats.
-                await _eventually(lambda: not node.ready or node.parts.machine.members)
+                if wait_for_report:  # of its formats; until then, a new node refuses long keys and newer commands
+                    await _eventually(lambda: not node.ready or node.parts.machine.members)
                 yield node
                 if crash:
                     node.parts.node_machine.fatal("the test kills it")

@@ -643,7 +643,9 @@ def test_a_node_that_is_still_applying_old_entries_answers_no_stale_read(
         monkeypatch.setattr(SpaceMonitor, "report", lambda _monitor: None)
 
     async def work() -> None:
-        async with start_node(limits=LimitSettings(commit_delay_ms=10_000, request_timeout_s=60.0)) as node:
+        async with start_node(
+            wait_for_report=False, limits=LimitSettings(commit_delay_ms=10_000, request_timeout_s=60.0)
+        ) as node:
             await node.store.propose(commands.put(b"old", b""))
             await node.store.get(b"old")
             await node.store.propose(commands.put(b"new", b""))
@@ -667,14 +669,11 @@ def test_a_node_that_is_still_applying_old_entries_answers_no_stale_read(
     run(work())
 
 
-def test_a_member_that_has_caught_up_once_answers_without_a_leader(
-    run: Run, start_node: Any, eventually: Any
-) -> None:
+def test_a_member_that_has_caught_up_once_answers_without_a_leader(run: Run, start_node: Any) -> None:
     """Also if nobody has read there before."""
 
     async def work() -> None:
         async with start_node() as node:
-            await eventually(lambda: node.parts.machine.members)
             await node.store.propose(commands.put(b"a", b""))
             await node.store.get(b"a")
             node.parts.lag_monitor._in_step = False
