@@ -17,9 +17,10 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator, Mapping
-from functools import cache
+from dataclasses import dataclass
+from functools import cache, cached_property
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
@@ -48,7 +49,8 @@ _SIZED = re.compile(r"(^|_)(bytes|size)(_max|_min)?$")
 _POWER: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 
 
-class Field(NamedTuple):
+@dataclass(frozen=True)
+class Field:
     """One key of a schema, or one nested table (`table` is then its schema)."""
 
     key: str
@@ -57,7 +59,7 @@ class Field(NamedTuple):
     default: Any = msgspec.NODEFAULT
     table: type[msgspec.Struct] | None = None
 
-    @property
+    @cached_property
     def type(self) -> inspect.Type:
         return _plain(inspect.type_info(self.annotation))
 

@@ -13,6 +13,7 @@ import json
 import re
 import textwrap
 from collections.abc import Iterator, Mapping
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -196,9 +197,9 @@ def _masked(value: Any, key: str = "") -> Any:
     return MASK if is_secret(key) and value else value
 
 
-def _comment(text: str) -> Iterator[str]:
-    for line in text.splitlines():
-        yield from (f"# {part}".rstrip() for part in textwrap.wrap(line, _WIDTH) or [""])
+@cache  # the files of all nodes have the same comments
+def _comment(text: str) -> tuple[str, ...]:
+    return tuple(f"# {part}".rstrip() for line in text.splitlines() for part in textwrap.wrap(line, _WIDTH) or [""])
 
 
 def _sentence(text: str) -> str:
