@@ -364,6 +364,7 @@ def test_sent_and_then_disconnected_is_unknown(run: Run, connected: Any, monkeyp
         async with connected() as (node, store):
             hang(node, monkeypatch)
             waiting = asyncio.ensure_future(store.propose(commands.put(b"a", b"1")))
+            await store.status()  # the put has left by then; a command that waits may also be the node's own
             await eventually(lambda: node.parts.proposer.waiting_commands)
             cut(node)
             with pytest.raises(OutcomeUnknown, match="after the command was sent"):
