@@ -43,6 +43,12 @@ def patient_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv_server.frontend.worker.CONNECT_WAIT_S", 60.0)
 
 
+@pytest.fixture(autouse=True)
+def unfilled_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Spare each node the 32 MiB of zeros that only make later syncs quicker. tests/server/wal covers them."""
+    monkeypatch.setattr("raftkv_server.wal.segments.SegmentFiles.fill", lambda *_arguments: False)
+
+
 @pytest.fixture
 def virtual() -> Run:
     """`virtual(coroutine)` runs it on a loop whose time only moves when nothing else can."""
