@@ -145,6 +145,12 @@ def test_a_seed_that_failed_once_fails_no_more(seed: int, what: str) -> None:
     assert not run_seed(seed).complaint, what
 
 
+@pytest.mark.long
+def test_a_restarted_leader_still_has_the_log_that_it_kept_for_a_member() -> None:
+    """The referee allows that until the node's first chance to trim."""
+    assert not run_seed(898, conditions=HOLDERS).complaint
+
+
 def test_an_engine_that_fails_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its node ends by itself, as a real one does."""
     monkeypatch.delattr(PySyncObjConsensus, "_advance")
