@@ -88,6 +88,10 @@ RETRY_BUDGET_MIN_S: Final = 0.25
 ANSWER_S: Final = 0.02
 """How long before the deadline the engine must answer; at the deadline the outcome counts as unknown."""
 
+OVERDUE_S_MAX: Final = 1.0
+"""How long after a command's deadline the engine may still send its entry, for the sake of other commands in it. Those
+are then queued again without it. With no margin, one tiny timeout would leave the engine no time for them."""
+
 SWEEP_INTERVAL_MIN_S: Final = 0.01
 """Precision of deadlines."""
 
@@ -340,9 +344,10 @@ class Proposer:
                 task.add_done_callback(self._tasks.discard)
 
     async def _hand_over(self, proposal: Proposal, data: bytes) -> None:
-        last_deadline = max([batch.deadline for batch in proposal.batches])
+        deadlines = [batch.deadline for batch in proposal.batches]
+        deadline = min(max(deadlines), min(deadlines) + OVERDUE_S_MAX)
         try:
-            position = await self.engine.submit(data, max(0.001, last_deadline - ANSWER_S - self._now()))
+            position = await self.engine.submit(data, max(0.001, deadline - ANSWER_S - self._now()))
         except NotApplied as error:
             self._lose(proposal, error)
         except OutcomeUnknown:

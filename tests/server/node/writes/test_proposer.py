@@ -456,6 +456,23 @@ def test_nothing_is_proposed_after_its_deadline(virtual: Virtual) -> None:
     virtual(work())
 
 
+def test_a_long_timeout_keeps_no_other_command_waiting_for_a_leader(virtual: Virtual) -> None:
+    """The engine would send both when it finds one, long after the first client gave up and wrote a newer value."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.engine.is_patient = True
+        bench.engine.answer = lambda _index: Unavailable("no leader")
+        bench.add(b"short", timeout_s=1.0)
+        bench.add(b"long", timeout_s=60.0)
+        await asyncio.sleep(2.5)
+        assert bench.engine.commands == [[b"short", b"long"], [b"long"]]
+        bench.proposer.applied([bench.engine.applied(2)], Position(1, 1))
+        assert bench.sink.ends[1] == Outcome(0, 4)
+
+    virtual(work())
+
+
 def test_the_deadline_ends_a_wait_truthfully(virtual: Virtual) -> None:
     """A command in flight is unknown, and one never submitted is not applied. Others in its entry keep waiting."""
 
