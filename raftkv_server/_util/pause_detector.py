@@ -15,8 +15,9 @@ from raftkv_core.system import boottime
 
 __all__ = ["CHECK_INTERVAL_S", "DISTRUST_S", "PAUSE_MIN_S", "PauseDetector", "boottime"]
 
-PAUSE_MIN_S: Final = 5.0
-"""Shorter pauses count as a busy machine, so an abandoned write can arrive this late."""
+PAUSE_MIN_S: Final = 4.5
+"""Shorter pauses count as a busy machine, so an abandoned write can arrive this late. With the proposer's
+`OVERDUE_S_MAX`, that makes the 5 s of docs/use/consistency.md."""
 DISTRUST_S: Final = 1.0
 """Seconds after a pause in which old requests may still arrive."""
 CHECK_INTERVAL_S: Final = 1.0

@@ -21,7 +21,6 @@ from raftkv_client.errors import ClientError
 from raftkv_core import commands
 from raftkv_core.errors import RequestError
 from raftkv_core.values import raise_for_status
-from raftkv_server._util.pause_detector import PAUSE_MIN_S
 from tests.simulation.node import Died
 
 if TYPE_CHECKING:
@@ -33,7 +32,8 @@ REQUEST_S: Final = 1.0
 """A node's timeout for a write, `request_timeout_s`."""
 ELECTION_S: Final = 2.0
 """A leader that was paused for less than this may accept an entry that another member sent before the pause."""
-LATE_S: Final = PAUSE_MIN_S + REQUEST_S + ELECTION_S
+PROMISED_S: Final = 5.0
+LATE_S: Final = PROMISED_S + REQUEST_S + ELECTION_S
 TIMEOUTS_S = (0.3, 1.0, 3.0)
 REMEMBERED_S: Final = 60
 """The value that the simulated nodes are configured with."""

@@ -88,7 +88,7 @@ RETRY_BUDGET_MIN_S: Final = 0.25
 ANSWER_S: Final = 0.02
 """How long before the deadline the engine must answer; at the deadline the outcome counts as unknown."""
 
-OVERDUE_S_MAX: Final = 1.0
+OVERDUE_S_MAX: Final = 0.5
 """How long after a command's deadline the engine may still send its entry, for the sake of other commands in it.
 Those are then queued again without it. With no margin, one tiny timeout would leave the engine no time for them."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftkv_server._util.pause_detector import CHECK_INTERVAL_S, DISTRUST_S, PAUSE_MIN_S, PauseDetector
+from raftkv_server.node.writes.proposer import OVERDUE_S_MAX
 
 
 def test_only_what_follows_a_standstill_is_mistrusted() -> None:
@@ -20,3 +21,8 @@ def test_only_what_follows_a_standstill_is_mistrusted() -> None:
     assert not trusts_after(PAUSE_MIN_S + 0.1)
     assert not trusts_after(DISTRUST_S / 2)
     assert trusts_after(DISTRUST_S / 2)
+
+
+def test_a_write_is_at_most_five_seconds_later_than_its_timeout() -> None:
+    """The manual promises that. A write may wait through a short pause, and then for the others in its entry."""
+    assert PAUSE_MIN_S + OVERDUE_S_MAX <= 5
