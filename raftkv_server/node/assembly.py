@@ -781,6 +781,16 @@ class Assembly:
         self._size_log()
         self.space.poll()
         self._reserves.follow(low=self.space.low)
+        self._set_log_budget()
+
+    def trim_after_start(self) -> None:
+        """Drop the entries that the last process kept for receivers of snapshots. The budget comes first, as it keeps
+        those that absent members need."""
+        if self._replicated and self._log is not None:
+            self._set_log_budget()
+            self._on_durable(self.machine.durable)
+
+    def _set_log_budget(self) -> None:
         if self._replicated and self.started and not self.stopping:
             env, config = self.env, self.env.config
             directory = env.data.consensus if self._log is None else env.data.log

@@ -218,6 +218,8 @@ class NodeRuntime:
         parts.space.measure()
         parts.status.restart_check.note_data()
         parts.started = True
+        if make_engine is None and not self._failed.is_set():
+            parts.trim_after_start()
         self._logger.info("started", index=parts.machine.applied.index, revision=parts.machine.revision)
 
     async def _start_for_repair(self, parts: Assembly) -> None:

@@ -49,9 +49,6 @@ class Referee:
         self._digests: dict[int, tuple[int, int, int]] = {}
         self._committed: dict[int, tuple[int, int]] = {}
         """The newest committed index and its term, by the term of the node that applied it first."""
-        self._labels: dict[Host, set[int]] = {}
-        """The indexes after which each node last kept its log for receivers of snapshots."""
-        self._durable_at_start: dict[Host, int] = {}
         self._logs: dict[Host, Any] = {}
         """Each host's log, from its current or last process."""
         self._led_from: dict[Host, tuple[int, int]] = {}
@@ -75,7 +72,6 @@ class Referee:
         self._logs[host] = log
         self._begin_memberships(host, parts.machine)
         self._appending(host, log.base.term, log.read(log.first_index, 1 << 30))
-        self._durable_at_start.pop(host, None)
         append, truncate, reset, trim = log.append, log.truncate, log.reset, log.trim
 
         def watched_append(entries: Any) -> None:
@@ -267,26 +263,21 @@ class Referee:
                 "bytes wait for a storage commit": (parts.machine.pending_bytes, plan.buffer_bytes + RUN_BYTES),
                 "commands wait": (parts.proposer.waiting_commands, REQUESTS_MAX),
                 "waits in the engine": (len(engine._waits), REQUESTS_MAX),  # type: ignore[attr-defined]
-                "segments in the log": (log.figures()["segments"], self._segments_max(host, parts, log)),
+                "segments in the log": (log.figures()["segments"], self._segments_max(parts, log)),
             }
             for what, (found, most) in held.items():
                 if found > most:
                     self.complain(f"{host}: {found} {what}, {most} at the most")
 
-    def _segments_max(self, host: Host, parts: Assembly, log: Any) -> int:
+    def _segments_max(self, parts: Assembly, log: Any) -> int:
         """Return how many segments the log may have.
 
         Each group and each change of term takes at least a block, and only whole segments are dropped. Entries after
-        a snapshot that is being sent are kept for its receiver. A node that restarts has forgotten the receiver, but
-        trims only when its store next becomes durable.
+        a snapshot that is being sent are kept for its receiver.
         """
         plan, snapshots = self._world.plan, parts.engine.snapshots  # type: ignore[attr-defined]
         droppable = parts.machine.durable.index - plan.keep_entries - TRIM_EVERY_ENTRIES
-        labels = [*snapshots._labels.values()]
-        if parts.machine.durable.index == self._durable_at_start.setdefault(host, parts.machine.durable.index):
-            labels += self._labels.get(host, ())
-        self._labels[host] = set(labels)
-        droppable = min([droppable, *labels])
+        droppable = min([droppable, *snapshots._labels.values()])
         needed = FRAME_ALIGN * (log.term + 1) + sum(
             len(self._applied.get(index, (0, 0, b""))[2]) + FRAME_ALIGN
             for index in range(max(log.first_index, droppable), log.last_index + 1)

@@ -146,8 +146,8 @@ def test_a_seed_that_failed_once_fails_no_more(seed: int, what: str) -> None:
 
 
 @pytest.mark.long
-def test_a_restarted_leader_still_has_the_log_that_it_kept_for_a_member() -> None:
-    """The referee allows that until the node's first chance to trim."""
+def test_a_restarted_leader_trims_the_log_that_it_kept_for_a_member() -> None:
+    """It does so as it starts: without a quorum, no commit follows that would trim it."""
     assert not run_seed(898, conditions=HOLDERS).complaint
 
 
