@@ -3,8 +3,8 @@
     with mutated("local-reads") as bug:
         run_seed(1, conditions=bug.conditions)
 
-`seeds` is how many seeds, from 0 on, it takes to notice the bug. A seed always gives the same run of the same code,
-but a change of the nodes' timing moves the finds, so leave a margin. `conditions` make a rare bug likely.
+`seeds` is how many seeds, from 0 on, it takes to notice the bug. `conditions` make a rare bug likely. A change of the
+nodes' timing can move the first find beyond `seeds`; then make the conditions harsher.
 """
 
 from __future__ import annotations
@@ -57,6 +57,7 @@ from tests.simulation.world import HOLDERS, TENANTS, WATCHERS, WRITERS
 __all__ = ["MUTATIONS", "Mutation", "mutated"]
 
 Patches = list[tuple[Any, str, Any]]
+MANY_HOLDERS = {**HOLDERS, "holders": 12}
 
 
 @dataclass(frozen=True)
@@ -232,9 +233,9 @@ def _() -> Patches:
 @bug(
     "votes-of-anybody",
     "H: votes are counted without asking whose they are",
-    seeds=120,
+    seeds=40,
     founders=5,
-    unreliable=0.3,
+    unreliable=0.5,
     late_s=0.005,
     faults=("kill_leader", "isolate_leader", "heal", "power_of_all"),
 )
@@ -464,9 +465,9 @@ def _() -> Patches:
 @bug(
     "hurried-clock",
     "what a tick took too long is counted by the next ones",
-    seeds=25,
+    seeds=5,
     faults=("stall_log",),
-    **HOLDERS,
+    **{**HOLDERS, "step_s": 0.7},
 )
 def _() -> Patches:
     ended = Ticker._ended
@@ -483,9 +484,9 @@ def _() -> Patches:
 @bug(
     "deaf-expiry",
     "a lease ends though it was kept alive since its time was over",
-    seeds=25,
+    seeds=5,
     faults=("stall_log", "slow"),
-    **HOLDERS,
+    **MANY_HOLDERS,
 )
 def _() -> Patches:
     return [(leases.Leases, "is_over", lambda leases, lease, _seen_ms, _tick_ms: leases.exists(lease))]
@@ -508,7 +509,7 @@ def _() -> Patches:
     return [(claims.Claims, "claim", claiming)]
 
 
-@bug("newest-news", "a watch that waited goes on with the newest change", seeds=5, **HOLDERS)
+@bug("newest-news", "a watch that waited goes on with the newest change", seeds=5, **MANY_HOLDERS)
 def _() -> Patches:
     changed = Feed.changed
 
