@@ -533,7 +533,7 @@ def _() -> Patches:
 # -------------------------------------------------------------------- writes that were given up
 
 
-@bug("unsettled", "a client goes on without settling what it gave up", seeds=5, **WRITERS)
+@bug("unsettled", "a client goes on without settling what it gave up", seeds=5, **{**WRITERS, "writers": 16})
 def _() -> Patches:
     return [(attempts, "settle", lambda *_: ())]
 

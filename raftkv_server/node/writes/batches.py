@@ -10,7 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Sequence
 from math import inf
-from typing import Protocol
+from typing import Final, Protocol
 
 from raftkv_core import limits
 from raftkv_core.commands import Outcome
@@ -19,6 +19,10 @@ from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.consensus import Position
 
 __all__ = ["Batch", "FutureSink", "Proposal", "Sink", "take_entry"]
+
+OVERDUE_S_MAX: Final = 0.5
+"""How far apart the deadlines in one entry may be. The engine may send an entry until the last of them, and a command
+that is sent long after its own may undo a newer write of its client."""
 
 
 class Sink(Protocol):
@@ -149,7 +153,7 @@ class Proposal:
 
 def take_entry(queue: deque[Batch], header_bytes: int, bytes_max: int | None = None) -> Proposal:
     """Take as much from the queue, which must not be empty, as fits into one entry. Only its first command may
-    exceed `bytes_max`."""
+    exceed `bytes_max`. Batches whose deadlines are too far from the others stay in the queue."""
     commands: list[bytes] = []
     batches: list[Batch] = []
     size = 0
@@ -158,8 +162,13 @@ def take_entry(queue: deque[Batch], header_bytes: int, bytes_max: int | None = N
     if bytes_max is not None:
         room_bytes = min(room_bytes, max(bytes_max, len(queue[0].commands[0]) + COMMAND_OVERHEAD_BYTES))
     room_weight = ENTRY_WEIGHT_MAX
+    earliest = latest = queue[0].deadline
+    skipped: list[Batch] = []
     while queue:
         batch = queue.popleft()
+        if not latest - OVERDUE_S_MAX <= batch.deadline <= earliest + OVERDUE_S_MAX:
+            skipped.append(batch)
+            continue
         count = len(batch.commands)
         weight = count if batch.weights is None else sum(batch.weights)
         if count > room_commands or batch.bytes > room_bytes or weight > room_weight:
@@ -175,4 +184,6 @@ def take_entry(queue: deque[Batch], header_bytes: int, bytes_max: int | None = N
         room_commands -= count
         room_bytes -= batch.bytes
         room_weight -= weight
+        earliest, latest = min(earliest, batch.deadline), max(latest, batch.deadline)
+    queue.extendleft(reversed(skipped))
     return Proposal(batches, commands, size)

@@ -7,7 +7,8 @@ several entries at a time. There a command that just misses its group would wait
 it after a small part of one.
 
 Commands that may take long to apply wait apart (`costly.py`), and travel in entries of their own. When many
-bytes wait, renewals and small commands pass large ones (`byte_window.py`).
+bytes wait, renewals and small commands pass large ones (`byte_window.py`). Commands share an entry only if their
+deadlines are close (`batches.py`).
 
 Each batch has one *sink*, which gets the results of its commands in groups. A command succeeds only when it is
 applied. If it fails, the error says truthfully what that means:
@@ -87,10 +88,6 @@ RETRY_BUDGET_MIN_S: Final = 0.25
 
 ANSWER_S: Final = 0.02
 """How long before the deadline the engine must answer; at the deadline the outcome counts as unknown."""
-
-OVERDUE_S_MAX: Final = 0.5
-"""How long after a command's deadline the engine may still send its entry, for the sake of other commands in it.
-Those are then queued again without it. With no margin, one tiny timeout would leave the engine no time for them."""
 
 SWEEP_INTERVAL_MIN_S: Final = 0.01
 """Precision of deadlines."""
@@ -301,7 +298,7 @@ class Proposer:
             proposal := window.take_next(self._queue)
         ):
             self._launch(self._history_id, proposal)
-        if proposal := window.take_passing(self._queue):
+        while proposal := window.take_passing(self._queue):
             self._launch(self._history_id, proposal)
 
     def _limit_hold(self) -> None:
@@ -344,10 +341,9 @@ class Proposer:
                 task.add_done_callback(self._tasks.discard)
 
     async def _hand_over(self, proposal: Proposal, data: bytes) -> None:
-        deadlines = [batch.deadline for batch in proposal.batches]
-        deadline = min(max(deadlines), min(deadlines) + OVERDUE_S_MAX)
+        last_deadline = max([batch.deadline for batch in proposal.batches])
         try:
-            position = await self.engine.submit(data, max(0.001, deadline - ANSWER_S - self._now()))
+            position = await self.engine.submit(data, max(0.001, last_deadline - ANSWER_S - self._now()))
         except NotApplied as error:
             self._lose(proposal, error)
         except OutcomeUnknown:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv_server._util.pause_detector import CHECK_INTERVAL_S, DISTRUST_S, PAUSE_MIN_S, PauseDetector
-from raftkv_server.node.writes.proposer import OVERDUE_S_MAX
+from raftkv_server.node.writes.batches import OVERDUE_S_MAX
 
 
 def test_only_what_follows_a_standstill_is_mistrusted() -> None:

@@ -456,19 +456,16 @@ def test_nothing_is_proposed_after_its_deadline(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_long_timeout_keeps_no_other_command_waiting_for_a_leader(virtual: Virtual) -> None:
-    """The engine would send both when it finds one, long after the first client gave up and wrote a newer value."""
+def test_only_commands_with_close_deadlines_share_an_entry(virtual: Virtual) -> None:
+    """The engine has one timeout for an entry. The longest would let it send a write long after its client gave up,
+    and the shortest would fail the writes of patient clients."""
 
     async def work() -> None:
         bench = Bench()
-        bench.engine.is_patient = True
-        bench.engine.answer = lambda _index: Unavailable("no leader")
-        bench.add(b"short", timeout_s=1.0)
-        bench.add(b"long", timeout_s=60.0)
-        await asyncio.sleep(2.5)
-        assert bench.engine.commands == [[b"short", b"long"], [b"long"]]
-        bench.proposer.applied([bench.engine.applied(2)], Position(1, 1))
-        assert bench.sink.ends[1] == Outcome(0, 4)
+        for timeout_s in (1.0, 60.0, 1.4, 0.6, 60.2, 0.95):
+            bench.add(str(timeout_s).encode(), timeout_s=timeout_s)
+        await ticks()
+        assert bench.engine.commands == [[b"1.0", b"1.4", b"0.95"], [b"60.0", b"60.2"], [b"0.6"]]
 
     virtual(work())
 
@@ -480,10 +477,10 @@ def test_the_deadline_ends_a_wait_truthfully(virtual: Virtual) -> None:
         bench = Bench(window=1)
         bench.engine.answer = lambda _index: None
         bench.add(b"aa", timeout_s=1.0)
-        bench.add(b"bbb", timeout_s=9.0)
+        bench.add(b"bbb", timeout_s=1.4)
         await ticks()
-        bench.add(b"cc", timeout_s=2.0)
-        await asyncio.sleep(3.0)
+        bench.add(b"cc", timeout_s=1.1)
+        await asyncio.sleep(1.2)
         assert isinstance(bench.sink.ends[0], OutcomeUnknown)
         assert isinstance(bench.sink.ends[2], Unavailable)
         assert 1 not in bench.sink.ends
@@ -734,7 +731,7 @@ def test_renewals_pass_large_commands(virtual: Virtual, link_s: float, next_comm
         bench, large = Bench(queue_commands=6), bytes(1 << 20)
         bench.add(*[large] * 5)
         bench.add(b"small")
-        renewal = Batch(Sink(), 0, [b"renewal"], 1e9)
+        renewal = Batch(Sink(), 0, [b"renewal"], bench.proposer._now() + 5.0)
         renewal.renews = True
         bench.proposer.add(renewal)
         await asyncio.sleep(link_s)
@@ -742,5 +739,17 @@ def test_renewals_pass_large_commands(virtual: Virtual, link_s: float, next_comm
         bench.proposer.applied([bench.engine.applied(1)], Position(1, 1))
         await ticks()
         assert bench.engine.commands[2:] == [[large] * next_commands]
+
+    virtual(work())
+
+
+def test_small_commands_pass_large_ones_whatever_their_timeouts(virtual: Virtual) -> None:
+    async def work() -> None:
+        bench, large = Bench(), bytes(1 << 20)
+        bench.add(large, large)
+        bench.add(b"patient", timeout_s=60.0)
+        bench.add(b"hasty", timeout_s=1.0)
+        await ticks()
+        assert bench.engine.commands == [[large], [b"patient"], [b"hasty"]]
 
     virtual(work())
