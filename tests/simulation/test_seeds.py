@@ -151,6 +151,11 @@ def test_a_restarted_leader_trims_the_log_that_it_kept_for_a_member() -> None:
     assert not run_seed(898, conditions=HOLDERS).complaint
 
 
+@pytest.mark.long
+def test_a_second_snapshot_frees_the_log_that_was_kept_for_the_first() -> None:
+    assert not run_seed(977, conditions=HOLDERS).complaint
+
+
 def test_an_engine_that_fails_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its node ends by itself, as a real one does."""
     monkeypatch.delattr(PySyncObjConsensus, "_advance")

@@ -93,6 +93,10 @@ class RaftNode(ABC):
     def tick_often(self) -> None:
         """Have a turn in each heartbeat's time, for as long as this node leads or anybody waits."""
 
+    @abstractmethod
+    def resume_trim(self) -> None:
+        """Drop the entries that the last `trim` kept for a member, if it needs them no more."""
+
     async def until(self, condition: Callable[[], bool], deadline: float) -> bool:
         """Wait until `condition` holds; False if `deadline` (monotonic) passes first. Checked whenever something
         happens."""

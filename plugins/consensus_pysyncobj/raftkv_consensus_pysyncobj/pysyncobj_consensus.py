@@ -542,5 +542,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     def set_log_budget(self, budget: LogBudget) -> None:
         self.snapshots.budget = budget
+        self.resume_trim()
+
+    def resume_trim(self) -> None:
         if self._trim_to:
             self.trim(self._trim_to)
