@@ -9,6 +9,7 @@ by a quarter from one second to the next. Their rates are therefore lower than t
     python -m benchmarks.cpu --before ../before
 
 With `--turns`, one cluster gets plain puts, and the other gets the Python client's, which can be repeated safely.
+With `--timeouts`, the puts of one cluster have four different timeouts, so fewer of them share a log entry.
 With `--schemas`, one cluster has a hundred schemas, none of which concerns the puts.
 With `--quotas`, one cluster has a thousand quotas, and each put changes the use of one. The clusters swap
 roles halfway, because two equal ones can differ by more than the quotas cost.
@@ -153,6 +154,7 @@ def main() -> None:
     other.add_argument(
         "--turns", action="store_true", help="compare puts that can be repeated safely with plain ones"
     )
+    other.add_argument("--timeouts", action="store_true", help="compare puts with four timeouts and with one")
     other.add_argument(
         "--schemas", action="store_true", help="compare a cluster that checks schemas with one that does not"
     )
@@ -168,6 +170,8 @@ def main() -> None:
     operations |= {"plain": "plain", "in turn": "turn"} if arguments.turns else {"now": "put"}
     if arguments.quotas:
         operations = {"before": "vary", "now": "vary"}
+    if arguments.timeouts:
+        operations = {"one timeout": "same", "four": "mixed"}
     results: dict[str, list[dict[str, float]]] = {when: [] for when in operations}
     for order in ([*operations], [*reversed(operations)]):
         _measure(order, operations, arguments, results)

@@ -4,11 +4,12 @@
 -- client, so it has one connection. `plain` sends plain puts, but with as much work in wrk as `turn`: that work takes
 -- caches and time away from the nodes, so both must have it.
 -- `vary` sends puts to a thousand folders, with values of several lengths, so that nearly each changes the use of a quota.
+-- `same` and `mixed` send puts with a timeout: always the same, or one of four.
 -- A fifth argument is a token, which plain puts and gets then carry.
 local value = string.rep("v", 256)
 local values = {}
 for length = 241, 272 do values[#values + 1] = string.rep("v", length) end
-local add, put, vary, plain, turn, suffix, last, puts
+local add, put, vary, plain, turn, timeouts, suffix, last, puts
 local name, made, first = nil, 0, nil
 function init(args)
   local place = tostring({}):match("0x(%x+)") -- unique to this thread
@@ -16,7 +17,8 @@ function init(args)
   plain = args[1] == "plain"
   turn = args[1] == "turn" or plain
   vary = args[1] == "vary"
-  add, put = args[1] == "add", args[1] == "put" or turn or vary
+  timeouts = ({same = {5}, mixed = {2, 5, 10, 30}})[args[1]]
+  add, put = args[1] == "add", args[1] == "put" or turn or vary or timeouts
   name = string.format("%s%d;turn=", place, os.time())
   last = tonumber(args[3] or 10000) - 1
   if args[5] then wrk.headers["Authorization"] = "Bearer " .. args[5] end
@@ -39,6 +41,7 @@ function request()
   end
   local path = string.format("/v1/kv/bench/%05d%s", number, suffix)
   if vary then path = string.format("/v1/kv/bench/%d/%d", number % 1000, number) end
+  if timeouts then path = path .. "?timeout_s=" .. timeouts[math.random(#timeouts)] end
   if turn then
     if made == 1 and first then -- repeat the first request: wrk may have built it only as a test
       local again = first
