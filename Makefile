@@ -31,7 +31,7 @@ test: $(TOX) ## set up and run the tests, in minutes; make test ARGS="lint py313
 	@$(VENV)/bin/python -m tools.sidecar
 	@exec $(VENV)/bin/python -m tools.testing.matrix $(ARGS)
 
-matrix: $(TOX) ## run every test with every installed Python, before a release; takes hours
+matrix: $(TOX) ## run all tests, in all environments, before a release; takes hours
 	@$(VENV)/bin/python -m tools.sidecar
 	@exec $(VENV)/bin/python -m tools.testing.matrix --all
 
