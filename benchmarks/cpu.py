@@ -9,7 +9,7 @@ by a quarter from one second to the next. Their rates are therefore lower than t
     python -m benchmarks.cpu --before ../before
 
 With `--turns`, one cluster gets plain puts, and the other gets the Python client's, which can be repeated safely.
-With `--timeouts`, the puts of one cluster have four different timeouts, so fewer of them share a log entry.
+With `--timeouts`, the puts of one cluster have timeouts of 2, 5, 10 and 30 s. The shortest get separate entries.
 With `--schemas`, one cluster has a hundred schemas, none of which concerns the puts.
 With `--quotas`, one cluster has a thousand quotas, and each put changes the use of one. The clusters swap
 roles halfway, because two equal ones can differ by more than the quotas cost.

@@ -21,8 +21,13 @@ from raftkv_core.interfaces.consensus import Position
 __all__ = ["Batch", "FutureSink", "Proposal", "Sink", "take_entry"]
 
 OVERDUE_S_MAX: Final = 0.5
-"""How far apart the deadlines in one entry may be. The engine may send an entry until the last of them, and a command
-that is sent long after its own may undo a newer write of its client."""
+"""How long after a command's deadline the engine may still send its entry. A command that is sent much later may undo
+a newer write of its client."""
+
+ENOUGH_TIME_S: Final = 5.0
+"""The engine gets at least this long for a command, or all the time that the command has left. With less, a short
+stall of the engine would fail the writes of patient clients. With more, long timeouts would need separate entries
+too, and a client with many different ones would fill the proposer's window."""
 
 
 class Sink(Protocol):
@@ -151,9 +156,10 @@ class Proposal:
         return again
 
 
-def take_entry(queue: deque[Batch], header_bytes: int, bytes_max: int | None = None) -> Proposal:
+def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: int | None = None) -> Proposal:
     """Take as much from the queue, which must not be empty, as fits into one entry. Only its first command may
-    exceed `bytes_max`. Batches whose deadlines are too far from the others stay in the queue."""
+    exceed `bytes_max`. The engine has one timeout for the entry, so a batch stays in the queue if no timeout suits
+    both it and the others."""
     commands: list[bytes] = []
     batches: list[Batch] = []
     size = 0
@@ -162,11 +168,13 @@ def take_entry(queue: deque[Batch], header_bytes: int, bytes_max: int | None = N
     if bytes_max is not None:
         room_bytes = min(room_bytes, max(bytes_max, len(queue[0].commands[0]) + COMMAND_OVERHEAD_BYTES))
     room_weight = ENTRY_WEIGHT_MAX
-    earliest = latest = queue[0].deadline
+    horizon = now + ENOUGH_TIME_S
+    earliest = latest = min(queue[0].deadline, horizon)
     skipped: list[Batch] = []
     while queue:
         batch = queue.popleft()
-        if not latest - OVERDUE_S_MAX <= batch.deadline <= earliest + OVERDUE_S_MAX:
+        deadline = min(batch.deadline, horizon)
+        if not latest - OVERDUE_S_MAX <= deadline <= earliest + OVERDUE_S_MAX:
             skipped.append(batch)
             continue
         count = len(batch.commands)
@@ -184,6 +192,6 @@ def take_entry(queue: deque[Batch], header_bytes: int, bytes_max: int | None = N
         room_commands -= count
         room_bytes -= batch.bytes
         room_weight -= weight
-        earliest, latest = min(earliest, batch.deadline), max(latest, batch.deadline)
+        earliest, latest = min(earliest, deadline), max(latest, deadline)
     queue.extendleft(reversed(skipped))
     return Proposal(batches, commands, size)

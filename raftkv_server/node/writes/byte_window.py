@@ -36,23 +36,23 @@ class ByteWindow:
         """Each entry, with the bytes that were in flight once it was sent."""
         self.passing: set[Proposal] = set()
 
-    def take_next(self, queue: deque[Batch]) -> Proposal | None:
+    def take_next(self, queue: deque[Batch], now: float) -> Proposal | None:
         """Take an entry from the head of the queue, if any room is left. It has one command at least."""
         if not queue or self._used_bytes >= self._size_bytes:
             return None
-        proposal = take_entry(queue, self._header_bytes, self._size_bytes - self._used_bytes)
+        proposal = take_entry(queue, now, self._header_bytes, self._size_bytes - self._used_bytes)
         self._used_bytes += proposal.bytes
         self.in_flight[proposal] = self._used_bytes
         return proposal
 
-    def take_passing(self, queue: deque[Batch]) -> Proposal | None:
+    def take_passing(self, queue: deque[Batch], now: float) -> Proposal | None:
         """Take an entry of renewals, and then of other small commands, from anywhere in the queue."""
         if len(self.passing) >= PASSING_ENTRIES:
             return None
         small = deque(sorted(filter(_may_pass, queue), key=lambda batch: not batch.renews))
         if not small:
             return None
-        proposal = take_entry(small, self._header_bytes, PASSING_BYTES)
+        proposal = take_entry(small, now, self._header_bytes, PASSING_BYTES)
         left = [*(batch for batch in queue if not _may_pass(batch)), *small]
         queue.clear()
         queue += left

@@ -8,7 +8,7 @@ it after a small part of one.
 
 Commands that may take long to apply wait apart (`costly.py`), and travel in entries of their own. When many
 bytes wait, renewals and small commands pass large ones (`byte_window.py`). Commands share an entry only if their
-deadlines are close (`batches.py`).
+deadlines are close, or all far away (`batches.py`).
 
 Each batch has one *sink*, which gets the results of its commands in groups. A command succeeds only when it is
 applied. If it fails, the error says truthfully what that means:
@@ -58,7 +58,7 @@ from raftkv_core.errors import (
 )
 from raftkv_core.interfaces.consensus import Consensus, Position
 from raftkv_server.fsm.state import AppliedEntry
-from raftkv_server.node.writes.batches import Batch, FutureSink, Proposal, take_entry
+from raftkv_server.node.writes.batches import OVERDUE_S_MAX, Batch, FutureSink, Proposal, take_entry
 from raftkv_server.node.writes.byte_window import BYTES_MIN, ByteWindow
 from raftkv_server.node.writes.costly import CostlyQueue
 from raftkv_server.process.incidents import report
@@ -268,11 +268,12 @@ class Proposer:
                 return
             self._pump_after = 0.0
         self._pump_scheduled = False
-        if self._now() >= self._sweep_at:  # the timer is late, for example because the process was suspended
+        now = self._now()
+        if now >= self._sweep_at:  # the timer is late, for example because the process was suspended
             self._expire()
         queued = self.waiting_commands - self._in_flight_commands
         if self._waiting_bytes > BYTES_MIN and self._history_id:
-            self._pump_by_bytes()
+            self._pump_by_bytes(now)
         elif self._history_id and (
             GROUP_RATIO * queued >= self._in_flight_commands - self._in_doubt_commands
             or is_overdue
@@ -283,22 +284,22 @@ class Proposer:
                 self._holding.cancel()
                 self._holding = None
             while self._queue and len(self._proposals) - self._in_doubt < self._window:
-                self._launch(self._history_id, take_entry(self._queue, self._header_bytes))
+                self._launch(self._history_id, take_entry(self._queue, now, self._header_bytes))
         elif self._queue and self._holding is None and self.waiting_commands < GROUP_COMMANDS:
             self._limit_hold()
         if self._costly.lines and self._history_id and self._resting is None:
             in_flight = [batch for proposal in self._proposals.values() for batch in proposal.batches]
             taken = self._costly.take(sum(batch.cost for batch in in_flight))
             while taken:  # their cost limits them; a full window would keep them waiting for ever
-                self._launch(self._history_id, take_entry(taken, self._header_bytes))
+                self._launch(self._history_id, take_entry(taken, now, self._header_bytes))
 
-    def _pump_by_bytes(self) -> None:
+    def _pump_by_bytes(self, now: float) -> None:
         window = self._byte_window
         while len(self._proposals) - self._in_doubt < self._window + len(window.passing) and (
-            proposal := window.take_next(self._queue)
+            proposal := window.take_next(self._queue, now)
         ):
             self._launch(self._history_id, proposal)
-        while proposal := window.take_passing(self._queue):
+        while proposal := window.take_passing(self._queue, now):
             self._launch(self._history_id, proposal)
 
     def _limit_hold(self) -> None:
@@ -341,9 +342,10 @@ class Proposer:
                 task.add_done_callback(self._tasks.discard)
 
     async def _hand_over(self, proposal: Proposal, data: bytes) -> None:
-        last_deadline = max([batch.deadline for batch in proposal.batches])
+        deadlines = [batch.deadline for batch in proposal.batches]
+        deadline = min(max(deadlines), min(deadlines) + OVERDUE_S_MAX)
         try:
-            position = await self.engine.submit(data, max(0.001, last_deadline - ANSWER_S - self._now()))
+            position = await self.engine.submit(data, max(0.001, deadline - ANSWER_S - self._now()))
         except NotApplied as error:
             self._lose(proposal, error)
         except OutcomeUnknown:

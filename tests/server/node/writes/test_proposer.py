@@ -456,7 +456,7 @@ def test_nothing_is_proposed_after_its_deadline(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_only_commands_with_close_deadlines_share_an_entry(virtual: Virtual) -> None:
+def test_a_short_timeout_shares_an_entry_only_with_close_ones(virtual: Virtual) -> None:
     """The engine has one timeout for an entry. The longest would let it send a write long after its client gave up,
     and the shortest would fail the writes of patient clients."""
 
@@ -466,6 +466,38 @@ def test_only_commands_with_close_deadlines_share_an_entry(virtual: Virtual) -> 
             bench.add(str(timeout_s).encode(), timeout_s=timeout_s)
         await ticks()
         assert bench.engine.commands == [[b"1.0", b"1.4", b"0.95"], [b"60.0", b"60.2"], [b"0.6"]]
+
+    virtual(work())
+
+
+def test_many_different_timeouts_leave_room_for_other_clients(virtual: Virtual) -> None:
+    """With an entry for each half second, they would fill the window, and a renewal would wait many round trips."""
+
+    async def work() -> None:
+        bench = Bench()
+        for quarters in range(8, 240):
+            bench.add(b"spread", timeout_s=quarters / 4)
+        bench.add(b"other", timeout_s=0.5)
+        await ticks()
+        assert bench.engine.commands[-1] == [b"other"]
+        assert sum(map(len, bench.engine.commands)) == 233
+
+    virtual(work())
+
+
+def test_a_long_timeout_keeps_no_other_command_waiting_for_a_leader(virtual: Virtual) -> None:
+    """The engine would send both when it finds one, long after the first client gave up and wrote a newer value."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.engine.is_patient = True
+        bench.engine.answer = lambda _index: Unavailable("no leader")
+        bench.add(b"short", timeout_s=6.0)
+        bench.add(b"long", timeout_s=60.0)
+        await asyncio.sleep(7.0)
+        assert bench.engine.commands == [[b"short", b"long"], [b"long"]]
+        bench.proposer.applied([bench.engine.applied(2)], Position(1, 1))
+        assert bench.sink.ends[1] == Outcome(0, 4)
 
     virtual(work())
 
