@@ -36,6 +36,8 @@ SEGMENT_BYTES: Final = 64 << 20
 CACHE_BYTES: Final = 16 << 20
 STALL_S: Final = 30.0
 STALL_RECHECK_S: Final = 1.0
+"""The last part of `stall_s`, at most half of it. It begins only when this process runs: one that was suspended has
+not read the disk's answer yet."""
 
 
 class DurableLog(Contents):
@@ -91,7 +93,8 @@ class DurableLog(Contents):
             sync=sync,
             random_bytes=random_bytes,
         )
-        self._stall_s = stall_s
+        self._recheck_s = min(STALL_RECHECK_S, stall_s / 2)
+        self._suspect_s = stall_s - self._recheck_s
         self._flushed = 0
         """The newest durable ticket."""
         self._moved_at = 0.0
@@ -279,7 +282,7 @@ class DurableLog(Contents):
         if self._flushed == self._writer.ticket:
             self._moved_at = self._executor.time()
         if self._timer is None and self._ended is None:
-            self._timer = self._executor.call_later(self._stall_s, self._check_stall)
+            self._timer = self._executor.call_later(self._suspect_s, self._check_stall)
 
     def _on_report(self, report: Report) -> None:
         """Handle the writer's reports, on the event loop. After a failure all reports are ignored, even successes."""
@@ -314,13 +317,11 @@ class DurableLog(Contents):
         self._timer = None
         if self._flushed == self._writer.ticket:
             return
-        left = self._stall_s - self.waiting_s
-        if left < -STALL_RECHECK_S and not self._rechecked:
-            # This process may have been suspended, so that it has not read the answer yet.
+        if (left_s := round(self._suspect_s - self.waiting_s, 3)) > 0:
+            self._timer = self._executor.call_later(left_s, self._check_stall)
+        elif not self._rechecked:
             self._rechecked = True
-            left = STALL_RECHECK_S
-        if left > 0:
-            self._timer = self._executor.call_later(left, self._check_stall)
+            self._timer = self._executor.call_later(self._recheck_s, self._check_stall)
         else:
             self._fail(f"the log's disk has not answered for {self.waiting_s:.1f} s")
 

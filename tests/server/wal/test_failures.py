@@ -209,13 +209,14 @@ def test_a_disk_that_hangs_is_noticed() -> None:
     assert (sim.synced, len(sim.failures)) == ([1], 1)
 
 
-def test_a_process_that_stood_still_reads_the_answer_first() -> None:
+@pytest.mark.parametrize("pause_s", [29.9, 30.0, 30.6, 45.0])
+def test_a_process_that_stood_still_reads_the_answer_first(pause_s: float) -> None:
     """Time passed while the process was suspended, but the disk answered long ago."""
     sim = SimulatedLog(stall_s=30.0)
     sim.append_synced(1)
     sim.executor.stalled = True
     sim.append(1)
-    sim.executor.now += 45
+    sim.executor.now += pause_s
     sim.executor.advance(0)
     assert sim.failures == []
     sim.executor.advance(0.5)
@@ -225,7 +226,7 @@ def test_a_process_that_stood_still_reads_the_answer_first() -> None:
     assert sim.failures == []
     sim.executor.stalled = True
     sim.append(1)
-    sim.executor.now += 45
+    sim.executor.now += pause_s
     sim.executor.advance(0)
     sim.executor.advance(1)
     assert len(sim.failures) == 1, "it does not answer"

@@ -206,10 +206,17 @@ func (s *Store) GetUint64(key []byte) (uint64, error) { return s.disk.GetUint64(
 // guarded runs a disk operation, and ends the process if it fails or takes too long.
 func (s *Store) guarded(what string, counted bool, work func() error) {
 	began := time.Now()
-	watch := time.AfterFunc(s.timeout, func() {
-		s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log was not %s within %v: its disk stalls", what, s.timeout))
+	// The last part of the time begins only when this process runs: one that was suspended has not seen the answer yet.
+	recheck := min(time.Second, s.timeout/2)
+	var answered atomic.Bool
+	watch := time.AfterFunc(s.timeout-recheck, func() {
+		time.Sleep(recheck)
+		if !answered.Load() {
+			s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log was not %s within %v: its disk stalls", what, s.timeout))
+		}
 	})
 	err := work()
+	answered.Store(true)
 	watch.Stop()
 	if err != nil {
 		s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log could not be %s: %v", what, err))
