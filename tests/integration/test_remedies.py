@@ -48,6 +48,11 @@ def doctor(node: Deployment, *checks: str) -> dict[str, Any]:
     return findings_of(checks, "--config", str(node.config), environ={}, with_notes=False)
 
 
+def reaches_all_members(node: Deployment) -> bool:
+    """A node that has just joined may not list any member yet."""
+    return [member["reachable"] for member in node.status()["members"]] == [True] * len(NAMES)
+
+
 def edit(node: Deployment, pattern: str, new: str) -> None:
     text, count = re.subn(pattern, lambda _found: new, node.config.read_text(), count=1, flags=re.MULTILINE)
     assert count, pattern
@@ -112,10 +117,7 @@ def test_files_that_a_restart_would_trip_over(tmp_path: Path, engine: str) -> No
     with cluster.started(), losing_no_write(cluster):
         leader, (one, other) = cluster.leader(), cluster.followers()
         doctor(leader)
-        wait_for(
-            lambda: all(member["reachable"] for node in (leader, one, other) for member in node.status()["members"]),
-            "open connections between all members",
-        )
+        wait_for(lambda: all(map(reaches_all_members, (leader, one, other))), "open connections between all members")
 
         new.issue(one.folder / "tls")  # a change of the authority that leaves one follower out
         for node in (leader, one):
@@ -126,7 +128,7 @@ def test_files_that_a_restart_would_trip_over(tmp_path: Path, engine: str) -> No
             other.node_id,
         }
         assert "tls_authority_file" in found["remedy"]
-        assert all(member["reachable"] for member in one.status()["members"])
+        assert reaches_all_members(one)
         (other.folder / "tls/authority.pem").write_bytes(old.pem + new.pem)
         doctor(leader)
 
