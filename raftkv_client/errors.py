@@ -135,7 +135,7 @@ class NoSpace(Unavailable):
 
 
 class OutcomeUnknown(RequestError):
-    """The change may have been applied, or may still be. Check before repeating it."""
+    """The change may have been applied, or may still be, even after a read that does not show it."""
 
 
 _BY_CODE: Final[Mapping[str, type[RequestError]]] = {

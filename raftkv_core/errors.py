@@ -21,7 +21,7 @@ RaftkvError
     │   ├── Overloaded          a queue or a limit is full: retry later
         │   ├── NoSpace             a member is low on disk space: free some, then retry
         │   └── Unavailable         no leader, no quorum, or the node process is down
-    ├── OutcomeUnknown          may or may not have been applied: retry with an idempotency key, or read
+    ├── OutcomeUnknown          may have been applied, or may still be: retry with the same idempotency key
         ├── Refused                 the state machine rejected the command (see `Outcome.status`)
         └── Compacted               the requested revision has been compacted
 ```
@@ -196,6 +196,10 @@ def node_stopping() -> Unavailable:
 def damaged_store() -> Unavailable:
     """Return the error for requests that meet damage in this node's store."""
     return Unavailable("this node's store is damaged; ask another node, and run `raftkv doctor`", code="faulty")
+
+
+UNKNOWN_REMEDY = "the change may have been made, or may still be; retry with the same idempotency key, if it had one"
+"""Ends the node's messages of OutcomeUnknown. A read is no remedy: the change may come after it."""
 
 
 class OutcomeUnknown(RequestError):

@@ -256,7 +256,8 @@ def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestErro
     if call.only_reads:
         return Unavailable(f"{node.url} did not answer ({reason})", code="no_answer", retryable=True)
     return OutcomeUnknown(
-        f"{node.url} did not answer ({reason}); the change may have been made, so check before repeating it",
+        f"{node.url} did not answer ({reason}); the change may have been made, or may still be; "
+        "repeat it only if making it twice does no harm, or with a condition",
         code="no_answer",
         outcome="unknown",
         retryable=True,

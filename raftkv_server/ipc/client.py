@@ -21,7 +21,7 @@ import msgspec
 
 from raftkv_core import __version__
 from raftkv_core.commands import Outcome
-from raftkv_core.errors import OutcomeUnknown, Overloaded, RequestError, Unavailable
+from raftkv_core.errors import UNKNOWN_REMEDY, OutcomeUnknown, Overloaded, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level, Position
 from raftkv_core.values import LeaderState, Standing
 from raftkv_server._util.deadlines import Deadlines
@@ -459,16 +459,11 @@ def _fail(future: asyncio.Future[Any], error: RequestError) -> None:
 
 
 def _disconnected() -> OutcomeUnknown:
-    return OutcomeUnknown(
-        "the connection to the node was lost after the command was sent; "
-        "check whether it was applied, or retry with an idempotency key"
-    )
+    return OutcomeUnknown(f"the connection to the node was lost after the command was sent; {UNKNOWN_REMEDY}")
 
 
 def _no_answer(_future: asyncio.Future[Any]) -> OutcomeUnknown:
-    return OutcomeUnknown(
-        "the node did not answer in time; check whether the request was applied, or retry with an idempotency key"
-    )
+    return OutcomeUnknown(f"the node did not answer in time; {UNKNOWN_REMEDY}")
 
 
 def _no_reading(_future: asyncio.Future[Any]) -> Unavailable:

@@ -48,6 +48,7 @@ from raftkv_core.commands.entries import (
 )
 from raftkv_core.commands.principal import split_principal
 from raftkv_core.errors import (
+    UNKNOWN_REMEDY,
     NoSpace,
     NotApplied,
     OutcomeUnknown,
@@ -102,7 +103,6 @@ REST_S_MAX: Final = 1.0
 """After a costly entry that took more than `SLOW_S`, the next waits for a part of that time, so that slower members
 do not fall ever further behind."""
 
-_UNKNOWN_REMEDY: Final = "read the key, or retry with an idempotency key"
 """What to do about an unknown outcome."""
 
 
@@ -408,7 +408,7 @@ class Proposer:
         ]
         for proposal, at in reversed(passed):  # reversed, because each goes to the head of the queue
             if at.index <= self._restored_index and proposal.restored_index < self._restored_index:
-                why = f"the node installed a snapshot that may or may not contain this command; {_UNKNOWN_REMEDY}"
+                why = f"the node installed a snapshot that may or may not contain this command; {UNKNOWN_REMEDY}"
                 self._fail(proposal, OutcomeUnknown(why))
             else:
                 self._lose(
@@ -438,7 +438,7 @@ class Proposer:
         queued, self._queue = self._queue, deque()
         self._refuse_queued([*queued, *self._costly.take_expired(inf)], node_stopping())
         for proposal in list(self._proposals.values()):
-            self._fail(proposal, OutcomeUnknown(f"the node stopped before the outcome was known; {_UNKNOWN_REMEDY}"))
+            self._fail(proposal, OutcomeUnknown(f"the node stopped before the outcome was known; {UNKNOWN_REMEDY}"))
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -536,7 +536,7 @@ class Proposer:
             self._wake()  # another line may have the turn now
         deadlines = [batch.deadline for batch in (*self._queue, *self._costly)]
         for proposal in list(self._proposals.values()):
-            unknown = OutcomeUnknown(f"the deadline passed before the outcome was known; {_UNKNOWN_REMEDY}")
+            unknown = OutcomeUnknown(f"the deadline passed before the outcome was known; {UNKNOWN_REMEDY}")
             self._count(unknown, proposal.fail(unknown, now))
             ends = [batch.deadline for batch in proposal.batches if not batch.ended]
             if proposal in self._byte_window.in_flight or any(batch.cost for batch in proposal.batches):

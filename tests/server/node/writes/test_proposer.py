@@ -514,6 +514,7 @@ def test_the_deadline_ends_a_wait_truthfully(virtual: Virtual) -> None:
         bench.add(b"cc", timeout_s=1.1)
         await asyncio.sleep(1.2)
         assert isinstance(bench.sink.ends[0], OutcomeUnknown)
+        assert "may still be; retry with the same idempotency key" in str(bench.sink.ends[0])
         assert isinstance(bench.sink.ends[2], Unavailable)
         assert 1 not in bench.sink.ends
         bench.proposer.applied([bench.engine.applied(1)], Position(1, 1))
