@@ -76,3 +76,4 @@ def test_the_guide_shows_its_first_plugin_as_it_runs() -> None:
     guide, folder = (ROOT / "docs/extend/plugins.md").read_text("utf-8"), ROOT / "docs/examples/first-plugin"
     assert (folder / "raftkv.toml").read_text("utf-8") in guide
     assert (folder / "ports.py").read_text("utf-8").split("\n\n", 1)[1] in guide
+    assert (folder / "test_ports.py").read_text("utf-8") in guide
