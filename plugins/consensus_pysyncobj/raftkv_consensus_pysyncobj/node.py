@@ -24,6 +24,8 @@ from raftkv_core.interfaces.consensus import ConsensusContext, EntryKind, Machin
 __all__ = ["RaftNode"]
 
 SILENCE_MIN_S: Final = 2.0
+TIMER_SLACK_S: Final = 0.002
+"""A loop that counts in milliseconds may run a timer this much too early."""
 QUEUE_FACTOR_MAX: Final = 2
 """Messages other than entries may exceed `send_buffer_bytes`, up to this many times its size plus one frame."""
 
@@ -139,8 +141,13 @@ class RaftNode(ABC):
         if self._role in ("starting", "stopped"):
             raise Unavailable(f"the node is {self._role}; retry")
         while (leader := self._reached_leader()) is None:  # a message may have unset the leader before this task ran
-            if not await self.until(lambda: self._reached_leader() is not None, deadline):
-                raise Unavailable(f"{self.me} cannot reach a leader; retry later")
+            # A refusal at the next heartbeat could be too late: the node would have reported the write as unknown.
+            timer = self._loop.call_later(deadline - self.context.clock.monotonic() + TIMER_SLACK_S, self.wake)
+            try:
+                if not await self.until(lambda: self._reached_leader() is not None, deadline):
+                    raise Unavailable(f"{self.me} cannot reach a leader; retry later")
+            finally:
+                timer.cancel()
         return leader
 
     def _reached_leader(self) -> str | None:

@@ -246,6 +246,15 @@ async def test_time_that_passes_within_a_tick_makes_no_cluster_of_one(rig: Rig) 
     assert (rig.engine.raft.election.role, rig.engine.raft.term) == ("follower", 0)
 
 
+@on_virtual
+async def test_a_write_without_a_leader_is_refused_at_its_timeout(rig: Rig) -> None:
+    """The node waits only 20 ms longer, and then has to tell the client that the outcome is unknown."""
+    await rig.engine.start(rig.machine)
+    for timeout_s in (0.11, 0.12, 0.13, 0.14):
+        with pytest.raises(Unavailable, match="cannot reach a leader"):
+            await asyncio.wait_for(rig.engine.submit(entry(1, 1).data, timeout_s), timeout_s + 0.01)
+
+
 @on_rig
 async def test_a_read_needs_an_answer_to_a_round_begun_after_it(rig: Rig) -> None:
     """Answers to earlier rounds do not show who leads now."""
