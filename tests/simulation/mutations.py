@@ -467,7 +467,7 @@ def _() -> Patches:
     "what a tick took too long is counted by the next ones",
     seeds=5,
     faults=("stall_log",),
-    **{**HOLDERS, "step_s": 0.7},
+    **{**HOLDERS, "holders": 48, "step_s": 0.7},
 )
 def _() -> Patches:
     ended = Ticker._ended

@@ -181,6 +181,13 @@ def test_a_seed_does_the_same_in_every_process() -> None:
 
 
 @pytest.mark.long
+def test_a_seed_with_locks_repeats_its_run() -> None:
+    """The ids of their leases come from the seed too; their lengths change the size and timing of messages."""
+    for seed in range(4):
+        assert len({run_seed(seed, conditions=HOLDERS).trace_hash for _run in range(2)}) == 1, f"seed {seed}"
+
+
+@pytest.mark.long
 def test_a_seed_that_fails_says_how_to_see_it_again(capsys: pytest.CaptureFixture[str]) -> None:
     """The printed command is complete, and reproduces the failure."""
     arguments = ["--seeds", "20", "--mutate", "local-reads"]

@@ -15,6 +15,7 @@ from typing import Any
 from raftkv_consensus_pysyncobj import replication
 
 from raftkv_client.connections import attempts, idempotency
+from raftkv_core.commands import lease_ids
 from raftkv_core.interfaces.consensus import Member
 from raftkv_server.fsm import apply, quotas, state
 from raftkv_server.fsm.keys import wide
@@ -341,6 +342,7 @@ def small(world: World) -> Iterator[None]:
         (quotas, "STEP_KEYS", STEP_KEYS),
         (watch_registry, "_logger", world.watchers),
         (claims, "secrets", SimpleNamespace(randbits=plan.choice.getrandbits)),
+        (lease_ids, "secrets", SimpleNamespace(randbits=plan.choice.getrandbits)),
         (claims, "time", SimpleNamespace(time=asyncio.get_running_loop().time)),
         (attempts, "os", SimpleNamespace(urandom=plan.choice.randbytes)),
         (idempotency, "os", SimpleNamespace(urandom=plan.choice.randbytes, getpid=lambda: 1)),
