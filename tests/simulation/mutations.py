@@ -57,7 +57,7 @@ from tests.simulation.world import HOLDERS, TENANTS, WATCHERS, WRITERS
 __all__ = ["MUTATIONS", "Mutation", "mutated"]
 
 Patches = list[tuple[Any, str, Any]]
-MANY_HOLDERS = {**HOLDERS, "holders": 12}
+MANY_HOLDERS = {**HOLDERS, "holders": 48}
 
 
 @dataclass(frozen=True)
@@ -467,7 +467,7 @@ def _() -> Patches:
     "what a tick took too long is counted by the next ones",
     seeds=5,
     faults=("stall_log",),
-    **{**HOLDERS, "holders": 48, "step_s": 0.7},
+    **{**MANY_HOLDERS, "step_s": 0.7},
 )
 def _() -> Patches:
     ended = Ticker._ended
