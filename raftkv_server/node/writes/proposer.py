@@ -103,8 +103,6 @@ REST_S_MAX: Final = 1.0
 """After a costly entry that took more than `SLOW_S`, the next waits for a part of that time, so that slower members
 do not fall ever further behind."""
 
-"""What to do about an unknown outcome."""
-
 
 class Proposer:
     """Queues commands and hands them to the engine. Use it only on the event loop's thread."""
