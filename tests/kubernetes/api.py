@@ -75,6 +75,15 @@ class Api:
     def names(self, path: str) -> set[str]:
         return {each["metadata"]["name"] for each in self.get(path)["items"]}
 
+    def cached_names(self, path: str) -> set[str] | None:
+        """Return the names in the apiserver's cache; None while it rebuilds that cache, or cannot reach the store."""
+        try:
+            return self.names(f"{path}?resourceVersion=0")
+        except ApiError as error:
+            if error.status == 429 or error.status >= 500:
+                return None
+            raise
+
     def namespace(self, name: str) -> str:
         """Create one, and return its path."""
         self.create("/api/v1/namespaces", name)

@@ -196,8 +196,7 @@ def restore(nodes: Sequence[SecureNode], apis: Sequence[Api], backup: Path) -> N
     start(nodes)
 
     def shows_the_backup(api: Api) -> bool:
-        cached = f"{CONFIGMAPS}?resourceVersion=0"
-        return api.server.is_ready() and api.status_of(cached) == 200 and api.names(cached) == before
+        return api.server.is_ready() and api.cached_names(CONFIGMAPS) == before
 
     until(lambda: all(map(shows_the_backup, apis)), "caches that show the backup")
     first.create(CONFIGMAPS, "later")
@@ -224,8 +223,7 @@ def test_through_an_upgrade_kills_and_a_restore(tmp_path: Path, engine: str) -> 
                 two.goes_on()
         one.check(apis[1].names(CONFIGMAPS))
         two.check(apis[0].names(CONFIGMAPS))
-        cached = f"{CONFIGMAPS}?resourceVersion=0"
-        until(lambda: all(api.status_of(cached) == 200 and "b-last" in api.names(cached) for api in apis), "caches")
+        until(lambda: all("b-last" in (api.cached_names(CONFIGMAPS) or ()) for api in apis), "caches")
 
         with Traffic("c-", *servers).running() as forth, Traffic("d-", *reversed(servers)).running() as back:
             for node in nodes:
