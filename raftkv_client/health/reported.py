@@ -24,5 +24,6 @@ def findings(survey: Survey, made: Iterable[Finding]) -> Iterator[Finding]:
             if node_id not in reporters.setdefault(finding, []):
                 reporters[finding].append(node_id)
     for finding, nodes in reporters.items():
-        one = nodes[0] if len(nodes) == 1 else None
+        # All members raise the alarm about a full disk. Had the full one raised it, it would be covered.
+        one = nodes[0] if len(nodes) == 1 and finding.check != "disk_space" else None
         yield finding._replace(node_id=one, summary=f"{listed(nodes)}: {finding.summary}")

@@ -346,7 +346,13 @@ def test_a_full_disk(tmp_path: Path, engine: str) -> None:
             filler = cluster.disks[cluster.machine(full)].seen / "others"
             with filler.open("wb") as file:
                 os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(filler).free - (8 << 20))
-            found = findings_of(["disk_space"], environ=outside, with_notes=False)["disk_space"]
+
+            def finding_with_node() -> Any:
+                """The others may raise the alarm just after the full member has sent its status."""
+                found = findings_of(["disk_space"], environ=outside, with_notes=False)["disk_space"]
+                return found if found["node_id"] else None
+
+            found = wait_for(finding_with_node, "a status that shows the full disk")
             assert (found["node_id"], found["remedy"]) == (full.node_id, "Give it more space, or delete keys")
             filler.unlink()
             findings_of([], environ=outside, with_notes=False)

@@ -87,6 +87,19 @@ def test_the_alarm_about_digests_is_reported_once(served: Any) -> None:
     assert cluster.findings() == [("digests", "critical", "node3")]
 
 
+@pytest.mark.parametrize("is_older", [False, True])
+def test_a_full_disk_is_not_blamed_on_the_member_that_reports_it(served: Any, is_older: bool) -> None:
+    """Members answer at different moments, so one may raise the alarm before the full one's status shows why."""
+    cluster = Cluster(served)
+    summary = "only deletes and locks are accepted: node node2 is low on space"
+    alarm = Finding("disk_space", "critical", summary, "Give that node more space", listed_in="alarms")
+    cluster.statuses["node1"].update(alarms=[summary], findings=[] if is_older else [alarm._asdict()])
+    assert cluster.findings() == [("disk_space", "critical", None)]
+    assert "node2 is low on space" in cluster.run("doctor")[1]
+    cluster.statuses["node2"]["space"] = {"low": True, "free_bytes": 1}
+    assert cluster.findings() == [("disk_space", "critical", "node2")]
+
+
 @pytest.mark.parametrize(("count", "code", "severities"), [(1, 0, ["note"]), (2, 1, ["warning"]), (4, 0, ["note"])])
 def test_the_number_of_members(served: Any, count: int, code: int, severities: list[str]) -> None:
     """Notes do not fail the command."""
