@@ -179,11 +179,11 @@ management_bind = "127.0.0.1:{self.management_port}"
 
     def kill_all(self) -> None:
         """Kill every process with kill -9; return when all have ended and closed their files."""
+        killed = set(self.pids())  # some end with the supervisor, and cannot be found while they do
         if self.process is not None:  # first, so that it restarts nothing
             self.process.kill()
             self.process.wait(timeout=DEADLINE_S)
             self.process = None
-        killed: set[int] = set()
 
         def none_left() -> bool:
             for pid in self.pids():
@@ -305,9 +305,11 @@ management_bind = "127.0.0.1:{self.management_port}"
 
 
 def _has_ended(pid: int) -> bool:
-    """Return whether the process has ended; its parent may still have to collect the exit status."""
-    try:
-        status = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
-        return True
-    return status.rpartition(")")[2].split()[0] in "ZX"
+    """Return whether all threads of the process have ended, because the last one closes its files. Its parent may
+    still have to collect the exit status."""
+    with suppress(OSError):  # the process is gone
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError):  # the thread is gone
+                if (thread / "stat").read_text().rpartition(")")[2].split()[0] not in "ZX":
+                    return False
+    return True
