@@ -14,6 +14,7 @@ def findings(survey: Survey, made: Iterable[Finding]) -> Iterator[Finding]:
     warning is left out if the same check has `made` such a finding from the statuses, as that one says more."""
     covered = {(finding.check, finding.severity) for finding in made}
     reporters: dict[Finding, list[str]] = {}
+    space_alarms: set[Finding] = set()
     for node_id, status in survey.answers.items():
         for each in status["findings"]:
             if each.get("listed_in") and (each["check"], each["severity"]) in covered:
@@ -23,7 +24,11 @@ def findings(survey: Survey, made: Iterable[Finding]) -> Iterator[Finding]:
             finding = Finding(each["check"], each["severity"], None, each["summary"], each["remedy"], each["command"])
             if node_id not in reporters.setdefault(finding, []):
                 reporters[finding].append(node_id)
+            if finding.check == "disk_space" and each.get("listed_in") == "alarms":
+                space_alarms.add(finding)
     for finding, nodes in reporters.items():
-        # All members raise the alarm about a full disk. Had the full one raised it, it would be covered.
-        one = nodes[0] if len(nodes) == 1 and finding.check != "disk_space" else None
-        yield finding._replace(node_id=one, summary=f"{listed(nodes)}: {finding.summary}")
+        summary = f"{listed(nodes)}: {finding.summary}"
+        if finding in space_alarms:  # healthy members raise this alarm too
+            yield finding._replace(summary=f"reported by {summary}")
+        else:
+            yield finding._replace(node_id=nodes[0] if len(nodes) == 1 else None, summary=summary)

@@ -92,12 +92,27 @@ def test_a_full_disk_is_not_blamed_on_the_member_that_reports_it(served: Any, is
     """Members answer at different moments, so one may raise the alarm before the full one's status shows why."""
     cluster = Cluster(served)
     summary = "only deletes and locks are accepted: node node2 is low on space"
-    alarm = Finding("disk_space", "critical", summary, "Give that node more space", listed_in="alarms")
+    remedy = "Give that node more space, or delete keys"
+    alarm = Finding("disk_space", "critical", summary, remedy, listed_in="alarms")
     cluster.statuses["node1"].update(alarms=[summary], findings=[] if is_older else [alarm._asdict()])
     assert cluster.findings() == [("disk_space", "critical", None)]
+    (found,) = json.loads(cluster.run("doctor", "--json")[1])["findings"]
+    assert found["summary"] == f"reported by node1: {summary}"
     assert "node2 is low on space" in cluster.run("doctor")[1]
+    cluster.statuses["node3"].update(alarms=[summary], findings=[alarm._asdict()])
+    assert cluster.findings() == [("disk_space", "critical", None)]
     cluster.statuses["node2"]["space"] = {"low": True, "free_bytes": 1}
     assert cluster.findings() == [("disk_space", "critical", "node2")]
+
+
+def test_a_plugins_finding_about_disk_space_keeps_its_node(served: Any) -> None:
+    cluster = Cluster(served)
+    finding = Finding("disk_space", "warning", "the archive is nearly full", "Delete old files")
+    cluster.statuses["node1"].update(findings=[finding._asdict()])
+    assert cluster.findings() == [("disk_space", "warning", "node1")]
+    assert "node1: the archive is nearly full" in cluster.run("doctor")[1]
+    cluster.statuses["node1"].update(findings=[finding._replace(listed_in="alarms")._asdict()])
+    assert "reported by node1: the archive is nearly full" in cluster.run("doctor")[1]
 
 
 @pytest.mark.parametrize(("count", "code", "severities"), [(1, 0, ["note"]), (2, 1, ["warning"]), (4, 0, ["note"])])
