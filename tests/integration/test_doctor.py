@@ -145,7 +145,7 @@ def lost_majority(patient: Patient) -> None:
 
 
 def stalled_disk(patient: Patient, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A follower whose disk hangs falls behind."""
+    """A follower whose disk hangs falls behind, and after `cut_off_s` it refuses tokens."""
     slow, leader = patient.follower(), patient.cluster.leader()
     (slow.data / "run/stalled").touch()
     try:
@@ -153,7 +153,8 @@ def stalled_disk(patient: Patient, monkeypatch: pytest.MonkeyPatch) -> None:
             assert leader.served("PUT", "/v1/kv/key", b"value").status == 204
         with monkeypatch.context() as patched:
             patched.setattr("raftkv_client.health.cluster_checks.LAG_ENTRIES_MAX", 5)
-            found = patient.expect("lag", "not_ready", "sync_times")
+            found = patient.expect("lag", "not_ready", "sync_times", "url")
+        assert f":{slow.port} " in found.pop("url")["summary"]
         assert {each["node_id"] for each in found.values()} == {slow.node_id}
     finally:
         (slow.data / "run/stalled").unlink()

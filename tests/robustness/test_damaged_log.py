@@ -9,6 +9,8 @@ from tests.support.nodes import PATIENCE_S, PATIENT, Nodes
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
 
 MARK = b"the value of the damaged entry"
+MESSAGE_ENTRIES_MAX = 64
+"""The default of the sidecar's `max_append_entries`."""
 
 
 @pytest.mark.parametrize(
@@ -26,6 +28,8 @@ def test_a_leader_with_a_damaged_entry_ends(tmp_path, engine):
         leader = nodes.all[members[0].leader()]
         away = next(node for node in members if node is not leader)
         away.stop()
+        for _ in range(MESSAGE_ENTRIES_MAX):  # the sidecar keeps one message ready for a member that is away
+            leader.put("earlier", b"")
         leader.put("marked", MARK)
         for _ in range(40):  # so that the entry is no longer in memory
             leader.put("large", bytes(1_000_000))
