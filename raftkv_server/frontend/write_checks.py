@@ -179,6 +179,8 @@ class WriteChecks:
             return InvalidRequest(message, code="check_refused")
         statuses = await self._store.statuses()
         members = [member["node_id"] for member in next(iter(statuses.values()))["members"]]
+        if not members:
+            return Unavailable("this node does not know the members yet, which must all run the check; retry")
         asked = [each for each in members if puts or statuses.get(each)]
         if lacking := [each for each in asked if name not in statuses.get(each, {}).get("write_checks", ())]:
             return Refused(

@@ -327,7 +327,11 @@ class SidecarConsensus(Consensus):
         return self._with_configured_addresses(members_of(self._known.membership))
 
     def member_statuses(self) -> Sequence[MemberStatus]:
-        return self._with_configured_addresses([member_status(status) for status in self._known.members])
+        """Add the voters that the sidecar's list lacks: it can be a second older than the applied entries."""
+        reported = map(member_status, self._known.members)
+        found = {each.node_id: each for each in (*super().member_statuses(), *reported)}
+        ordered = sorted(found.values(), key=lambda each: (each.role == "learner", each.node_id))
+        return self._with_configured_addresses(ordered)
 
     def _with_configured_addresses(self, members: Sequence[M]) -> Sequence[M]:
         """Replace addresses by those in the configuration: the log has a member's address from when it was added."""

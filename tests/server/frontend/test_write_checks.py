@@ -372,6 +372,16 @@ class TestRules:
         statuses.update(node3={"role": "follower"})
         await worker.applies(commands.delete(b"", b""))
 
+    @on_a_loop
+    async def test_a_node_that_knows_no_members_changes_no_rule(self) -> None:
+        """It cannot tell whether they run the check."""
+        worker = Worker()
+        statuses = {"node1": {**await worker.store.status(), "members": []}}
+        worker.store.statuses = lambda: asyncio.sleep(0, statuses)  # type: ignore[method-assign]
+        for command in (put(b"rules/x", b"x"), commands.delete(b"rules/flags/")):
+            error = await worker.refusal(command)
+            assert (error.code, error.outcome, error.retryable) == ("unavailable", "not_applied", True)
+
 
 WORDS = WriteCheckPlugin("words", f"{__name__}:Words")
 
