@@ -157,6 +157,19 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     zone: Annotated[
         str, Meta(description="The zone or rack that this node would fail with, for `raftkv doctor`.", max_length=64)
     ] = ""
+    hang_timeout_s: Annotated[
+        float,
+        Meta(
+            description="Seconds without progress after which a process of the node is replaced; a worker gets half. "
+            "At least 10. 0: never, for debuggers.",
+            ge=0,
+            le=86_400,
+        ),
+    ] = 60.0
+
+    def __post_init__(self) -> None:
+        if 0 < self.hang_timeout_s < 10:
+            raise ValueError("hang_timeout_s must be at least 10, or healthy processes are killed; 0 turns it off")
 
 
 class LogSettings(Struct, forbid_unknown_fields=True, kw_only=True):

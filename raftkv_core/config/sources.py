@@ -43,6 +43,7 @@ INTERNAL_VARIABLES: Final = frozenset(
         "RAFTKV_PARENT_PID",
         "RAFTKV_WAIT_FD",
         "RAFTKV_INCIDENTS_FD",
+        "RAFTKV_HEARTBEATS",
         "RAFTKV_ORIGIN",
         "RAFTKV_DEBUG",
         "RAFTKV_URL",

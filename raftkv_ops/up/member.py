@@ -75,7 +75,7 @@ class LocalMember:
     @property
     def own_fds(self) -> tuple[int, ...]:
         """What it holds open before its start."""
-        return self._log.fileno(), *self._launch.node_fds
+        return self._log.fileno(), *self._launch.own_fds
 
     def use_forks(self) -> None:
         """Start its processes as forks of this one, after `forks.preload`."""

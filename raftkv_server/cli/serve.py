@@ -1,7 +1,7 @@
 """`raftkv serve [CONFIG]`: run one node and its transports until SIGTERM or Ctrl-C.
 
 This process is the supervisor (`raftkv_server.process.supervisor`): it resolves the configuration once, starts the
-node and then the transports, restarts a node that died, and stops everything in order.
+node and then the transports, restarts processes that die or hang, and stops everything in order.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def serve(
     for warning in resolution.warnings:
         log("warning", warning)
     with closing(prepare(config, registry)) as prepared:
-        forks = is_loaded and not holds_more(prepared.node_fds)
+        forks = is_loaded and not holds_more(prepared.own_fds)
         launch = replace(prepared, environ={**prepared.environ, ORIGIN: origin}, forks=forks)
         status = run(NodeSupervisor(launch, log)) if wait_for_addresses(config, registry, log) else 0
     raise typer.Exit(status)

@@ -24,6 +24,7 @@ from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_server.frontend.sockets import listen
 from raftkv_server.frontend.worker import connect, node_registry, resolved_config
 from raftkv_server.process.children import follow_supervisor, wait_for_node
+from raftkv_server.process.heartbeat import start_heartbeat
 from raftkv_server.process.observability import configure_logging, keep_logging
 
 
@@ -38,6 +39,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
     count = settings.worker_count
     refresh = hold_files(settings, [settings.token_file])  # fail here once, instead of in every worker
     wait_for_node()
+    start_heartbeat(f"transport {name}")
     sockets = listen(f"transport.{name}.bind", settings.bind, count)
     logging.getLogger("raftkv.transport").info("listening at %s", settings.bind)
     metrics = SharedMetrics(settings.figures(), count)
@@ -55,6 +57,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         await store.close()
 
     def work(number: int) -> None:
+        start_heartbeat(f"worker of {name}", is_worker=True)
         metrics.enter(number)
         for other in sockets[:number] + sockets[number + 1 :]:
             other.close()

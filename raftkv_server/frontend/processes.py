@@ -18,6 +18,8 @@ from multiprocessing.process import BaseProcess
 from typing import Final
 
 from raftkv_server.process.children import die_with_parent
+from raftkv_server.process.heartbeat import beat
+from raftkv_server.process.heartbeat_table import INTERVAL_S
 from raftkv_server.process.signals import Signals
 
 __all__ = ["run"]
@@ -25,7 +27,6 @@ __all__ = ["run"]
 STOP_SIGNALS: Final = {signal.SIGTERM, signal.SIGINT}
 RESTART_DELAY_S: Final = 0.1
 """Pause before a killed worker is replaced, because its successor may fail in the same way."""
-REFRESH_S: Final = 10.0
 
 _logger = logging.getLogger("raftkv.transport")
 
@@ -39,7 +40,7 @@ def run(
     stop_s: float,
 ) -> int:
     """Run `work(number)` in `count` processes; return the exit status after all have ended. To stop, call `stopping`,
-    send SIGTERM to the workers, and kill those that are still running after `stop_s`. Call `refresh` now and then,
+    send SIGTERM to the workers, and kill those that are still running after `stop_s`. Call `refresh` every second,
     and before a worker is replaced."""
     with Signals() as signals:
 
@@ -53,7 +54,8 @@ def run(
         workers = [start(number) for number in range(count)]
         status = 0
         while not (signals.stops or status):
-            signals.wait([worker.sentinel for worker in workers], until=time.monotonic() + REFRESH_S)
+            signals.wait([worker.sentinel for worker in workers], until=time.monotonic() + INTERVAL_S)
+            beat()
             refresh()
             for number, worker in enumerate(workers):
                 status = max(status, worker.exitcode or 0)

@@ -49,6 +49,7 @@ from raftkv_server.ipc.client import NodeClient
 from raftkv_server.ipc.messages import PROTOCOL
 from raftkv_server.process.children import PARENT_PID, die_with_parent, follow_supervisor, notify_ready, wait_for_node
 from raftkv_server.process.datadir import Layout
+from raftkv_server.process.heartbeat import beat, keep_beating, liveness_failure, start_heartbeat
 from raftkv_server.process.incidents import report
 from raftkv_server.process.observability import configure_logging, keep_logging
 from raftkv_server.process.temporary import temporary_places
@@ -59,15 +60,18 @@ from raftkv_server.reads.store import ReadingStore
 
 __all__ = [
     "administration",
+    "beat",
     "configure_logging",
     "connect",
     "die_with_parent",
     "follow_supervisor",
     "keep_logging",
+    "liveness_failure",
     "local_store",
     "node_registry",
     "notify_ready",
     "resolved_config",
+    "start_heartbeat",
     "temporary_places",
     "tune_gc",
     "wait_for_node",
@@ -86,7 +90,8 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     """Return a store that connects to its node, and reconnects after each restart of the node.
 
     Returns once connected, or after a second without a connection. Raises ConfigError or PluginError if the resolved
-    configuration is unusable. A process that the supervisor started ends with the supervisor from now on.
+    configuration is unusable. A process that the supervisor started ends with the supervisor from now on. While the
+    store is open, the supervisor kills the process if this event loop hangs.
     """
     if os.environ.get(PARENT_PID) == str(os.getppid()):
         follow_supervisor()
@@ -96,6 +101,7 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     store = _open(config, registry)
     add_checks(store, config, registry)
     await store.start()
+    store.start_beating()
     return store
 
 
@@ -214,9 +220,13 @@ class WorkerStore:
         self._timeout_s = config.limits.request_timeout_s
         self.propose = self._client.propose
         self.checks: WriteChecks | None = None
+        self._beating: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         await self._client.start(CONNECT_WAIT_S)
+
+    def start_beating(self) -> None:
+        self._beating = asyncio.create_task(keep_beating(self._client.set_node_silent))
 
     async def recall(self, command: bytes) -> Outcome | None:
         return await self._call(calls.RecallCall(command))
@@ -303,6 +313,9 @@ class WorkerStore:
         self._client.feed.fail(node_stopping())
         self._client.feed.close()
         await self._client.close()
+        if self._beating is not None:
+            self._beating.cancel()
+            await asyncio.wait([self._beating])
 
     async def _call(self, call: calls.MethodCall[ResultT], timeout_s: float | None = None) -> ResultT:
         return await self._client.call(call, self._timeout_s if timeout_s is None else timeout_s)

@@ -21,7 +21,6 @@ each change in a hash table of revisions. Keys that share a slot only make each 
 
 from __future__ import annotations
 
-import ctypes
 import mmap
 import os
 import select
@@ -29,6 +28,8 @@ import time
 from collections.abc import Sequence
 from typing import Final
 from zlib import crc32
+
+from raftkv_server._util.memory_files import create_memory_file
 
 __all__ = ["IndexPublisher", "IndexReader"]
 
@@ -40,24 +41,13 @@ _INDEX, _FLOOR, _MARKED_AFTER, _MARKED_UNTIL = range(SLOTS, SLOTS + 4)
 """The words behind the slots. Every change between the last two is marked."""
 _WORDS_BYTES: Final = 8 * (SLOTS + 4)
 _NOTHING: Final = memoryview(bytes(_WORDS_BYTES)).cast("Q")
-_MFD_CLOEXEC: Final = 1
-
-
-def _create_memory_file() -> int:
-    """Return the descriptor of an empty file that lives in memory. Calls the C library, because Pythons that were
-    built for an old one, such as conda-forge's, lack `os.memfd_create`."""
-    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"raftkv-acknowledged", _MFD_CLOEXEC)
-    if descriptor < 0:
-        error = ctypes.get_errno()
-        raise OSError(error, f"memfd_create: {os.strerror(error)}")
-    return descriptor
 
 
 class IndexPublisher:
     """The node's side."""
 
     def __init__(self) -> None:
-        descriptor = _create_memory_file()
+        descriptor = create_memory_file(b"raftkv-acknowledged")
         os.ftruncate(descriptor, _WORDS_BYTES + TOKEN_BYTES)
         self._memory = mmap.mmap(descriptor, _WORDS_BYTES + TOKEN_BYTES)
         self._words = memoryview(self._memory)[:_WORDS_BYTES].cast("Q")

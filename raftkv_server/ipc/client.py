@@ -115,6 +115,7 @@ class NodeClient:
         self._pause_detector = PauseDetector()
         self._protocol: _NodeProtocol | None = None
         self._disconnect_reason = "no connection yet"
+        self._is_node_silent = False
         self._changed = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._next_id = 1
@@ -129,7 +130,7 @@ class NodeClient:
         self.feed = Feed(self._watch, self.news.hurry, check=self._check_connected)
         self.node_pid = 0
         self.standing = Standing()
-        self.leader_monitor = Monitor()
+        self.leader_monitor = Monitor(self._check_heard)
 
     # ---------------------------------------------------------------- life
 
@@ -154,11 +155,32 @@ class NodeClient:
         return self._protocol is not None
 
     def _check_connected(self) -> None:
-        if self._protocol is None:
+        if self._protocol is None or self._is_node_silent:
             raise self.unavailable()
+
+    def _check_heard(self) -> None:
+        if self._is_node_silent:
+            raise self.unavailable()
+
+    def set_node_silent(self, is_silent: bool) -> None:
+        """While the node process has no heartbeat, end watches and waits, and refuse new requests, so that clients go
+        to another node. The connection stays: a node that was only slow still answers the writes that it has."""
+        self._is_node_silent = is_silent
+        if is_silent:
+            for request, changes in self._requests.values():
+                if not changes:
+                    _fail(request, self.unavailable())
+            self.leader_monitor.review_guards()
+            self._end_waits()
+
+    def _end_waits(self) -> None:
+        self.news.fail(self.unavailable())
+        self.feed.fail(self.unavailable(), also_patient=False)
 
     def unavailable(self) -> Unavailable:
         """Make the error for requests that cannot be sent now."""
+        if self._is_node_silent:
+            return Unavailable("the node process does not respond; use another node, or retry", code="node_away")
         return Unavailable(f"not connected to the node ({self._disconnect_reason}); retry", code="node_away")
 
     async def _wait_connected(self) -> None:
@@ -217,8 +239,7 @@ class NodeClient:
         streams, self._streams = self._streams, {}
         for stream in streams.values():
             stream.put(self.unavailable())
-        self.news.fail(self.unavailable())
-        self.feed.fail(self.unavailable(), also_patient=False)
+        self._end_waits()
 
     # ---------------------------------------------------------------- out
 
@@ -229,7 +250,7 @@ class NodeClient:
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         """Implement `Store.propose`. Commands of the same event loop iteration are sent together."""
-        if self._protocol is None:
+        if self._protocol is None or self._is_node_silent:
             raise self.unavailable()
         if len(self._commands) + len(self._gathered) >= self._pending_max:
             raise Overloaded(f"this worker already has {self._pending_max} commands waiting; retry later")
@@ -327,7 +348,7 @@ class NodeClient:
             self._loop.call_soon(self.flush)
 
     def _request(self, timeout_s: float, *, changes: bool) -> tuple[int, asyncio.Future[Any]]:
-        if self._protocol is None:
+        if self._protocol is None or self._is_node_silent:
             raise self.unavailable()
         if len(self._requests) >= self._pending_max:
             raise Overloaded(f"this worker already has {self._pending_max} requests waiting; retry later")
@@ -356,6 +377,7 @@ class NodeClient:
     # ---------------------------------------------------------------- in
 
     def received(self, frame: NodeFrame) -> None:
+        self._is_node_silent = False
         self.standing = frame.standing or self.standing
         if frame.leader_state is not self.leader_monitor.state:
             self.leader_monitor.update(frame.leader_state)

@@ -41,6 +41,7 @@ from raftkv_server.node.faults import Blame
 from raftkv_server.node.join import Joiner
 from raftkv_server.node.storage.read_only import DiskFullEngine
 from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.process.heartbeat import hang_findings
 from raftkv_server.process.incidents import inherited_pipe
 from raftkv_server.process.observability import get_logger
 
@@ -198,7 +199,7 @@ class NodeRuntime:
         )
         parts.status.tls.poll(self._logger)  # now, as a bootstrap waits for members that may refuse the certificate
         parts.admission.on_unlabelled = parts.audit.note_unlabelled
-        parts.status.findings.watch(parts.audit.findings, parts.quota_monitor.findings)
+        parts.status.findings.watch(parts.audit.findings, parts.quota_monitor.findings, hang_findings)
         if socket is not None:
             await self._listen(parts, socket)
             self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")

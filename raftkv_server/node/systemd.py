@@ -20,7 +20,7 @@ from raftkv_server.ipc.calls import StatusCall
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server.process.addresses import bind_error, bound
 from raftkv_server.process.datadir import Layout
-from raftkv_server.process.launch import NOTIFY_SOCKET
+from raftkv_server.process.systemd import NOTIFY_SOCKET, notify
 
 __all__ = ["report_start"]
 
@@ -50,11 +50,11 @@ async def _report(config: Config, listeners: Sequence[Address]) -> None:
         usage = resource.getrusage(resource.RUSAGE_SELF)
         if (progress := status.get("applied_index", (usage.ru_inblock, int(usage.ru_utime)))) != last:
             last, advanced_at = progress, time.monotonic()
-            _notify(f"EXTEND_TIMEOUT_USEC={_PATIENCE_S * 1_000_000}")
+            notify(f"EXTEND_TIMEOUT_USEC={_PATIENCE_S * 1_000_000}")
         if status and (status["ready"] or time.monotonic() - advanced_at > _PEERS_S) and all(map(_serves, listeners)):
             break
         await asyncio.sleep(_POLL_INTERVAL_S)
-    _notify("READY=1")
+    notify("READY=1")
     await client.close()
 
 
@@ -67,9 +67,3 @@ def _serves(address: Address) -> bool:
     except OSError:
         return False
     return True
-
-
-def _notify(message: str) -> None:
-    path = os.environ[NOTIFY_SOCKET]
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-        sender.sendto(message.encode(), f"\0{path[1:]}" if path.startswith("@") else path)

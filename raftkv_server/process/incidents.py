@@ -44,6 +44,7 @@ REMEDIES: Final = {
     "bad_reads": "The read was refused, and the node scrubs its store. Check the disk with `dmesg` and `smartctl`",
     "crashes": "It was started again. The log says why it ended; after SIGKILL, look for a lack of memory in `dmesg`",
     "errors": "That is a fault in RaftKV or a plugin. Report it with the traceback from the log",
+    "hangs": "The log has its stack. Unless somebody stopped it or its disk stalled, report that as a fault",
     "log_growth": "The log grows until storage has made its entries durable. Check the space and speed of the disk",
     "log_lost": "Check the program that reads the node's standard error, such as journald",
     "node_socket": "Make the data directory and XDG_RUNTIME_DIR writable: new workers cannot reach the node",

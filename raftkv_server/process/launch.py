@@ -20,11 +20,12 @@ from raftkv_core.registry.files import FILES
 from raftkv_server._util.resolved import RESOLVED
 from raftkv_server.process.children import Child
 from raftkv_server.process.datadir import LOCK_FD, DirectoryLock, Layout
+from raftkv_server.process.heartbeat_table import HeartbeatTable
 from raftkv_server.process.incidents import IncidentPipe
 from raftkv_server.process.join_credentials import check_join_files
+from raftkv_server.process.systemd import NOTIFY_SOCKET
 
 __all__ = [
-    "NOTIFY_SOCKET",
     "RESOLVED",
     "SERVICE_FAILED",
     "SERVICE_STOP_S",
@@ -37,8 +38,6 @@ __all__ = [
 NODE_LABEL: Final = "raftkv_core.node"
 """An argument that the node ignores. Scripts and test kits of earlier releases find its process by this word."""
 
-NOTIFY_SOCKET: Final = "NOTIFY_SOCKET"
-"""systemd's variable. Only the node gets it: gunicorn would report a start before any worker serves."""
 SERVICE_FAILED: Final = 75
 """Exit status of a service's process that has reported its failure to the node."""
 SERVICE_STOP_S: Final = 5
@@ -73,6 +72,8 @@ class Launch:
     """Receives the children's output; None means the output of this process."""
     incidents: IncidentPipe | None = None
     """All children inherit it."""
+    heartbeats: HeartbeatTable | None = None
+    """All processes of the node beat in it."""
     forks: bool = False
     """Children are forks of this process, which has imported their modules (`forks.preload`)."""
 
@@ -95,12 +96,19 @@ class Launch:
     def node_fds(self) -> tuple[int, ...]:
         return self.fds if self.lock is None else (*self.fds, self.lock.descriptor)
 
+    @property
+    def own_fds(self) -> tuple[int, ...]:
+        """All that it holds open."""
+        return self.node_fds if self.heartbeats is None else (*self.node_fds, self.heartbeats.descriptor)
+
     def close(self) -> None:
         """Release the data directory. Call this after all children have ended."""
         if self.lock is not None:
             self.lock.close()
         if self.incidents is not None:
             self.incidents.close()
+        if self.heartbeats is not None:
+            self.heartbeats.close()
 
 
 def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = None) -> Launch:
@@ -129,7 +137,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
     lock = DirectoryLock.acquire(layout)
     layout.run.mkdir(mode=0o700, exist_ok=True)
     layout.write_running(layout.resolved_file, config.to_json())
-    incidents = IncidentPipe()
+    incidents, heartbeats = IncidentPipe(), HeartbeatTable.create(config.node.hang_timeout_s)
     return Launch(
         node=without_current_folder(
             (sys.executable, "-m", "raftkv_server.node", str(layout.resolved_file), NODE_LABEL)
@@ -138,6 +146,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
         environ={
             **{name: value for name, value in os.environ.items() if name != NOTIFY_SOCKET},
             **incidents.environ,
+            **heartbeats.environ,
             RESOLVED: str(layout.resolved_file),
             FILES: ",".join(config.plugin_files),
         },
@@ -150,6 +159,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
         stall_s=config.log.stall_s,
         lock=lock,
         incidents=incidents,
+        heartbeats=heartbeats,
         output=output,
     )
 

@@ -9,11 +9,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
-__all__ = ["CHECK_INTERVAL_S", "StallDetector"]
-
-CHECK_INTERVAL_S: Final = 1.0
+__all__ = ["StallDetector"]
 
 
 class StallDetector:

@@ -4,7 +4,7 @@ start   First the node; when it is ready, the transports. Some of them already i
         (`TransportPlugin.waits`).
 watch   A dead node is restarted, after a longer delay each time; transports keep running and report it as
         unavailable. A dead transport is restarted too. If the node refuses its configuration or data directory, or
-        fails before it was ever ready, everything stops.
+        fails before it was ever ready, everything stops. The `Watchdog` kills processes that hang.
 stop    First the transports, so that no new requests arrive, then the node.
 
 Services start and stop with the transports, but are always restarted: their end never stops anything.
@@ -30,9 +30,12 @@ from typing import Final
 
 from raftkv_server.process import installation
 from raftkv_server.process.children import READY_FD, WAIT_FD, Child
+from raftkv_server.process.heartbeat_table import INTERVAL_S
 from raftkv_server.process.launch import SERVICE_FAILED, Launch, LogFunction
 from raftkv_server.process.signals import Signals
-from raftkv_server.process.stalls import CHECK_INTERVAL_S, StallDetector
+from raftkv_server.process.stalls import StallDetector
+from raftkv_server.process.systemd import feed_watchdog
+from raftkv_server.process.watchdog import Watchdog
 
 __all__ = ["NodeSupervisor", "Phase", "Timeouts", "run"]
 
@@ -43,6 +46,8 @@ REFUSALS: Final = frozenset({2, 3, 6})
 CRASHES: Final = frozenset(
     -each for each in signal.Signals if each.name in ("SIGBUS", "SIGSEGV", "SIGABRT", "SIGFPE")
 )
+HUNG: Final = "a hang"
+"""How a process ended that the watchdog has killed."""
 START_CRASHES_MAX: Final = 2
 """A damaged store can crash a node while it starts. After this many crashes the node knows that, and says so."""
 
@@ -109,7 +114,7 @@ class NodeSupervisor:
     launch: Launch
     log: LogFunction
     restart: bool = True
-    """Restart a dead node; otherwise its end stops everything."""
+    """Restart a dead node; otherwise its end stops everything. A hung one is always replaced."""
     timeouts: Timeouts = field(default_factory=Timeouts)
     clock: Callable[[], float] = time.monotonic
 
@@ -127,7 +132,12 @@ class NodeSupervisor:
     """Time of the next action in the current state: a restart, a deadline or a log line."""
     _stall: StallDetector = field(default_factory=StallDetector, init=False)
     _check_at: float | None = field(default=None, init=False)
-    """Time of the next check for a node that is blocked by its disk."""
+    """Time of the next check for processes that hang."""
+    _watchdog: Watchdog | None = field(default=None, init=False)
+
+    def __post_init__(self) -> None:
+        if self.launch.heartbeats is not None and self.launch.heartbeats.timeout_s:
+            self._watchdog = Watchdog(self.launch.heartbeats, self.log)
 
     @property
     def node_pid(self) -> int | None:
@@ -160,13 +170,17 @@ class NodeSupervisor:
         self._transports = [_Transport(name, command) for name, command in self.launch.transports]
         self._transports += [_Transport(name, command, kind="service") for name, command in self.launch.services]
         self._let_transports_import()
+        self._check_at = None if self.launch.heartbeats is None else self.clock() + INTERVAL_S
 
     def step(self) -> None:
         """Process events since the last call, and act on them."""
         self._check_node()
         self._check_ready_pipe()
         self._check_transports()
-        self._check_disk()
+        if self._check_at is not None and self.clock() >= self._check_at:
+            self._check_disk()
+            self._check_heartbeats()
+            self._check_at = self.clock() + INTERVAL_S
         if self._wake_at is not None and self.clock() >= self._wake_at:
             self._wake_at = None
             self._on_deadline()
@@ -216,9 +230,9 @@ class NodeSupervisor:
             self._start_transports()
 
     def _check_node(self) -> None:
-        code = None if self._node is None else self._node.poll()
-        if code is None:
+        if self._node is None or (code := self._node.poll()) is None:
             return
+        has_hung = self._has_hung(self._node)
         self._check_ready_pipe()  # it may have become ready just before it ended
         self._node = None
         self._close_ready_pipe()
@@ -231,33 +245,23 @@ class NodeSupervisor:
             self._start_crashes += 1
             self.log("error", "node crashed while it started, starting it again", ended=_ending(code))
             self._start_node()
-        elif self.state is Phase.STARTING or not self.restart:
+        elif self.state is Phase.STARTING and has_hung:
+            self._start_node()
+        elif self.state is Phase.STARTING or not (self.restart or has_hung):
             self._fail_with(code if code > 0 else EXIT_FAILED, "node ended", ended=_ending(code))
         else:
-            self._plan_restart(_ending(code))
-
-    def _check_disk(self) -> None:
-        """Kill a node that is blocked by its disk. A node that can still run notices by itself and exits."""
-        now = self.clock()
-        if self._node is None or not self.launch.stall_s:
-            self._check_at = None
-        elif self._check_at is None or now >= self._check_at:
-            self._check_at = now + CHECK_INTERVAL_S
-            if self._stall.seconds(self._node.pid, now) > self.launch.stall_s:
-                self.log("error", "the node's disk does not answer, so it ends", pid=self._node.pid)
-                self._node.kill()  # takes effect when the disk wait ends
-                self._check_at = now + self.launch.stall_s
+            self._plan_restart(HUNG if has_hung else _ending(code))
 
     def _plan_restart(self, ended: str) -> None:
         self._restart_delay = self.timeouts.next_delay(self._restart_delay)
         self._wake_at = self.clock() + self._restart_delay
         self.state = Phase.RESTARTING
         self.log("error", "node ended, starting it again", ended=ended, delay_s=self._restart_delay)
-        self._report_crash(f"its node process ended ({ended})")
+        self._report_crash("node process", ended)
 
-    def _report_crash(self, summary: str) -> None:
-        if self.launch.incidents is not None:
-            self.launch.incidents.report("crashes", summary)
+    def _report_crash(self, name: str, ended: str) -> None:
+        if self.launch.incidents is not None and ended != HUNG:
+            self.launch.incidents.report("crashes", f"its {name} ended ({ended})")
 
     def _restart_node(self) -> None:
         if self._stop_if_upgraded():
@@ -322,10 +326,11 @@ class NodeSupervisor:
                 if self._serves and self.clock() >= transport.start_at:
                     self._start_transport(transport)
             elif (code := transport.child.poll()) is not None:
+                ended = HUNG if self._has_hung(transport.child) else _ending(code)
                 transport.child = None
                 if self._serves:
                     transport.has_served = transport.has_served or code < 0 or self._lived_long(transport)
-                    self._lose_transport(transport, code, _ending(code))
+                    self._lose_transport(transport, code, ended)
                 else:
                     self._transports.remove(transport)
 
@@ -340,13 +345,13 @@ class NodeSupervisor:
     def _lose_transport(self, transport: _Transport, code: int, ended: str) -> None:
         if transport.kind == "service":
             transport.unreported = () if code in (0, SERVICE_FAILED) else (ended,)
-        elif not (self.restart and transport.has_served):
+        elif ended != HUNG and not (self.restart and transport.has_served):
             self._transports.remove(transport)
             status = code if code in REFUSALS else EXIT_FAILED
             self._fail_with(status, "transport ended, so everything ends", transport=transport.name, ended=ended)
             return
         else:
-            self._report_crash(f"its transport {transport.name} ended ({ended})")
+            self._report_crash(f"transport {transport.name}", ended)
         transport.delay = self.timeouts.next_delay(0.0 if self._lived_long(transport) else transport.delay)
         transport.start_at = self.clock() + transport.delay
         self.log(
@@ -356,6 +361,31 @@ class NodeSupervisor:
             ended=ended,
             delay_s=transport.delay,
         )
+
+    # hangs
+
+    def _check_disk(self) -> None:
+        """Kill a node that is blocked by its disk. A node that can still run notices by itself and exits."""
+        if self._node is not None and 0 < self.launch.stall_s < self._stall.seconds(self._node.pid, self.clock()):
+            self.log("error", "the node's disk does not answer, so it ends", pid=self._node.pid)
+            self._node.kill()  # takes effect when the disk wait ends
+            self._stall = StallDetector()
+
+    def _check_heartbeats(self) -> None:
+        assert self.launch.heartbeats is not None
+        self.launch.heartbeats.beat()
+        feed_watchdog(is_wanted=self._watchdog is not None)
+        if self._watchdog is None or self.state in (Phase.DRAINING, Phase.STOPPING):  # a stop has its own deadlines
+            return
+        children = {each.child.pid: f"{each.kind} {each.name}" for each in self._transports if each.child}
+        if self._node is not None:
+            children[self._node.pid] = "node process"
+        killed = self._watchdog.check(self.clock(), children, None if self._ready_pipe is None else self.node_pid)
+        if killed and self.launch.incidents is not None:
+            self.launch.incidents.report("hangs", f"its {' and its '.join(killed)} hung, and had to be killed")
+
+    def _has_hung(self, child: Child) -> bool:
+        return self._watchdog is not None and self._watchdog.has_killed(child.pid)
 
     # stopping
 
@@ -386,7 +416,7 @@ class NodeSupervisor:
                 self._node.terminate()
         if self.state is Phase.STOPPING and self._node is None:
             self.state = Phase.ENDED
-            self._wake_at = None
+            self._wake_at = self._check_at = None
 
     def _on_deadline(self) -> None:
         """Act on a deadline of the current state."""

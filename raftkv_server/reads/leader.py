@@ -27,22 +27,29 @@ CUT_OFF_S: Final = 3.0
 class Monitor:
     """The `LeaderMonitor` of a store."""
 
-    def __init__(self) -> None:
+    def __init__(self, check_node: Callable[[], None] = lambda: None) -> None:
+        """`check_node` raises while the node process hangs, as `state` is out of date then."""
         self.state = LeaderState.PRESENT
         self._guards: set[Guard] = set()
+        self._check_node = check_node
 
     def update(self, state: LeaderState) -> None:
         """Set the state, and interrupt all guarded blocks if the node is cut off."""
         self.state = state
         if state is LeaderState.CUT_OFF:
-            for guard in [*self._guards]:
-                guard.review()
+            self.review_guards()
+
+    def review_guards(self) -> None:
+        for guard in [*self._guards]:
+            guard.review()
 
     def require_leader(self) -> None:
         if self.state is not LeaderState.PRESENT:
+            self._check_node()
             raise Unavailable("this node has no leader; use another node, or retry later", code="no_leader")
 
     def raise_if_cut_off(self) -> None:
+        self._check_node()
         if self.state is LeaderState.CUT_OFF:
             self.require_leader()
 

@@ -14,6 +14,7 @@ import uvloop
 from raftkv_core.hookspecs import ServicePlugin
 from raftkv_server._util.resolved import node_registry
 from raftkv_server.frontend.worker import configure_logging, connect, follow_supervisor, keep_logging, resolved_config
+from raftkv_server.process.heartbeat import start_heartbeat
 from raftkv_server.process.launch import SERVICE_FAILED, SERVICE_STOP_S
 from raftkv_server.services.runner import ServiceRunner
 
@@ -33,6 +34,7 @@ async def main(name: str, ended: str = "") -> int:
     config = resolved_config()
     keep_logging()
     configure_logging(config.logging, node=config.node.id, process=name)
+    start_heartbeat(f"service {name}")
     registry = node_registry(config.disabled)
     [(plugin, settings)] = [each for each in config.extensions_of("service", registry) if each[0].name == name]
     assert isinstance(plugin, ServicePlugin)

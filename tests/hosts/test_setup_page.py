@@ -110,6 +110,19 @@ def test_systemd_accepts_the_unit(followed: Lab) -> None:
     assert followed.on(1, "systemd-analyze verify /etc/systemd/system/raftkv.service") == ""
 
 
+def test_systemd_replaces_a_hung_supervisor(followed: Lab) -> None:
+    """Only that member restarts, and the journal has the supervisor's stack."""
+
+    def show(host: int, name: str) -> str:
+        return followed.on(host, f"systemctl show --value --property {name} raftkv").strip()
+
+    hung, healthy = show(3, "MainPID"), show(1, "MainPID")
+    followed.on(3, f"kill -STOP {hung}")
+    wait_for(lambda: show(3, "MainPID") not in (hung, "0") and show(3, "SubState") == "running", "a restart", 280)
+    assert "supervisor.py" in followed.on(3, "journalctl -u raftkv")
+    assert show(1, "MainPID") == healthy
+
+
 def test_a_failed_start_is_reported(followed: Lab) -> None:
     """With its cause, which the journal has as an error; ordinary lines are none."""
     followed.on(2, "systemctl stop raftkv; systemd-run --unit web python3 -m http.server 8080 -d /media")

@@ -245,6 +245,9 @@ class Cluster:
         ]
         return max(leading)[1] if leading else None
 
+    def of_this_release(self) -> list[Deployment]:
+        return [node for machine, node in self.nodes.items() if not (self._older and machine == self._machines[-1])]
+
     def followers(self) -> list[Deployment]:
         leader = self.leader()
         return [node for node in self.nodes.values() if node is not leader]

@@ -25,6 +25,7 @@ from raftkv_core._util.files import sync
 from raftkv_testing.deployment import Deployment, ProcessKind, wait_for
 from raftkv_testing.namespaces import Host, Network
 from tests.robustness.cluster import PATIENCE_S, Cluster, output_tail
+from tests.robustness.hangs import ENGINE_HANGS, HANGS
 from tests.robustness.heavy import HEAVY
 from tests.robustness.workload import Workload
 
@@ -56,6 +57,8 @@ class Run:
     """Periods without an acknowledged write, by cause."""
     recoveries_s: list[float] = field(default_factory=list)
     """Time until every node served again, after each fault and restart."""
+    replaced: Counter[tuple[int, ProcessKind]] = field(default_factory=Counter)
+    """Hung processes that were replaced, by their supervisor's pid and their kind."""
     notes: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -483,4 +486,4 @@ COMPACTIONS: Final[dict[str, Callable[[Run], None]]] = {
     "compact at the newest revision": compact_at_the_newest_revision,
     "restart under compactions": restart_under_compactions,
 }
-FAULTS: Final = PROCESSES | ENGINES | MEMBERS | NETWORK | REJECTS | DISK | COMPACTIONS | HEAVY
+FAULTS: Final = PROCESSES | ENGINES | MEMBERS | NETWORK | REJECTS | DISK | COMPACTIONS | HEAVY | HANGS | ENGINE_HANGS

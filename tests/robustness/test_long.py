@@ -23,6 +23,7 @@ from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
 from tests.robustness.conftest import KILLS, MINUTES
 from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, REJECTS, Run
+from tests.robustness.hangs import ENGINE_HANGS, HANGS, SERVICE
 from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run, slow_restarts
 from tests.robustness.test_cluster import ALL, APART
@@ -53,10 +54,10 @@ def test_everything_together(
     get every change, and no event loop stalls.
     """
     minutes = pytestconfig.getoption(MINUTES)
-    names = [*PROCESSES, *MEMBERS, *COMPACTIONS, *HEAVY]
+    names = [*PROCESSES, *MEMBERS, *COMPACTIONS, *HEAVY, *HANGS]
     if runs_alone(engine):
-        names += ENGINES
-    options: dict[str, Any] = {"environ": {KEEP_ENTRIES[engine]: "100"}} if minutes else {}
+        names += ENGINES | ENGINE_HANGS
+    options: dict[str, Any] = {"environ": SERVICE | ({KEEP_ENTRIES[engine]: "100"} if minutes else {})}
     machines = options["machines"] = tuple(
         f"node{number + 1}" for number in range(pytestconfig.getoption("--members"))
     )

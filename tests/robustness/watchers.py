@@ -37,7 +37,7 @@ LATE_S = 5.0
 """Time after the deadline at which a thread that still waits for a node is left behind."""
 PLANS = {
     "all": Plan("", previous=True),
-    "all-moving": Plan("", 0.1),
+    "all-moving": Plan("", 0.1, fails_over=True),
     "banks": Plan("bank", needs_leader=True),
     "registers-moving": Plan("register", 0.1),
     "sets-from-now": Plan("set", 0.05, is_from_now=True),
@@ -73,6 +73,10 @@ class Watchers:
     def reached(self) -> int:
         """The revision up to which every watcher has all its events."""
         return min((each.reached for each in self._all.values() if not each.has_ended), default=0)
+
+    def behind(self, revision: int, is_asked: Callable[[Plan], bool]) -> list[str]:
+        """Name the watchers with such a plan that have not reached the revision."""
+        return [name for name, each in self._all.items() if is_asked(each.plan) and each.reached < revision]
 
     @contextmanager
     def expecting_leader(self) -> Iterator[None]:

@@ -42,6 +42,8 @@ class Plan(NamedTuple):
     needs_leader: bool = False
     """As etcdctl does, it asks to be told if its node has no leader."""
     is_python: bool = False
+    fails_over: bool = False
+    """It chooses a node again when its stream has broken, as a client that knows all members does."""
 
 
 class Event(NamedTuple):
@@ -125,9 +127,11 @@ class EtcdWatcher(Watcher):
         await client.ask(node, "watch", key=plan.prefix, previous=plan.previous, leader=plan.needs_leader, **start)
         self._happened["watch"] += 1
         streams = polls = reports = 0
-        while goes_on() and node in self._nodes.values():
+        has_broken = False
+        while goes_on() and node in self._nodes.values() and not (has_broken and plan.fails_over):
             answer = await client.ask(node, "events", seconds=POLL_S)
             if answer["streams"] != streams:  # the client has resumed the watch
+                has_broken = streams > 0
                 streams, polls, reports = answer["streams"], 0, 0
             polls += 1
             for response in answer["responses"]:

@@ -30,6 +30,7 @@ from tests.robustness.etcd_client import RELAY, EtcdSession, relay
 from tests.robustness.history import History
 from tests.robustness.objects import KINDS, SharedObject
 from tests.robustness.watchers import Watchers
+from tests.robustness.watching import Plan
 from tools.go.programs import build
 
 __all__ = ["Workload"]
@@ -120,6 +121,9 @@ class Workload:
         """Wait until every watcher has reached the present revision."""
         revision = self.revision
         wait_for(lambda: self._go_on() and self._watchers.reached >= revision, "watchers catch up")
+
+    def watchers_behind(self, revision: int, is_asked: Callable[[Plan], bool]) -> list[str]:
+        return self._watchers.behind(revision, is_asked)
 
     def compacting_behind(self, reached: Callable[[], int]) -> AbstractContextManager[None]:
         """Within the block, compact what all watchers have got, but not beyond `reached()`."""

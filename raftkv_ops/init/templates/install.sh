@@ -254,6 +254,9 @@ link_release() {
     # Releases before 0.1.5 tell systemd neither that they are ready nor the priority of a line.
     [ -d "$(echo /opt/raftkv/lib/*/site-packages/raftkv_ops)" ] ||
         printf '[Service]\nType=simple\nSyslogLevel=info\n' >$unit.d/release.conf
+    # Releases before 0.1.6 send no heartbeats to systemd.
+    [ -e "$(echo /opt/raftkv/lib/*/site-packages/raftkv_server/process/watchdog.py)" ] ||
+        printf '[Service]\nWatchdogSec=0\n' >>$unit.d/release.conf
     [ -e /usr/local/bin/raftkv ] || install -D /dev/stdin /usr/local/bin/raftkv <<'END'
 #!/bin/sh
 # Runs RaftKV's commands. For root, they ask this host's node as its admin, unless RAFTKV_URL is set.

@@ -32,8 +32,9 @@ def monitoring_routes(node: Node, authenticator: Authenticator) -> dict[str, Rou
         "/metrics": _Metrics(Gateway(), authenticator),
     }
     for path, checks in ("/livez", LIVE_CHECKS), ("/readyz", READY_CHECKS):
-        routes[path] = page(partial(_probe, health, checks))
-        routes |= {f"{path}/{check}": page(partial(_probe, health, [check])) for check in checks}
+        failure_of = partial(health.failure_of, is_liveness=checks is LIVE_CHECKS)
+        routes[path] = page(partial(_probe, failure_of, checks))
+        routes |= {f"{path}/{check}": page(partial(_probe, failure_of, [check])) for check in checks}
     return routes
 
 
@@ -63,9 +64,9 @@ async def _health(health: Health, exchange: Exchange) -> None:
         answer_document(exchange, 200, {"health": "true"})
 
 
-async def _probe(health: Health, checks: Sequence[str], exchange: Exchange) -> None:
+async def _probe(failure_of: Callable[[str], Awaitable[str]], checks: Sequence[str], exchange: Exchange) -> None:
     query = _query_of(exchange)
-    failures = {check: await health.failure_of(check) for check in checks if check not in query.get("exclude", ())}
+    failures = {check: await failure_of(check) for check in checks if check not in query.get("exclude", ())}
     lines = "".join(f"[-]{check} failed: {why}\n" if why else f"[+]{check} ok\n" for check, why in failures.items())
     if any(failures.values()):
         _answer(exchange, 503, _TEXT, lines.encode())

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator
 from typing import Final
 
 from raftkv_core.errors import InvalidRequest, Overloaded, RaftkvError
+from raftkv_server.frontend.worker import liveness_failure
 from raftkv_transport_etcd.generated.etcd_pb2 import HealthCheckRequest, HealthCheckResponse
 from raftkv_transport_etcd.services.node import Node
 
@@ -23,8 +24,11 @@ class Health:
         self._watches_left = max(1, streams_max // 10)
         """Watches never end, so callers without a token could otherwise take all of the worker's streams."""
 
-    async def failure_of(self, check: str) -> str:
-        """Run one of `READY_CHECKS`. Returns why it failed; "" if it passed."""
+    async def failure_of(self, check: str, *, is_liveness: bool = False) -> str:
+        """Run one of `READY_CHECKS`. Returns why it failed; "" if it passed. With `is_liveness`, it leaves
+        the node process to the supervisor, and judges that instead."""
+        if is_liveness and (failure := liveness_failure()):
+            return failure
         store = self._node.store
         try:
             match check:
@@ -37,8 +41,9 @@ class Health:
                 case _:
                     await store.get(b"health", level="linearizable" if check == "linearizable_read" else "stale")
         except RaftkvError as error:
-            is_waiting = check == "serializable_read" and getattr(error, "code", "") == "no_data"
-            return "" if is_waiting else str(error)  # a restart would not help a node that waits to be added
+            code = getattr(error, "code", "")
+            is_waiting = check == "serializable_read" and code == "no_data"  # to be added; a restart would not help
+            return "" if is_waiting or (is_liveness and code == "node_away") else str(error)
         return ""
 
     async def check(self, request: HealthCheckRequest, _address: str) -> HealthCheckResponse:

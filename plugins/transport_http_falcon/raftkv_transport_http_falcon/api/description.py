@@ -208,7 +208,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
     (
         (503,),
         "`unavailable` and others: no leader, no quorum, the node process is starting; `node_away`: it is "
-        "not running; `stood_still`: the node was paused, and the write may be "
+        "not running, or hangs; `stood_still`: the node was paused, and the write may be "
         "[an old one](../use/consistency.md#writes-that-arrive-late); "
         "`faulty`: [its data is damaged](../run/damage.md), so use another node; "
         "`no_leader`: the node is [cut off](../use/consistency.md#watches), so wait at another node; "

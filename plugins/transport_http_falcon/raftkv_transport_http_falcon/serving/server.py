@@ -22,9 +22,11 @@ from gunicorn.glogging import Logger  # type: ignore[import-untyped]
 from raftkv_core.config import Config
 from raftkv_server.frontend.connections import allow_files, hold_files
 from raftkv_server.frontend.worker import (
+    beat,
     configure_logging,
     die_with_parent,
     keep_logging,
+    start_heartbeat,
     temporary_places,
     wait_for_node,
 )
@@ -41,9 +43,6 @@ __all__ = ["HttpServer", "serve"]
 
 _ENVIRONMENT_OF_GUNICORN: Final = ("GUNICORN_PID", "GUNICORN_FD", "LISTEN_PID", "LISTEN_FDS")
 _BOOT_FAILURES: Final = (Arbiter.WORKER_BOOT_ERROR, Arbiter.APP_LOAD_ERROR)
-_WORKER_TIMEOUT_S: Final = 30
-"""A worker is replaced if its event loop is blocked for this long."""
-
 
 _logger = logging.getLogger("raftkv.http")
 
@@ -70,8 +69,8 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
             "bind": [f"fd://{descriptor}" for descriptor in self._descriptors],
             "workers": settings.worker_count,
             "worker_class": HttpWorker,
-            "worker_tmp_dir": next(iter(self._heartbeat_directories()), None),
-            "timeout": _WORKER_TIMEOUT_S,
+            "worker_tmp_dir": next(iter(self._temporary_directories()), None),
+            "timeout": 0,  # the supervisor kills hung workers; gunicorn would also kill slow ones
             "graceful_timeout": math.ceil(settings.graceful_timeout_s),
             "forwarded_allow_ips": "",
             "preload_app": False,
@@ -89,8 +88,8 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
         for name, value in chosen.items():
             self.cfg.set(name, value)
 
-    def _heartbeat_directories(self) -> list[str]:
-        """Directories for the workers' heartbeat files: in memory, if possible."""
+    def _temporary_directories(self) -> list[str]:
+        """Directories for the file that gunicorn makes for each worker: in memory, if possible."""
         memory = ["/dev/shm"] if os.access("/dev/shm", os.W_OK) else []  # noqa: S108
         return memory + temporary_places(Path(self.config.node.data_dir))
 
@@ -127,7 +126,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
 
 
 class _Master(Arbiter):  # type: ignore[misc]  # gunicorn is not typed
-    """Keeps the files fresh that new workers inherit."""
+    """Beats, and keeps the files fresh that new workers inherit."""
 
     def __init__(self, server: HttpServer, refresh: Callable[[], object]) -> None:
         self._refresh = refresh
@@ -135,6 +134,7 @@ class _Master(Arbiter):  # type: ignore[misc]  # gunicorn is not typed
 
     def manage_workers(self) -> None:
         """Replace missing workers. gunicorn calls this every second."""
+        beat()
         self._refresh()
         super().manage_workers()
 
@@ -158,6 +158,7 @@ class _Logger(Logger):  # type: ignore[misc]  # gunicorn is not typed
 
 def _after_fork(arbiter: Arbiter, worker: HttpWorker) -> None:
     die_with_parent(worker.ppid)
+    start_heartbeat("worker of http", is_worker=True)
     for other in arbiter.LISTENERS:
         if other not in worker.sockets:
             other.close()
@@ -177,6 +178,7 @@ def serve(config: Config, connect: Connect) -> int:
     settings = msgspec.convert(table, HttpSettings)
     refresh = hold_files(settings, [settings.token_file, settings.join_token_file])
     wait_for_node()
+    start_heartbeat("transport http")
     sockets = listen(settings)
     settings.connections_max = allow_files(settings.connections_max)
     server = HttpServer(config, settings, connect, sockets)

@@ -7,7 +7,6 @@ import logging
 import math
 import signal
 import sys
-from contextlib import suppress
 from typing import Any
 
 import uvloop
@@ -49,10 +48,8 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
         tune_gc()
         manager = self._manager(site)
         manager.start([getattr(each, "sock", each) for each in self.sockets])  # gunicorn wraps those it made
-        while self.alive and not stop.is_set():  # gunicorn's own handler took a signal that came before ours
-            self.notify()
-            with suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(stop.wait(), self.timeout / 2)
+        if self.alive:  # gunicorn's own handler took a signal that came before ours
+            await stop.wait()
         await manager.stop(max(1, math.ceil(self.app.settings.graceful_timeout_s) - 1))  # before gunicorn kills it
         await site.close()
 

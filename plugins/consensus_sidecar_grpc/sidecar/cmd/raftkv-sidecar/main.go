@@ -28,6 +28,7 @@ import (
 	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/engine"
 	"raftkv/sidecar/internal/frames"
+	"raftkv/sidecar/internal/heartbeat"
 	"raftkv/sidecar/internal/peers"
 	"raftkv/sidecar/internal/report"
 	"raftkv/sidecar/internal/service"
@@ -146,6 +147,12 @@ func serve(settings *config.Config, wire *frames.Wire, faults *process) {
 		<-opened
 		return service.Answer(member, kind, message)
 	}, faults)
+	go func() {
+		// Both calls take the engine's locks, so a deadlock stops the heartbeat.
+		if err := heartbeat.Run(func() { <-opened; member.Standing(); member.Members() }); err != nil {
+			faults.logger.Warn("nobody will notice if this process hangs", "error", err.Error())
+		}
+	}()
 	member, err := engine.Open(settings, wire, faults.logger, faults)
 	if err != nil {
 		faults.Fatal(statusOf(err), err.Error())

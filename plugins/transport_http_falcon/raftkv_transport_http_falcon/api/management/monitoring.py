@@ -13,6 +13,7 @@ import raftkv_core
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.frontend.prometheus import quota_metrics
+from raftkv_server.frontend.worker import liveness_failure
 from raftkv_transport_http_falcon.api.description import Answer, Operation, document, reports, text
 from raftkv_transport_http_falcon.api.messages import schemas
 from raftkv_transport_http_falcon.api.messages.answers import TEXT, respond
@@ -86,12 +87,14 @@ class TopResource(Resource):
 
 
 class LiveResource(Resource):
-    """GET `/livez`: this process answers. It ignores the node's state, as restarting this process would not help."""
+    """GET `/livez`: the supervisor works. It ignores the other processes, as the supervisor replaces them."""
 
-    @reports("whether this process answers", text(), right="open")
+    @reports("whether the node can do without a restart", text(), text(503), right="open")
     async def on_get(self, _req: Request, resp: Response) -> None:
         resp.content_type = TEXT
-        resp.data = b"ok\n"
+        if failure := liveness_failure():
+            resp.status = HTTP_503
+        resp.text = f"{failure or 'ok'}\n"
 
     on_head = on_get
 

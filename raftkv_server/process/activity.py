@@ -1,0 +1,48 @@
+"""What the kernel knows of a process's work. It tells a slow or busy process from a hung one."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+__all__ = ["Activity", "is_stopped", "read_activity"]
+
+
+class Activity(NamedTuple):
+    is_runnable: bool
+    """One of its threads runs, or waits for a processor."""
+    processor_s: float
+    moved_bytes: int
+    """What it has read and written so far, plus its resident memory, which grows as it reads a mapped file."""
+
+
+def read_activity(pid: int) -> Activity:
+    """Raises OSError if the process has ended."""
+    folder = Path(f"/proc/{pid}")
+    stat = _read_stat(folder)
+    moved_bytes = int(stat[21]) * os.sysconf("SC_PAGE_SIZE")
+    with suppress(OSError):  # not every kernel counts these
+        counts = dict(line.split(": ") for line in (folder / "io").read_text().splitlines())
+        moved_bytes += sum(int(counts[name]) for name in ("rchar", "wchar", "read_bytes", "write_bytes"))
+    is_runnable = any(_state(thread) == b"R" for thread in (folder / "task").iterdir())
+    return Activity(is_runnable, (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK"), moved_bytes)
+
+
+def is_stopped(child_pid: int) -> bool:
+    """Return whether a signal such as SIGSTOP has stopped a child of this process."""
+    with suppress(ChildProcessError):  # it has just ended
+        return os.waitid(os.P_PID, child_pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is not None
+    return False
+
+
+def _state(folder: Path) -> bytes:
+    with suppress(OSError):  # the thread has ended
+        return _read_stat(folder)[0]
+    return b""
+
+
+def _read_stat(folder: Path) -> list[bytes]:
+    """Return the fields of proc_pid_stat(5), from the third on."""
+    return (folder / "stat").read_bytes().rpartition(b")")[2].split()

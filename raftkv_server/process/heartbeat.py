@@ -1,0 +1,117 @@
+"""This process's heartbeat. The supervisor's `Watchdog` replaces a process whose heartbeat has stopped.
+
+    start_heartbeat("transport http")     # early in the process's life
+    beat()                                # then every second, from the loop that does its work
+
+A process that calls `frontend.worker.connect` needs neither: its store beats while the event loop turns. Without a
+supervisor, nothing here has an effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import faulthandler
+import logging
+import os
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from typing import Final
+
+from raftkv_core.values import Finding
+from raftkv_server.process.heartbeat_table import HEARTBEATS, INTERVAL_S, STACK_SIGNAL, HeartbeatTable, Kind
+
+__all__ = ["beat", "hang_findings", "keep_beating", "liveness_failure", "start_heartbeat"]
+
+NODE_SILENCE_S: Final = 4.5
+"""Workers send their clients elsewhere once the node process has been silent for this long."""
+FINDING_SILENCE_S: Final = 10.0
+FINDING_START_S: Final = 30.0
+"""For a process that has not beaten yet."""
+
+
+def start_heartbeat(name: str, *, is_worker: bool = False, is_node: bool = False) -> None:
+    """Have this process watched until it ends. `name` is for logs and findings. A worker holds clients' connections
+    but no state, so it is replaced in half the time."""
+    if (table := _table(os.getpid())) is not None and not table.has_joined:
+        faulthandler.register(STACK_SIGNAL, table.descriptor)
+        table.join(Kind.NODE if is_node else Kind.WORKER if is_worker else Kind.OTHER, name)
+
+
+def beat() -> None:
+    """Show that this process's loop has turned. It never blocks."""
+    if (table := _table(os.getpid())) is not None:
+        table.beat()
+
+
+async def keep_beating(note_node: Callable[[bool], None] = lambda _is_silent: None) -> None:
+    """Beat until cancelled, and tell `note_node` each time whether the node process is silent. A process that has
+    not called `start_heartbeat` is watched only meanwhile."""
+    if (table := _table(os.getpid())) is None:
+        return
+    if is_temporary := not table.has_joined:
+        _join_while_loop_runs(table)
+    try:
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            table.beat()
+            note_node(table.silence_s(Kind.NODE) > NODE_SILENCE_S)
+    finally:
+        if is_temporary:
+            table.leave()
+
+
+def _join_while_loop_runs(table: HeartbeatTable) -> None:
+    """A plugin's own program may run its loop only during requests. It leaves when it is asked for its stack."""
+    loop, has_handler = asyncio.get_running_loop(), False
+    faulthandler.unregister(STACK_SIGNAL)
+    with suppress(ValueError):  # the loop has a thread of its own
+        signal.signal(STACK_SIGNAL, lambda *_: None if loop.is_running() else table.leave())
+        has_handler = True
+    faulthandler.register(STACK_SIGNAL, table.descriptor, chain=has_handler)
+    table.join(Kind.WORKER, "worker of a plugin")
+
+
+def liveness_failure() -> str:
+    """Return why the whole node needs a restart from outside, or "". The supervisor replaces every process but
+    itself."""
+    table = _table(os.getpid())
+    if table is not None and 0 < table.timeout_s / 2 < table.silence_s(Kind.SUPERVISOR):
+        return "the supervisor hangs; restart the node"
+    return ""
+
+
+def hang_findings() -> list[Finding]:
+    """Return a finding for each other process of the node that is silent now."""
+    if (table := _table(os.getpid())) is None:
+        return []
+    return [
+        Finding(
+            "hung_process",
+            "warning",
+            f"its {each.name} (pid {each.pid}) has had no heartbeat for {each.seconds:.0f} s",
+            _remedy(table, each.kind),
+        )
+        for each in table.silent.values()
+        if each.seconds > (FINDING_SILENCE_S if each.beats else FINDING_START_S)
+    ]
+
+
+def _remedy(table: HeartbeatTable, kind: int) -> str:
+    if kind == Kind.SUPERVISOR:
+        return "Nothing replaces the node's processes meanwhile. Resume it with `kill -CONT`, or restart the node"
+    if not table.timeout_s:
+        return "It is not replaced, as node.hang_timeout_s is 0. Resume it, or end it with `kill -KILL`"
+    return "It will be replaced unless it makes progress. If this lasts, check the machine's disk and load"
+
+
+@cache
+def _table(_pid: int) -> HeartbeatTable | None:
+    """Open the table once in each process, also in a fork."""
+    if variable := os.environ.get(HEARTBEATS):
+        try:
+            return HeartbeatTable.open(variable)
+        except OSError as error:
+            logging.getLogger("raftkv").warning("nobody will notice if this process hangs: %s", error)
+    return None

@@ -1,0 +1,163 @@
+"""The table in which every process of a node counts its heartbeats, and sees who is silent.
+
+It is a file in memory, which the supervisor makes. A process owns a row by locking its first byte. So the kernel
+frees the row when the process ends, and names the owner's pid, which is never out of date. Far behind the rows, each
+has room for a stack. The sidecar writes its row in Go (`internal/heartbeat`).
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import sys
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from enum import IntEnum
+from itertools import takewhile
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from raftkv_server._util.memory_files import create_memory_file
+
+if sys.platform != "win32":  # a node in one process imports this module too
+    import fcntl
+
+__all__ = ["HEARTBEATS", "INTERVAL_S", "STACK_SIGNAL", "HeartbeatTable", "Kind", "Silence"]
+
+HEARTBEATS: Final = "RAFTKV_HEARTBEATS"
+"""Environment variable of a child: the table's path and inode, and `node.hang_timeout_s`."""
+INTERVAL_S: Final = 1.0
+STEP_S_MAX: Final = 1.5
+"""The most that one look adds to a silence. A process that looks later was paused, perhaps with all others."""
+STACK_SIGNAL: Final = 50
+"""Asks a process for its stack. It is a real-time signal, as gunicorn and Go use the usual ones."""
+ROWS_MAX: Final = 1_024
+NEW_ROWS_MAX: Final = 32
+"""Rows that one look reads beyond the known ones."""
+STACK_BYTES_MAX: Final = 256 << 10
+
+_ROW: Final = struct.Struct("<QB55s")
+"""The number of beats, the `Kind`, and the name."""
+_FLOCK: Final = struct.Struct("hhqqi4x")
+
+
+class Kind(IntEnum):
+    SUPERVISOR = 1
+    NODE = 2
+    WORKER = 3
+    OTHER = 4
+
+
+class Silence(NamedTuple):
+    """A living process that has not beaten since the last look."""
+
+    pid: int
+    kind: int
+    name: str
+    beats: int
+    """0 while it starts."""
+    row: int | None
+    """None for a process without a heartbeat."""
+    seconds: float
+
+
+class HeartbeatTable:
+    """One process's access to the table. Open it only once: closing any descriptor would free the row."""
+
+    def __init__(self, descriptor: int, timeout_s: float, now: Callable[[], float] = time.monotonic) -> None:
+        self.descriptor = descriptor
+        self.timeout_s = timeout_s
+        self.silent: Mapping[int, Silence] = {}
+        """By pid, as of the last `beat`."""
+        self._now = now
+        self._looked_at = now()
+        self._seen: list[tuple[int, int, bytes]] = []
+        self._own: tuple[int, Kind, bytes] | None = None
+        self._beats = 0
+
+    @classmethod
+    def create(cls, timeout_s: float, now: Callable[[], float] = time.monotonic) -> HeartbeatTable:
+        """Make a table, with this process as its supervisor."""
+        table = cls(create_memory_file(b"raftkv-heartbeats"), timeout_s, now)
+        table.join(Kind.SUPERVISOR, "supervisor")
+        return table
+
+    @classmethod
+    def open(cls, variable: str) -> HeartbeatTable:
+        """Open the table that `environ` names. Raises OSError."""
+        path, inode, timeout_s = variable.split(",")
+        if os.stat(path).st_ino != int(inode):  # noqa: PTH116
+            raise OSError(f"{path} does not belong to this node's supervisor")
+        return cls(os.open(path, os.O_RDWR), float(timeout_s))
+
+    @property
+    def environ(self) -> Mapping[str, str]:
+        """For the children. A path also reaches those of their children that inherit no descriptors."""
+        inode = os.fstat(self.descriptor).st_ino
+        return {HEARTBEATS: f"/proc/{os.getpid()}/fd/{self.descriptor},{inode},{self.timeout_s}"}
+
+    @property
+    def has_joined(self) -> bool:
+        return self._own is not None
+
+    def join(self, kind: Kind, name: str) -> None:
+        """Take a free row. Raises OSError if there is none."""
+        for row in range(ROWS_MAX):
+            with suppress(BlockingIOError):
+                fcntl.lockf(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, row * _ROW.size)
+                self._own = row, kind, name.encode()
+                self._write_row()
+                return
+        raise OSError(f"the node has more than {ROWS_MAX} processes")
+
+    def leave(self) -> None:
+        self._own = None
+        fcntl.lockf(self.descriptor, fcntl.LOCK_UN)
+
+    def beat(self) -> None:
+        """Count a beat of this process, and update `silent`."""
+        self._beats += 1
+        self._write_row()
+        now = self._now()
+        step_s, self._looked_at = min(now - self._looked_at, STEP_S_MAX), now
+        count = min(len(self._seen) + NEW_ROWS_MAX, ROWS_MAX)
+        rows = _ROW.iter_unpack(os.pread(self.descriptor, count * _ROW.size, 0))
+        before, self._seen = self._seen, [*takewhile(itemgetter(1), rows)]  # a row that was never used has no kind
+        silent = {}
+        for row, (old, (beats, kind, name)) in enumerate(zip(before, self._seen, strict=False)):
+            if beats == old[0] and (pid := self._owner(row)):
+                seconds = step_s + (known.seconds if (known := self.silent.get(pid)) else 0.0)
+                silent[pid] = Silence(pid, kind, name.rstrip(b"\0").decode(errors="replace"), beats, row, seconds)
+        self.silent = silent
+
+    def silence_s(self, kind: Kind) -> float:
+        """Return for how long a process of this kind has been silent."""
+        return max((each.seconds for each in self.silent.values() if each.kind == kind), default=0.0)
+
+    def read_stack(self, row: int) -> str:
+        """Return what the row's process wrote after `STACK_SIGNAL`; "" if it wrote nothing."""
+        written = os.pread(self.descriptor, STACK_BYTES_MAX, _stack_offset(row))
+        return written.partition(b"\0")[0].decode(errors="replace")
+
+    def drop_stacks(self) -> None:
+        os.ftruncate(self.descriptor, ROWS_MAX * _ROW.size)
+
+    def close(self) -> None:
+        os.close(self.descriptor)
+
+    def _write_row(self) -> None:
+        if self._own is not None:
+            row, kind, name = self._own
+            os.pwrite(self.descriptor, _ROW.pack(self._beats, kind, name), row * _ROW.size)
+            os.lseek(self.descriptor, _stack_offset(row), os.SEEK_SET)  # faulthandler writes there
+
+    def _owner(self, row: int) -> int:
+        """Return the pid of the other process that has the row, or 0."""
+        asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, row * _ROW.size, 1, 0)
+        lock, *_range, pid = _FLOCK.unpack(fcntl.fcntl(self.descriptor, fcntl.F_GETLK, asked))
+        return 0 if lock == fcntl.F_UNLCK else max(0, int(pid))
+
+
+def _stack_offset(row: int) -> int:
+    return (row + 1) * STACK_BYTES_MAX

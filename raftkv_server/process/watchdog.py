@@ -1,0 +1,112 @@
+"""Kills the processes of a node that hang. Their parents reap and replace them, like any process that dies.
+
+A process hangs if it has neither beaten nor moved data for `node.hang_timeout_s`. Only the time counts in which it
+slept or computed: not that in which it waited for a processor, nor that in which the supervisor was paused too.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv_server.process.activity import Activity, is_stopped, read_activity
+from raftkv_server.process.heartbeat_table import INTERVAL_S, STACK_SIGNAL, HeartbeatTable, Kind, Silence
+from raftkv_server.process.launch import LogFunction
+
+__all__ = ["Watchdog"]
+
+PROGRESS_BYTES: Final = 256 << 10
+"""Less than this is no progress: other threads of a hung process may still log, or answer pings."""
+FACTOR_MAX: Final = 16
+"""The timeout doubles for the successor of a hung process, up to this factor."""
+HEALTHY_TIMEOUTS: Final = 10
+"""A successor that beats for this many timeouts gets the plain timeout again."""
+
+
+@dataclass
+class _Suspect:
+    factor: int
+    last: Activity
+    progress_at_bytes: int
+    hung_s: float = 0.0
+    was_asked: bool = False
+    was_killed: bool = False
+
+
+class Watchdog:
+    """Call `check` every `INTERVAL_S`, after the table's `beat`."""
+
+    def __init__(
+        self, table: HeartbeatTable, log: LogFunction, read: Callable[[int], Activity] = read_activity
+    ) -> None:
+        self._table = table
+        self._log = log
+        self._read = read
+        self._suspects: dict[int, _Suspect] = {}
+        self._factors: dict[str, tuple[int, float]] = {}
+        """By the name of a process that has hung: the factor for its successor, and until when."""
+
+    def has_killed(self, pid: int) -> bool:
+        """Ask when the process is reaped, before the next `check`."""
+        return pid in self._suspects and self._suspects[pid].was_killed
+
+    def check(self, now: float, children: Mapping[int, str], starting: int | None = None) -> list[str]:
+        """Return the names of the processes that it has killed. `children` has the names of the supervisor's own, by
+        pid; one without a heartbeat hangs only if it is stopped. `starting` is the pid of a node that is not ready
+        yet."""
+        silent = {
+            pid: Silence(pid, Kind.OTHER, name, 0, None, 0.0) for pid, name in children.items() if is_stopped(pid)
+        } | {**self._table.silent}
+        self._suspects = {
+            pid: suspect
+            for pid, suspect in self._suspects.items()
+            if pid in silent or (suspect.was_killed and pid in children)
+        }
+        killed = []
+        for each in silent.values():
+            with suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+                if self._examine(each, now, is_starting=not each.beats or each.pid == starting):
+                    killed.append(each.name)
+        return killed
+
+    def _examine(self, process: Silence, now: float, *, is_starting: bool) -> bool:
+        """Take the next step with a silent process. Returns whether that was to kill it."""
+        activity = self._read(process.pid)
+        factor, until = self._factors.get(process.name, (1, now))
+        new = _Suspect(factor if now < until else 1, activity, activity.moved_bytes + PROGRESS_BYTES)
+        suspect = self._suspects.setdefault(process.pid, new)
+        if suspect.was_killed:  # it waits for a disk, or for its parent
+            return False
+        if suspect.was_asked:
+            self._kill(process, suspect, now)
+            return True
+        computed_s, suspect.last = activity.processor_s - suspect.last.processor_s, activity
+        if activity.moved_bytes >= suspect.progress_at_bytes or (is_starting and activity.is_runnable and computed_s):
+            suspect.hung_s, suspect.progress_at_bytes = 0.0, new.progress_at_bytes
+        else:
+            suspect.hung_s += min(computed_s, INTERVAL_S) if activity.is_runnable else INTERVAL_S
+        if suspect.hung_s >= self._table.timeout_s * suspect.factor / (2 if process.kind == Kind.WORKER else 1):
+            self._ask_for_stack(process, suspect)
+        return False
+
+    def _ask_for_stack(self, process: Silence, suspect: _Suspect) -> None:
+        if not any(each.was_asked and not each.was_killed for each in self._suspects.values()):
+            self._table.drop_stacks()
+        suspect.was_asked = True
+        if process.row is not None:
+            os.kill(process.pid, STACK_SIGNAL)
+
+    def _kill(self, process: Silence, suspect: _Suspect, now: float) -> None:
+        stack = "" if process.row is None else self._table.read_stack(process.row)
+        os.kill(process.pid, signal.SIGKILL)
+        suspect.was_killed = True
+        healthy_at = now + HEALTHY_TIMEOUTS * self._table.timeout_s
+        self._factors[process.name] = min(2 * suspect.factor, FACTOR_MAX), healthy_at
+        fields = {"name": process.name, "pid": process.pid}
+        for thread in (stack.strip() or "none: the process is stopped, or waits in the kernel").split("\n\n"):
+            self._log("warning", "stack of a hung process", **fields, stack=thread)
+        self._log("error", "a process hung, so it was killed", **fields, hung_s=round(suspect.hung_s))

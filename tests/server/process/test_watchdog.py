@@ -1,0 +1,141 @@
+"""The watchdog kills processes that hang, and no others. The processes and the table are real; the time is not."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+
+import pytest
+
+from raftkv_server.process.activity import Activity, is_stopped, read_activity
+from raftkv_server.process.heartbeat_table import HeartbeatTable, Kind
+from raftkv_server.process.watchdog import PROGRESS_BYTES, Watchdog
+
+TIMEOUT_S = 10
+CHILD = """
+import asyncio, sys
+from raftkv_server.process.heartbeat import *
+
+def wait_for_orders():
+    for line in sys.stdin:
+        exec(line, globals())
+        print(flush=True)
+
+wait_for_orders()
+"""
+WATCHED = "start_heartbeat('job'); beat()"
+
+
+class Rig:
+    def __init__(self, stack):
+        self.stack, self.now, self.logged, self.children = stack, 0.0, [], {}
+        self.activity = Activity(False, 0.0, 0)
+        self.table = stack.enter_context(closing(HeartbeatTable.create(TIMEOUT_S, lambda: self.now)))
+        self.watchdog = Watchdog(self.table, lambda *_, **fields: self.logged.append(fields), lambda _: self.activity)
+
+    def start(self, order=WATCHED):
+        pipe, environ = subprocess.PIPE, {**os.environ, **self.table.environ}
+        self.child = subprocess.Popen([sys.executable, "-c", CHILD], stdin=pipe, stdout=pipe, env=environ, text=True)
+        self.stack.enter_context(self.child)
+        self.stack.callback(self.child.kill)
+        self.tell(order)
+        self.table.beat()
+
+    def tell(self, order):
+        print(order, file=self.child.stdin, flush=True)
+        assert self.child.stdout.readline()
+
+    def checks_until_kill(self, most=100, *, step_s=1.0, computed_s=None, moved_bytes=0, starting=None):
+        """Return None if the child survives. With `computed_s`, it is runnable and computes so long in each step."""
+        for count in range(1, most + 1):
+            self.now += step_s
+            _, processor_s, moved = self.activity
+            self.activity = Activity(computed_s is not None, processor_s + (computed_s or 0), moved + moved_bytes)
+            self.table.beat()
+            if self.watchdog.check(self.now, self.children, starting):
+                assert self.child.wait() == -signal.SIGKILL
+                return count
+            if not is_stopped(self.child.pid):
+                self.tell("pass")  # by now it has handled any signal
+        return None
+
+
+@pytest.fixture
+def rig():
+    with ExitStack() as stack:
+        yield Rig(stack)
+
+
+def test_a_hung_process_is_killed_and_its_stack_logged(rig):
+    """It has one more second after the timeout, to write its stack."""
+    rig.start()
+    assert rig.checks_until_kill() == TIMEOUT_S + 1
+    assert "in wait_for_orders" in rig.logged[0]["stack"]
+    rig.table.beat()
+    assert not rig.table.silent
+
+
+def test_a_process_that_makes_progress_is_spared(rig):
+    """Beats, moved data and the work of a start count as progress. An endless loop does not."""
+    rig.start()
+    for _ in range(3):
+        assert rig.checks_until_kill(TIMEOUT_S) is None
+        rig.tell("beat()")
+    assert rig.checks_until_kill(moved_bytes=PROGRESS_BYTES // 4) is None
+    assert rig.checks_until_kill(computed_s=1.0, starting=rig.child.pid) is None
+    assert rig.checks_until_kill(computed_s=1.0, moved_bytes=100) == TIMEOUT_S + 1
+
+
+def test_overload_and_suspension_do_not_count(rig):
+    """Neither waiting for a processor nor a pause of the whole machine brings a process near its timeout."""
+    rig.start()
+    assert rig.checks_until_kill(1, step_s=86_400) is None
+    assert rig.table.silence_s(Kind.OTHER) < 2
+    assert rig.checks_until_kill(10 * TIMEOUT_S, computed_s=0.05) is None
+
+
+@pytest.mark.long
+def test_pauses_between_replacements_grow_and_are_forgotten(rig):
+    """Each successor gets twice the time, until one has been healthy for long."""
+    counts = []
+    for healthy_s in (0, 0, 0, 10 * TIMEOUT_S):
+        rig.now += healthy_s
+        rig.start("start_heartbeat('worker', is_worker=True); beat()")
+        counts.append(rig.checks_until_kill() - 1)
+    assert counts == [5, 10, 20, 5]
+
+
+@pytest.mark.long
+def test_a_child_without_a_heartbeat_is_killed_only_if_stopped(rig, until):
+    """The first process of an outside transport may be any program."""
+    rig.start("pass")
+    rig.children[rig.child.pid] = "transport other"
+    assert rig.checks_until_kill() is None
+    rig.child.send_signal(signal.SIGSTOP)
+    until(lambda: is_stopped(rig.child.pid))
+    assert rig.checks_until_kill() == TIMEOUT_S + 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("then", ["pass", "task.cancel(); loop.run_until_complete(asyncio.wait([task]))"])
+def test_a_plugin_may_stop_its_loop_or_close_its_store(rig, then):
+    """A plugin's own program is not killed while its event loop does not run."""
+    rig.start("loop = asyncio.new_event_loop(); task = loop.create_task(keep_beating())")
+    rig.tell("loop.run_until_complete(asyncio.sleep(0))")
+    assert rig.checks_until_kill(2) is None
+    assert rig.child.pid in rig.table.silent
+    rig.tell(then)
+    assert rig.checks_until_kill() is None
+
+
+def test_the_kernel_shows_sleep_and_work(rig, until):
+    """A process that waits is not runnable, and what it reads counts as moved."""
+    rig.start()
+    until(lambda: not read_activity(rig.child.pid).is_runnable)
+    before = read_activity(rig.child.pid)
+    rig.tell(f"kept = open('/dev/urandom', 'rb').read({16 * PROGRESS_BYTES})")
+    assert read_activity(rig.child.pid).moved_bytes > before.moved_bytes + PROGRESS_BYTES
+    assert read_activity(os.getpid()).is_runnable
