@@ -52,7 +52,7 @@ _BY: Final = int(Op.BY)
 _FORMATS: Final = bytes(map(format_of, range(256)))
 _BODY: Final = _HEAD.size + _CRC.size
 
-FORMAT: Final = 7
+FORMAT: Final = 8
 """The newest format. An entry uses the lowest format that its commands need, so that members of older releases can
 read it if possible."""
 

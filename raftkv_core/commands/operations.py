@@ -78,7 +78,14 @@ WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))
 """The commands that are wide transactions."""
 _MADE_OF_LISTS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.LEASE_KEEPALIVE))
 
-_LAST_OPERATIONS: Final = (Op.CHECK, Op.IN_TURN, Op.NAMES_SEEN, Op.RAISE_LIMITS, Op.NAME_REMOVE_BACKUP)
+_LAST_OPERATIONS: Final = (
+    Op.CHECK,
+    Op.IN_TURN,
+    Op.NAMES_SEEN,
+    Op.RAISE_LIMITS,
+    Op.NAME_REMOVE_BACKUP,
+    Op.SKIP_REVISIONS,
+)
 """The last operation of each released format, from 2 on. A released format never gains an operation."""
 
 

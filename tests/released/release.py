@@ -6,7 +6,8 @@ Each directory is packed as its node left it, without `run/`, which is made anew
 it once more, and its answers are noted. `format-1/` is of b2d7fa3, made by this file as 4fcc963 has it;
 `format-2/` is of 4610ecd, made by this file as 1ef6be5 has it; `format-3/` is of 1ef6be5, made by this file as
 35d2be9 has it; `format-4/` is of 35d2be9, made by this file as a201a8f has it; `format-5/` is of a201a8f, made by
-this file as 192b25f has it; `format-6/` is of 192b25f.
+this file as 192b25f has it; `format-6/` is of 192b25f, made by this file as d2bb4ad has it; `format-7/` is of
+d2bb4ad.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ Request = tuple[str, str, str, Mapping[str, str]]
 
 ADMIN = "the-token-of-the-file"
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
-FORMAT = 6
+FORMAT = 7
 """The newest format whose features this file asks about."""
 
 
@@ -225,6 +226,11 @@ def write_with_limits(node: Node, round_: str) -> None:
     for name in (round_, f"{round_}-backups"):
         node.manage("POST", f"/v1/names/{name}", {"backup": True})
     node.manage("DELETE", f"/v1/names/{round_}?backup=true")
+
+
+def skip_revisions(node: Node) -> None:
+    """What format 7 brought besides the checksums of rows: a new store goes on at a later revision."""
+    assert node.served("POST", "/v1/revision?revision=5000").json() == {"revision": 5_000}
 
 
 def write(node: Node, round_: str) -> None:
@@ -461,6 +467,13 @@ CONVERSATION: list[Request] = [
     ("DELETE", "/v1/quotas?prefix=q/", "", {}),
     ("DELETE", "/v1/quotas?prefix=q/", "", {}),
     ("GET", "/v1/search?contains=needle&values=true", "", {}),
+    # From here on: what the sixth did not have.
+    ("POST", "/v1/check", TRANSACTION, JSON),
+    ("POST", "/v1/check", '{"tehn": []}', JSON),
+    ("POST", "/v1/revision?revision=5000", "", {}),
+    ("POST", "/v1/revision", "", {}),
+    ("POST", "/v1/exchange", "", {}),
+    ("POST", "/v1/scrub", "", {}),
 ]
 """To a new node, in this order."""
 
@@ -505,6 +518,8 @@ MANAGEMENT: list[Request] = [
     ("PATCH", "/v1/limits/saver", '{"writes": -1}', JSON),
     ("PATCH", "/v1/limits/nobody", '{"writes": 200}', JSON),
     ("DELETE", "/v1/names/saver?backup=true", "", {}),
+    # From here on: what the sixth did not have.
+    ("POST", "/v1/scrub", "", {}),
 ]
 
 
@@ -737,6 +752,7 @@ def record(into: Path) -> None:
         for storage in ("lmdb", "memory"):
             node = Node(folder / storage, storage=storage, extra=SETTINGS + LAZY)
             with node.started():
+                skip_revisions(node)
                 write(node, "one")
                 if storage == "lmdb":
                     raftkv("backup", into / "backup", "--force", "--config", node.config)
@@ -756,6 +772,7 @@ def record(into: Path) -> None:
         for engine in ("sidecar", "pysyncobj"):
             node = Node(folder / engine, storage="lmdb", consensus=engine, extra=SETTINGS + LAZY)
             with node.started():
+                skip_revisions(node)
                 write(node, "one")
                 node.kill("supervisor")
             told[f"lmdb-{engine}"] = noted(node, into / f"lmdb-{engine}.tar.xz", ["one"])

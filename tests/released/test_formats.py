@@ -68,6 +68,10 @@ RELEASED: dict[int, dict[int, tuple[str, int | None]]] = {
         39: ("NAME_ADD_BACKUP", 9),
         40: ("NAME_REMOVE_BACKUP", 7),
     },
+    7: {
+        41: ("FORMAT_7", 0),
+        42: ("SKIP_REVISIONS", 1),
+    },
 }
 """By format and number: an operation's name, and its number of arguments; None if it is no command by itself."""
 NEWEST = max(RELEASED)

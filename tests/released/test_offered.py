@@ -190,9 +190,10 @@ def test_configurations_are_accepted(line: str) -> None:
 @pytest.mark.backup
 @pytest.mark.http
 @pytest.mark.jwt
-def test_configurations_of_extensions_are_accepted() -> None:
+@pytest.mark.parametrize("release", ["format-6", "format-7"])
+def test_configurations_of_extensions_are_accepted(release: str) -> None:
     """The service `backup` and the sign-in `jwt`, with all their options."""
-    found = load_config(HERE / "format-6/extensions.toml", environ={}, options={}, registry=REGISTRY)
+    found = load_config(HERE / release / "extensions.toml", environ={}, options={}, registry=REGISTRY)
     assert [found.config.extensions[kind][0].name for kind in ("service", "sign_in")] == ["backup", "jwt"]
 
 
@@ -214,6 +215,7 @@ CORRECTED = {
     "format-4": {},
     "format-5": {},
     "format-6": {},
+    "format-7": {},
 }
 """What was wrong and is another now, by release."""
 
@@ -239,7 +241,7 @@ def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
         now = talk_etcd(node)
     quota = now["49 maintenance/status"][-1][0]["dbSizeQuota"]
     assert int(quota) > 0
-    for release in ("format-6", "format-5"):
+    for release in ("format-7", "format-6", "format-5"):
         then = json.loads((HERE / release / "etcd-conversation.json").read_text())
         then["49 maintenance/status"][-1][0].update(dbSizeQuota=quota)
         assert now == then, release

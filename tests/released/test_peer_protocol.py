@@ -20,6 +20,7 @@ import pytest
 
 from raftkv_core.interfaces.consensus import Identity, MemberStatus
 from raftkv_core.values import Finding
+from raftkv_server.node.damage.copies import pull_copy, request_scrub
 
 HERE = Path(__file__).parent
 
@@ -27,6 +28,24 @@ HERE = Path(__file__).parent
 def test_every_field_of_a_finding_is_text() -> None:
     """A leader of 0.1.4 ignores the whole status of a member that catches up, if one of its findings has more."""
     assert {type(value) for value in Finding("check", "note", "summary", "remedy")} == {str}
+
+
+def test_a_scrub_and_a_copy_are_asked_for_as_then() -> None:
+    """From 0.1.5 on, members ask each other for these on either engine. An empty chunk ends a copy."""
+    asked, answers = [], [[b"", ""], [b"chunk", ""], [b"", ""]]
+
+    async def ask_member(_node_id: str, request: bytes, _timeout_s: float) -> bytes:
+        asked.append(msgspec.msgpack.decode(request))
+        return msgspec.msgpack.encode(answers.pop(0))
+
+    async def repair() -> list[bytes]:
+        engine = SimpleNamespace(ask_member=ask_member)
+        await request_scrub(engine, "n2")
+        return [chunk async for chunk in pull_copy(engine, "n2")]
+
+    assert asyncio.run(repair()) == [b"chunk"]
+    copy_id = asked[1][1]
+    assert asked == [["scrub"], ["pull", copy_id, True], ["pull", copy_id, False]]
 
 
 # ---------------------------------------------------------------- pysyncobj
@@ -60,7 +79,8 @@ def test_a_recorded_frame_is_read_and_written_as_then(line: str) -> None:
     frame, _, meaning = line.partition(" ")
     message = msgspec.msgpack.decode(bytes.fromhex(frame), type=kinds()[meaning.partition("(")[0]])
     assert message == eval(meaning, kinds())
-    assert msgspec.msgpack.encode(message).hex() == (extended(frame) if type(message).__name__ in EXTENDED else frame)
+    is_older = type(message).__name__ in EXTENDED and msgspec.structs.astuple(message)[-1] is None
+    assert msgspec.msgpack.encode(message).hex() == (extended(frame) if is_older else frame)
 
 
 @pytest.mark.pysyncobj

@@ -63,7 +63,7 @@ class Sender:
     def __init__(self, seed: int, form: int) -> None:
         self._random = Random(seed)
         makers = [self._of_format_2, self._of_format_3, self._of_format_4, self._of_format_5, self._of_format_6]
-        self._makers = makers[: form - 1]
+        self._makers = [*makers, self._of_format_7][: form - 1]
         self._turn = 0, 0
         self._clock_ms = self._time = 0
         self._expiries = [(1, 0)]
@@ -72,7 +72,8 @@ class Sender:
     def command(self) -> bytes:
         if len(self._makers) > 2 and self._random.random() < 0.3:
             other = head_of(author_of("other", self._random.randrange(9)))
-            return self._random.choice([BY_TEAM, BY_TEAM, BY_TEAM, other]) + self._command()
+            person = head_of(author_of("team", 1), "ada" if self._of_format_7 in self._makers else "")
+            return self._random.choice([BY_TEAM, BY_TEAM, person, other]) + self._command()
         return self._command()
 
     def _command(self) -> bytes:
@@ -88,6 +89,9 @@ class Sender:
             said[1] = b"client%d;turn=%d" % self._turn
             return b"\x92\x13" + bytes(msgpack.packb(said))
         return bytes(msgpack.packb(said))
+
+    def _of_format_7(self) -> list[Any]:
+        return self._random.choice([[41, None], [42, None, self._random.randrange(2_000)]])
 
     def _of_format_6(self) -> list[Any]:
         pick, number = self._random.choice, self._random.randrange(9)
@@ -203,7 +207,7 @@ class Sender:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 9))])
 @pytest.mark.parametrize(
-    "released", [*(pytest.param(form, marks=pytest.mark.long) for form in (2, 3, 4, 5)), 6], indirect=True
+    "released", [*(pytest.param(form, marks=pytest.mark.long) for form in (2, 3, 4, 5, 6)), 7], indirect=True
 )
 def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: int) -> None:
     """Outcomes, revisions, digests and what is compacted, after each of a thousand entries."""

@@ -38,7 +38,7 @@ NOTED: dict[str, dict[str, Any]] = {
 ENGINES = ("pysyncobj", "sidecar")
 SEALED = "lmdb-pysyncobj-sealed"
 MIGRATING = "lmdb-pysyncobj-migrating"
-QUICK = {"format-6/lmdb-pysyncobj"}
+QUICK = {"format-7/lmdb-pysyncobj"}
 
 
 def raftkv(*words: str | Path) -> None:
@@ -117,9 +117,9 @@ def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> Non
 
 @pytest.mark.backup
 @pytest.mark.long
-def test_a_backup_target_is_restored(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", [name for name in NOTED if name.endswith("/target")])
+def test_a_backup_target_is_restored(name: str, tmp_path: Path) -> None:
     """The full backup and the changes after it give the keys, names and quotas that the release had."""
-    name = "format-6/target"
     noted, file = NOTED[name], tmp_path / "fetched"
     unpack(HERE / f"{name}.tar.xz", tmp_path)
     raftkv("backups", "fetch", file, "--target", tmp_path / "target", "--key-file", tmp_path / "backup.key")

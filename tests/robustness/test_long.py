@@ -61,7 +61,7 @@ def test_everything_together(
         f"node{number + 1}" for number in range(pytestconfig.getoption("--members"))
     )
     if pytestconfig.getoption("--mixed"):
-        options["older"] = released("code-6", tmp_path / "released", engine)
+        options["older"] = released("code-7", tmp_path / "released", engine)
     notes = []
     with ExitStack() as stack:
         for needs, faults, option, made in (

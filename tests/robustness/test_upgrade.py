@@ -35,6 +35,7 @@ NEW: Mapping[str, New] = {
     "code-4": (),
     "code-5": (),
     "code-6": (),
+    "code-7": (),
 }
 """Method, path and body of requests that only later releases support."""
 
@@ -204,13 +205,13 @@ def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
 @pytest.mark.long
 def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, report: Report) -> None:
     """As in the middle of an upgrade: clients notice nothing, and the nodes agree."""
-    new = NEW["code-6"]
+    new = NEW["code-7"]
 
     def upgrade(run: Run) -> None:
         restart(run, run.cluster.followers()[0], (), new)
         ask_for_what_is_new(run, new)
 
-    then = released("code-6", tmp_path / "released", engine)
+    then = released("code-7", tmp_path / "released", engine)
     outcome = run(tmp_path, upgrade, engine=engine, enter=then)
     report(outcome)
     assert outcome.faults == []
@@ -219,6 +220,8 @@ def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, repo
 @pytest.mark.parametrize(
     ("code", "engine", "storage"),
     [
+        pytest.param("code-7", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
+        pytest.param("code-7", "sidecar", "lmdb", marks=pytest.mark.sidecar),
         pytest.param("code-6", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
         pytest.param("code-6", "sidecar", "lmdb", marks=pytest.mark.sidecar),
         pytest.param("code-5", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
@@ -252,7 +255,7 @@ def test_a_cluster_is_upgraded_node_by_node(
         restart(run, first, (), new)
         ask_for_what_is_new(run, new)
         wait_for(lambda: revoke_many_keys(first) == 1, "a revoke in one revision", PATIENCE_S)
-        assert first.status()["format"] == (6 if code == "code-6" else 5)
+        assert first.status()["format"] == max(5, int(code.removeprefix("code-")))
         finish = partial(first.request, "POST", "/v1/upgrade", port=first.management_port)
         wait_for(lambda: finish().status == 204, "the end of the upgrade", PATIENCE_S)
         newest = first.status()["format_max"]
