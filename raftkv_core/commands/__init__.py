@@ -32,7 +32,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | QUOTA_SET, QUOTA_REMOVE, QUOTA_COUNT | those of `quota_set`, `quota_remove` and `quota_count` |
 | TICK | term, interval (ms) |
 | SEAL | history id |
-| FORMAT_5, FORMAT_6, FORMAT_7 | none |
+| FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8 | none |
 | RAISE_LIMITS | sizes (1: long keys, 2: large values, 3: both) |
 | TIME | the revision before the first one with this time, the last one, the time (ms since 1970) |
 | CHECK | node id, index, digests (an array of the two) |
@@ -104,6 +104,7 @@ __all__ = [
     "format_5",
     "format_6",
     "format_7",
+    "format_8",
     "lease_grant",
     "lease_keepalive",
     "lease_revoke",
@@ -500,8 +501,13 @@ def format_6() -> bytes:
 
 
 def format_7() -> bytes:
-    """Raise the store to format 7, which finishes an upgrade. Releases before 0.1.5 cannot open it afterwards."""
+    """Raise the store to format 7. Releases before 0.1.5 cannot open it afterwards."""
     return _command(Op.FORMAT_7, None)
+
+
+def format_8() -> bytes:
+    """Raise the store to format 8, which finishes an upgrade. Releases before 0.1.6 cannot open it afterwards."""
+    return _command(Op.FORMAT_8, None)
 
 
 def raise_limits(sizes: int) -> bytes:

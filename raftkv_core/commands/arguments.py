@@ -604,6 +604,7 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.FORMAT_6: (0, lambda: None),
     Op.SKIP_REVISIONS: (1, partial(_number, "a revision", code="bad_revision", maximum=1 << 52)),  # JSON keeps 2^53
     Op.FORMAT_7: (0, lambda: None),
+    Op.FORMAT_8: (0, lambda: None),
     Op.TIME: (3, _time),
     Op.TXN_STRICT: (3, check_wide),
     Op.RAISE_LIMITS: (1, partial(_number, "a set of sizes", code="malformed", minimum=1, maximum=3)),

@@ -72,6 +72,8 @@ class Op(IntEnum):
     FORMAT_7 = 41
     """Only raises the store's format. From then on, rows get checksums: see `fsm/storage/checksums.py`."""
     SKIP_REVISIONS = 42
+    FORMAT_8 = 43
+    """Only raises the store's format."""
 
 
 WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))

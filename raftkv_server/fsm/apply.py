@@ -718,6 +718,7 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.FORMAT_5: lambda _applier: None,  # `_succeed` raises the format
     Op.FORMAT_6: lambda _applier: None,
     Op.FORMAT_7: lambda _applier: None,
+    Op.FORMAT_8: lambda _applier: None,
     Op.TIME: Applier._note_time,
     Op.RAISE_LIMITS: Applier._raise_limits,
     Op.QUOTA_SET: Applier._set_quota,

@@ -64,6 +64,7 @@ _CAUSES: Final[dict[int, str]] = {
     Op.FORMAT_5: "the end of a lease with many or foreign keys, or finish-upgrade of 0.1.3",
     Op.FORMAT_6: "finish-upgrade",
     Op.FORMAT_7: "finish-upgrade",
+    Op.FORMAT_8: "finish-upgrade",
 }
 """Why an operation that raised the store's format was proposed."""
 
@@ -204,7 +205,7 @@ class AuditLog:
     def _describe(self, raised: FormatRaise) -> Event:
         if raised.op is None:
             cause = "a copy of the store from another member"
-        elif raised.op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7) and self._is_of_new_cluster(raised):
+        elif raised.op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8) and self._is_of_new_cluster(raised):
             cause = "a new cluster"
         else:
             cause = _CAUSES.get(raised.op) or f"the first {Op(raised.op).name.lower()}"

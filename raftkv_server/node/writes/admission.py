@@ -70,6 +70,7 @@ _CLIENTS: Final = frozenset(
         Op.FORMAT_5,
         Op.FORMAT_6,
         Op.FORMAT_7,
+        Op.FORMAT_8,
         Op.QUOTA_SET,
         Op.QUOTA_REMOVE,
     )
@@ -266,7 +267,7 @@ class Admission:
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
                 code="internal_command",
             )
-        is_finishing = op in (Op.FORMAT_6, Op.FORMAT_7)
+        is_finishing = op in (Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8)
         self._check_format(max(_USERS_FORMAT, form) if principal_id else form, is_finishing=is_finishing)
         if decoded[1] is None:  # a command with an idempotency key may have been applied before the seal
             self.refuse_if_sealed()

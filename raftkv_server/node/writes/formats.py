@@ -9,7 +9,7 @@ Format 5 also corrects the results of some released operations. Their commands s
 refused and retries are recognised. Instead, apply selects their rules by the store's format (`state.form`), which is
 the same on all members. A node raises it just before the first command whose result would differ.
 
-No request raises the store to format 6 or 7 in passing. A new cluster gets the newest at once (`timekeeper.py`), and
+No request raises the store beyond format 5 in passing. A new cluster gets the newest at once (`timekeeper.py`), and
 an upgraded one when an admin finishes the upgrade.
 """
 

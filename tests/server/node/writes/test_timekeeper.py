@@ -107,16 +107,16 @@ def new(tmp_path: Path) -> Iterator[Leader]:
 
 @pytest.fixture
 def leader(new: Leader) -> Leader:
-    """The leader of a cluster with format 7, at 1,002 seconds."""
+    """The leader of a cluster with format 8, at 1,002 seconds."""
     new.report("a", OURS)
     new.report("b", OURS)
     new.wait(1.75)
-    assert new.proposed == [Op.FORMAT_7]
+    assert new.proposed == [Op.FORMAT_8]
     new.proposed.clear()
     return new
 
 
-def test_a_new_cluster_gets_format_7_when_all_members_have_reported(new: Leader) -> None:
+def test_a_new_cluster_gets_format_8_when_all_members_have_reported(new: Leader) -> None:
     """Of the changes until then, only those of the last second get a time."""
     new.report("a", OURS)
     new.put(60)
@@ -124,21 +124,22 @@ def test_a_new_cluster_gets_format_7_when_all_members_have_reported(new: Leader)
     assert new.proposed == []
     new.report("b", OURS)
     new.wait(2)
-    assert (new.node.machine.state.form, new.times()) == (7, [None, 1_060_250])
+    assert (new.node.machine.state.form, new.times()) == (8, [None, 1_060_250])
 
 
-def test_a_new_cluster_with_a_member_of_the_last_release_stays_at_format_5(new: Leader) -> None:
+@pytest.mark.parametrize("form", [5, 6, 7])
+def test_a_new_cluster_with_an_older_member_stays_at_its_format(new: Leader, form: int) -> None:
     """It gets times, and the upgrade of that member does not end the way back."""
     new.report("a", OURS)
-    new.report("b", (1, 3, 4, 5))
+    new.report("b", (1, *range(3, form + 1)))
     new.report("b", OURS)
     new.put()
-    assert (new.proposed, new.node.machine.state.form) == ([Op.FORMAT_5, Op.TIME], 5)
+    assert (new.proposed, new.node.machine.state.form) == ([Op[f"FORMAT_{form}"], Op.TIME], form)
 
 
 @pytest.mark.parametrize("keys", [0, 1])
 def test_a_restored_store_keeps_format_5(new: Leader, keys: int) -> None:
-    """Although all members read format 7. That holds for a store without keys too, and for `recover`."""
+    """Although all members read format 8. That holds for a store without keys too, and for `recover`."""
     node = new.node
     node.do(c.format_5(), *[c.put(b"k", b"")] * keys)
     node.install(node.stream())
@@ -259,7 +260,7 @@ def test_a_node_gives_times_to_its_workers(run: Run, connected: Any, eventually:
 
     async def work() -> None:
         async with connected() as (node, store):
-            await eventually(lambda: node.parts.machine.state.form == 7)
+            await eventually(lambda: node.parts.machine.state.form == 8)
             await asyncio.gather(store.propose(c.put(b"a", b"1")), store.propose(c.delete(b"a")))
             await eventually(lambda: node.parts.machine.times.revision == 2)
             deleted, put = (await store.history(b"a")).versions
