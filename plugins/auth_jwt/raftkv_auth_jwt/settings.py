@@ -19,7 +19,7 @@ class Match(Struct, forbid_unknown_fields=True, frozen=True):
     """A name, for the tokens that have all of these claims. A list gives a claim several accepted values."""
 
     name: Annotated[str, Meta(min_length=1)]
-    claims: Annotated[dict[str, str | bool | int | list[str]], Meta(min_length=1)]
+    claims: Annotated[dict[str, str | bool | int | list[str | int]], Meta(min_length=1)]
 
 
 class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):

@@ -74,13 +74,13 @@ class _Issuer:
         settings, claims = self._settings, self._verify(token, header)
         is_unverified = claims.get("email_verified") in (False, "false") and claims.pop("email", None)
         for match in self._matches:
-            if all(_values(claims.get(claim)) & _values(wanted) for claim, wanted in match.claims.items()):
-                person = claims.get(settings.person_claim) or claims.get("sub", "")
+            if all(_values(_find_claim(claims, claim)) & _values(wanted) for claim, wanted in match.claims.items()):
+                person = _find_claim(claims, settings.person_claim) or claims.get("sub", "")
                 return SignedIn(match.name, claims["exp"], person=str(person), exchange_s=settings.exchange_s)
         asked = sorted({claim for match in self._matches for claim in match.claims})
         if is_unverified and "email" in asked:
             raise InvalidRequest("the token's email is not verified; verify the address with its issuer")
-        shown = " with ".join(f"{claim}, {claims.get(claim)!r:.{SHOWN_MAX}}," for claim in asked)
+        shown = " with ".join(f"{claim}, {_find_claim(claims, claim)!r:.{SHOWN_MAX}}," for claim in asked)
         where = "match" if settings.match else "names"
         raise InvalidRequest(f"the token's {shown} stands for no name; an admin lists it in sign_in.jwt.{where}")
 
@@ -109,7 +109,16 @@ class _Issuer:
         raise InvalidRequest("the token is not signed by a key of its issuer")
 
 
-def _values(claim: object) -> set[tuple[type, object]]:
-    """Return the members of a list, or a single value. Each has its type, so that true does not equal 1."""
+def _find_claim(claims: dict[str, Any], path: str) -> object:
+    """Return the claim at a path with dots, or None. A name may have dots too, as in `kubernetes.io.namespace`."""
+    if path in claims:
+        return claims[path]
+    outer = [name for name in claims if path.startswith(f"{name}.") and isinstance(claims[name], dict)]
+    name = max(outer, key=len, default=None)
+    return None if name is None else _find_claim(claims[name], path[len(name) + 1 :])
+
+
+def _values(claim: object) -> set[str]:
+    """Return the members of a list, or a single value, as text: GitHub and GitLab send "false" and "74"."""
     members = claim if isinstance(claim, list) else [claim]
-    return {(type(each), each) for each in members if isinstance(each, str | int)}
+    return {each if isinstance(each, str) else str(each).lower() for each in members if isinstance(each, str | int)}

@@ -158,3 +158,26 @@ def test_the_first_entry_whose_claims_all_fit_wins(with_keys, claims, name):
     ]
     identity = with_keys(jwk("first"), match=match).identify(token(**claims))
     assert (identity.name, identity.person) == (name, SUBJECT)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "claims", "fits"),
+    [
+        ({"ref_protected": False}, {"ref_protected": "false"}, True),
+        ({"ref_protected": "true"}, {"ref_protected": True}, True),
+        ({"ref_protected": False}, {"ref_protected": "true"}, False),
+        ({"ref_protected": False}, {"ref_protected": 0}, False),
+        ({"ref_protected": False}, {}, False),
+        ({"ref": "main"}, {"ref": "Main"}, False),
+        ({"project_id": [7, 74]}, {"project_id": "74"}, True),
+        ({"realm_access.roles": "ops"}, {"realm_access": {"roles": ["all", "ops"]}}, True),
+        ({"realm_access.roles": "ops"}, {"realm_access": "ops", "roles": "ops"}, False),
+        ({"kubernetes.io.pod.name": "a"}, {"kubernetes": {}, "kubernetes.io": {"pod": {"name": "a"}}}, True),
+        ({"https://example.org/roles": "ops"}, {"https://example.org/roles": ["ops"]}, True),
+    ],
+)
+def test_claims_fit_as_real_issuers_send_them(with_keys, wanted, claims, fits):
+    """Flags and ids may come as text, and a path with dots reaches a nested claim."""
+    sign_in = with_keys(jwk("first"), match=[{"name": "fits", "claims": wanted}], person_claim="act.sub")
+    identity = sign_in.identify(token(**claims, act={"sub": "ada"}))
+    assert (identity.name, identity.person) == ("fits" if fits else "deploy", "ada")
