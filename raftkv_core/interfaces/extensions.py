@@ -72,7 +72,8 @@ class WriteCheck(ABC):
     """Sees writes before they are proposed, and may refuse them. Each worker has one, on its event loop.
 
     It sees both branches of a transaction, and no claim of a lock or its release, unless a client of etcd gave the
-    claim a value. `add` and etcd's `ignore_value` are refused on its keys.
+    claim a value, or it would replace a key that is no claim. `add` and etcd's `ignore_value` are refused on its
+    keys.
     """
 
     prefixes: tuple[bytes, ...] = (b"",)

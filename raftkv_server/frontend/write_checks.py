@@ -218,7 +218,9 @@ class WriteChecks:
         op, key, value, *rest = put
         has_value = op != Op.ADD and value is not None
         if has_value and is_bare_claim(key, value, rest[0] or 0):
-            return None
+            record, _info = await self._store.get(key, timeout_s=max(0.001, deadline - boottime()))
+            if record is None or record.lease == rest[0]:  # any other key would be emptied, and end with the lease
+                return None
         for name, check in self._checks.items():
             is_its_rule = check.rules_prefix and key.startswith(check.rules_prefix)
             if not (is_its_rule or key.startswith(self._rules.keys[name])):

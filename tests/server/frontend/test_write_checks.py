@@ -177,6 +177,18 @@ async def test_a_claim_brings_no_data_in_and_cannot_outlast_its_lease() -> None:
     assert (error.code, "send the value too" in str(error)) == ("check_refused", True)
 
 
+@pytest.mark.parametrize("lease", [{}, {"lease": 0x99, "ttl_ms": 60_000}])
+@on_a_loop
+async def test_a_claim_over_an_ordinary_key_is_checked(lease: dict[str, Any]) -> None:
+    """A client that chooses its lease's id cannot empty a key whose name ends with that number."""
+    worker, key = Worker(), b"flags/%x" % LEASE
+    worker.store.put(b"rules/flags/", b"")
+    await worker.applies(put(key, b"precious", **lease))
+    for command in (put(key, b"", lease=LEASE), txn([], [commands.op_put_keeping(key, b"", lease=LEASE)])):
+        assert (await worker.refusal(command)).code == "check_refused"
+    await worker.applies(put(b"flags/lock/%x" % LEASE, b"", lease=LEASE))
+
+
 @on_a_loop
 async def test_only_an_empty_store_may_be_begun_unchecked() -> None:
     """etcd's transport makes the first revision with a key that it deletes again."""
