@@ -28,6 +28,10 @@ _TEXTS: Final = (str, bytes, SecretStr, SecretBytes, Path, Decimal, re.Pattern)
 """Types that would refuse a number, or round it. They get it as it is written."""
 
 
+class _Undecoded:
+    """The type of a field with `NoDecode`. It gets a stored list or object as such, and the rest as text."""
+
+
 class TypedDocument:
     """JSON texts by their paths, such as `database/port`."""
 
@@ -95,7 +99,7 @@ class TypedDocument:
                         return inner
             enums = [kind for kind in kinds if isinstance(kind, EnumMeta) and value in kind.__members__]
             return enums[0][value] if enums and self._config.get("env_parse_enums") else value
-        takes_only_text = all(map(_is_text, kinds))
+        takes_only_text = all(map(_is_text, kinds)) or (_Undecoded in kinds and not isinstance(value, list | dict))
         return text if takes_only_text and value is not None else value
 
     def _find_member(self, name: str, kinds: list[Any]) -> tuple[str, Any]:
@@ -111,9 +115,13 @@ class TypedDocument:
 
 
 def input_type(field: FieldInfo) -> Any:
-    """Return the field's type, or `str` if the field parses its text itself."""
-    parses = any(marker in (each, type(each)) for each in field.metadata for marker in (Json, NoDecode))
-    return str if parses or field.annotation is Json else field.annotation
+    """Return the field's type, or a stand-in if the field parses its text itself."""
+    markers = [*field.metadata, *map(type, field.metadata)]
+    if Json in markers or field.annotation is Json:
+        return str
+    if NoDecode in markers and not all(map(_is_text, _alternatives(field.annotation))):
+        return _Undecoded
+    return field.annotation
 
 
 def _is_text(kind: Any) -> bool:

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import pytest
-from pydantic import BaseModel, Field, Json, PositiveInt, StrictInt, ValidationError, create_model
-from pydantic_settings import BaseSettings, SettingsError
+from pydantic import BaseModel, BeforeValidator, Field, Json, PositiveInt, StrictInt, ValidationError, create_model
+from pydantic_settings import BaseSettings, NoDecode, SettingsError
 
 from raftkv_client import Client
 from raftkv_client.contrib.pydantic_settings import LiveSettings, SettingsSource, _warn_once
@@ -68,6 +68,9 @@ def test_typed_values_are_json(db: Client, stored: str, banner: str | None) -> N
         settings()
 
 
+WithCommas = Annotated[list[str], NoDecode, BeforeValidator(lambda x: x.split(",") if isinstance(x, str) else x)]
+
+
 class Pool(BaseModel):
     max_size: StrictInt = Field(1, alias="maxSize")
     options: dict[str, Any] = {}
@@ -96,6 +99,11 @@ class Pool(BaseModel):
         (dict[str, Database | None], {"x/a": '"{}"'}, {"a": Database()}),
         (Json[list[int]], {"x": "[1]"}, [1]),
         (Json[list[int]], {"x": '"[1]"'}, [1]),
+        (WithCommas, {"x": '["a.org", "b.org"]'}, ["a.org", "b.org"]),
+        (WithCommas, {"x": '"a.org,b.org"'}, ["a.org", "b.org"]),
+        (WithCommas, {"x": '"[1]"'}, ["[1]"]),
+        (WithCommas, {"x": "80"}, ["80"]),
+        (Annotated[dict[str, int], NoDecode], {"x": '{"a": 1}', "x/b": "2"}, {"a": 1, "b": 2}),
         (Literal["5"], {"x": "5"}, "5"),
         (dict[str, HTTPStatus], {"x/a": '"OK"', "x/b": '""'}, {"a": HTTPStatus.OK}),
     ],
@@ -224,7 +232,8 @@ def test_a_model_that_only_its_author_can_rebuild_still_starts(db: Client) -> No
 
 
 PROJECT = """
-from pydantic_settings import BaseSettings
+from pydantic import BeforeValidator
+from pydantic_settings import NoDecode, BaseSettings
 from raftkv_client import Client
 from raftkv_client.contrib.pydantic_settings import LiveSettings, SettingsSource
 Client().put("shop/size", "1")
