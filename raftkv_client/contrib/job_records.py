@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import json
 import math
+import pickletools
 import re
+from contextlib import suppress
 from datetime import datetime, timezone
 from typing import Final, NamedTuple
 
-__all__ = ["Summary", "read_next_run_s", "read_summary"]
+__all__ = ["Summary", "read_election", "read_next_run_s", "read_summary"]
 
 _PICKLED_JOB: Final = re.compile(rb"(inf|-?\d+\.\d+)\n\x80\x05")
 
@@ -46,6 +48,18 @@ def read_summary(value: bytes) -> Summary | None:
     except (KeyError, TypeError, ValueError, OverflowError, OSError):
         return None
     return None
+
+
+def read_election(key: str, value: bytes) -> str:
+    """Return the election of a record that has a summary: its key without the job's name, which may have slashes."""
+    name = None
+    if head := _PICKLED_JOB.match(value):
+        texts = (text for _op, text, _at in pickletools.genops(value[head.end(1) + 1 :]) if isinstance(text, str))
+        with suppress(ValueError):  # a damaged job is listed too
+            name = next(texts, None) if "id" in texts else None
+    else:
+        name = json.loads(value).get("name")
+    return key.removesuffix(f"/{name}") if key.endswith(f"/{name}") else key.rpartition("/")[0]
 
 
 def _time(text: str | None) -> datetime | None:

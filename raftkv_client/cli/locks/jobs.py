@@ -12,7 +12,7 @@ import typer
 
 from raftkv_client.cli.asking import Connect, Json, client_command
 from raftkv_client.cli.printing import print_table, progress
-from raftkv_client.contrib.job_records import read_summary
+from raftkv_client.contrib.job_records import read_election, read_summary
 from raftkv_client.errors import Forbidden, InvalidRequest
 
 __all__ = ["jobs"]
@@ -32,19 +32,15 @@ def jobs(
     """
 
     @cache
-    def leader_of(folder: str) -> str | None:
-        """An id may have slashes, so the election is that of the nearest folder which has one."""
-        if not folder:
-            return None
+    def leader_of(election: str) -> str | None:
         try:
-            leader = db.leader(folder)
+            return db.leader(election) if election else None
         except (Forbidden, InvalidRequest):  # no election that the caller may see
-            leader = None
-        return leader or leader_of(folder.rpartition("/")[0])
+            return None
 
     with connect() as db, progress("reading", is_shown=not as_json):
-        summaries = ((each.key, read_summary(each.value)) for each in db.range(os.fsencode(prefix)))
-        found = [(key, job, leader_of(key.rpartition("/")[0])) for key, job in summaries if job]
+        summaries = ((each, read_summary(each.value)) for each in db.range(os.fsencode(prefix)))
+        found = [(each.key, job, leader_of(read_election(each.key, each.value))) for each, job in summaries if job]
     if as_json:
         rows = [{"key": key, **job._asdict(), "leader": leader} for key, job, leader in found]
         typer.echo(json.dumps(rows, indent=2, default=datetime.isoformat))
