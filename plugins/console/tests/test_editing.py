@@ -366,6 +366,15 @@ def test_secrets_are_masked_until_a_click(tab: Tab, store: Store) -> None:
     """In a folder and in the latest changes."""
     for name, value in (("DB_PASSWORD", "hunter2"), ("db", '{"apiKey": "hunter2"}'), ("url", "pg://a:hunter2@b")):
         store.put(f"masked/{name}", value)
+    for name, value in (
+        ("api/key", "hunter2"),
+        ("aligned", "password   = hunter2"),
+        ("python", "{'password': 'hunter2'}"),
+        ("element", "<password>hunter2</password>"),
+        ("attribute", '<add key="Password" value="hunter2"/>'),
+        ("ours", "hunter2 rkv_" + "0" * 64),
+    ):
+        store.put(f"masked/{name}", value)
     store.put("masked/compass", "north")
     for view, said in (("history", "Revision"), ("keys", "••••••")):
         tab.go(f"{view}?prefix=masked/")
