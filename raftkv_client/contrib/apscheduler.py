@@ -121,6 +121,10 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
                 yield job
                 if monotonic() > until or not self._is_running():
                     break
+        except BaseException as error:  # GeneratorExit too: the scheduler leaves its loop early only by an exception
+            log.warning("the scheduler of %r was interrupted by %r, so another may lead", self._prefix, error)
+            self._step_down()
+            raise
         finally:
             self._recorded = None
 
@@ -282,7 +286,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         job = kind.__new__(kind)
         try:
             job.__setstate__(pickle.loads(value.partition(b"\n")[2]))  # noqa: S301 - as in APScheduler's own stores
-        except Exception as error:  # noqa: BLE001 - importing the job's function may raise anything
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - importing the job's function may raise anything
             log.error("this process cannot load the job %r, and leaves it in the store: %r", key, error)
             return None
         job._scheduler, job._jobstore_alias = self._scheduler, self._alias

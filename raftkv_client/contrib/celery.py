@@ -15,8 +15,8 @@ from celery import beat
 from raftkv_client.client import Client, Lock
 from raftkv_client.contrib.job_records import read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
-from raftkv_client.errors import ClientError
-from raftkv_client.transactions import Operation, put
+from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, QuotaExceeded, Unauthorized
+from raftkv_client.transactions import put
 from raftkv_client.values import Entry
 
 __all__ = ["Scheduler"]
@@ -44,6 +44,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._loaded_in: Lock | None = None
         """The term in which the entries got their last runs from the store."""
         self._is_ticking = False
+        self._is_recorded = True
+        """Whether the run that `reserve` has just seen may be sent."""
         self._broker_trusted_until = 0.0
         self._started_s: float = app.now().timestamp()
         self._shares_prefix = app.main in (None, "", "__main__") and not app.conf.get("raftkv_prefix")
@@ -73,20 +75,23 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         except ClientError as error:
             log.warning("beat sends nothing for now: %s", error)
             self._loaded_in = None
-            if isinstance(error, _CannotLead):
-                self._leadership.resign()
+            self._leadership.resign()
             return POLL_INTERVAL_S
         finally:
             self._is_ticking = False
 
     def reserve(self, entry: Any) -> Any:
-        """Record a run. Celery sends the task only if this returns."""
+        """Record a run. The task is sent only if that succeeds."""
         self._check_broker()
         _ = self.producer  # connects to the broker first, so that no run is recorded while it was never reached
         following = next(entry)
-        self._record(following)
+        self._is_recorded = self._record(following)
         self.schedule[entry.name] = following
         return following
+
+    def apply_entry(self, entry: Any, producer: Any = None) -> None:
+        if self._is_recorded:
+            super().apply_entry(entry, producer=producer)
 
     def apply_async(self, entry: Any, *arguments: Any, **options: Any) -> Any:
         try:
@@ -124,7 +129,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 self._record(entry)
         for name, each in stored.items():
             if name not in self.schedule and not self._shares_prefix and _is_record_of(name, each):
-                self._write(put(each.key, json={**each.json(), "removed_s": self.app.now().timestamp()}))
+                self._write(name, {**each.json(), "removed_s": self.app.now().timestamp()})
         self._heap = None  # Celery sorts the entries again
 
     def _restore(self, entry: Any, stored: Entry) -> bool:
@@ -152,7 +157,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def _zone(self) -> list[object]:
         return [str(self.app.conf.timezone or "UTC"), bool(self.app.conf.enable_utc)]
 
-    def _record(self, entry: Any) -> None:
+    def _record(self, entry: Any) -> bool:
         record = {
             "last_run_at": entry.last_run_at.isoformat(),
             "total_run_count": entry.total_run_count,
@@ -161,11 +166,21 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             "schedule": repr(entry.schedule),
             "zone": self._zone(),
         }
-        self._write(put(self._prefix + entry.name, json=record))
+        return self._write(entry.name, record)
 
-    def _write(self, change: Operation) -> None:
-        if not self._leadership.write([change]):
-            raise _CannotLead("another host may lead by now")
+    def _write(self, name: str, record: dict[str, Any]) -> bool:
+        """Return False if this one record is refused. Raises ClientError if the cause concerns all tasks."""
+        try:
+            if not self._leadership.write([put(self._prefix + name, json=record)]):
+                raise _CannotLead("another host may lead by now")
+        except (Forbidden, Unauthorized):
+            raise
+        except (InvalidRequest, QuotaExceeded) as error:
+            if isinstance(error, QuotaExceeded) and self._client.get(self._prefix + name) is not None:
+                raise  # a known task's run waits for room
+            log.error("the store refuses the record of the task %.200r, so it is not sent: %s", name, error)
+            return False
+        return True
 
 
 def _is_record_of(name: str, stored: Entry) -> bool:

@@ -71,6 +71,9 @@ class Runs:
         except ClientError as error:
             log.warning("no jobs of %r start for now: %s", self._prefix, error)
             self.step_down()
+        except Exception:  # noqa: BLE001 - it would end the scheduler's thread
+            log.exception("no jobs of %r start for now", self._prefix)
+            self.step_down()
         self._has_more = False
 
     def next_turn_s(self) -> float:
@@ -163,7 +166,7 @@ class Runs:
         following, job.run_times = copy(job), []
         while next_run_s(following) <= now.timestamp():
             job.run_times.append(following.next_run_time)
-            following.next_run_time = job.trigger.get_next_fire_time(following.next_run_time, now)
+            following.next_run_time = _ask_trigger(following, now)
         if not job.run_times:
             return None
         change = put(entry.key, encode(following, now)) if following.next_run_time else delete(entry.key)
@@ -171,6 +174,17 @@ class Runs:
         done = self._client.txn([*fences, compare(entry.key, "mod_revision", "=", entry.revision)], [change])
         job.replaced, job.revision = entry, done.revision if following.next_run_time else 0
         return job if done.succeeded else None
+
+
+def _ask_trigger(job: Job, now: datetime) -> Any:
+    """Return the run after the next, or None. Raises ValueError for a trigger that would stop all jobs."""
+    try:
+        later = job.trigger.get_next_fire_time(job.next_run_time, now)
+    except SystemExit as error:
+        raise ValueError("its trigger called sys.exit") from error
+    if later and later.timestamp() == next_run_s(job):
+        raise ValueError("its trigger gives the same time again")
+    return later
 
 
 def next_run_s(job: Job) -> float:

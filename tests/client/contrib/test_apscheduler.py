@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import json
 import pickle
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import date, datetime, timedelta, timezone
+from pathlib import Path
 from queue import Queue
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from apscheduler.events import EVENT_JOB_EXECUTED
@@ -350,3 +353,46 @@ def test_nameless_jobs_for_different_dates_all_stay(db: Client) -> None:
         scheduler.add_job(JOB, "date", run_date=date(2100, 1, day), replace_existing=True)
         scheduler.start()
     assert [job.next_run_time.day for job in scheduler.get_jobs()] == [1, 2]
+
+
+def test_a_module_that_exits_fails_only_its_job(
+    start: Start, runs: Queue[Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A script may call `sys.exit` when it is imported. The log names its job."""
+    (tmp_path / "a_script.py").write_text("def send(): pass")
+    monkeypatch.syspath_prepend(tmp_path)
+    scheduler = start()
+    scheduler.add_job("a_script:send", id="bad")
+    scheduler.add_job(JOB, id="good")
+    (tmp_path / "a_script.py").write_text("raise SystemExit('set REPORT_TO')")
+    del sys.modules["a_script"]
+    scheduler.turn()
+    assert [*runs.queue] == [(scheduler, "good")]
+    assert "cannot load the job 'jobs/bad'" in caplog.text
+
+
+@pytest.mark.parametrize("answer", [lambda *_: sys.exit(), lambda _self, last, _now: last], ids=["exits", "stands"])
+def test_a_bad_trigger_fails_only_its_job(
+    start: Start, runs: Queue[Any], answer: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The other jobs run, and the log names the bad one."""
+    scheduler = start()
+    scheduler.add_job(JOB, "cron", hour=1, id="bad", next_run_time=now())
+    scheduler.add_job(JOB, id="good")
+    monkeypatch.setattr(CronTrigger, "get_next_fire_time", answer)
+    scheduler.turn()
+    assert [*runs.queue] == [(scheduler, "good")]
+    assert "the job 'jobs/bad' is unknown" in caplog.text
+
+
+@pytest.mark.parametrize("error", [RuntimeError, asyncio.CancelledError])
+def test_a_leader_that_fails_hands_over(start: Start, runs: Queue[Any], error: type[BaseException]) -> None:
+    """Another process runs the jobs, whether or not the exception ends the leader's thread."""
+    first, second = start(), start()
+    first.turn()
+    first._lookup_jobstore("default")._runs._lead = Mock(side_effect=error)
+    with suppress(asyncio.CancelledError):
+        first.turn()
+    second.add_job(JOB, id="job")
+    second.turn()
+    assert [*runs.queue] == [(second, "job")]

@@ -12,7 +12,7 @@ import pytest
 from celery import Celery
 from celery.schedules import crontab
 
-from raftkv_client import Client, Unavailable
+from raftkv_client import Client, Forbidden, Unavailable
 from raftkv_client.contrib.celery import Scheduler
 from raftkv_client.contrib.job_records import read_summary
 
@@ -200,3 +200,23 @@ def test_nameless_projects_keep_each_others_records(hosts: Hosts) -> None:
         hosts.tick(minutes, beat := hosts.start(name=None, task=task))
         beat.close()
     assert hosts.sent == [beat]
+
+
+def test_a_task_without_a_record_fails_alone(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+    """A task whose name is too long for a key is logged and never sent, and the others go on."""
+    beat, sent = hosts.start(task="long" * 2_000), []
+    beat.add(name="report", task="report", schedule=3_600)
+    beat.send_task = lambda task, *_arguments, **_options: sent.append(task)
+    for minutes in (0, 61, 122):
+        hosts.tick(minutes, beat, beat)
+    assert sent == ["report", "report"]
+    assert "refuses the record of the task 'longlong" in caplog.text
+
+
+def test_a_leader_that_may_not_write_hands_over(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A standby sends the run that the leader could not record."""
+    first, second = hosts.start(), hosts.start()
+    hosts.tick(0, first, second)
+    monkeypatch.setattr(first._leadership, "write", MagicMock(side_effect=Forbidden("may not write")))
+    hosts.tick(61, first, second)
+    assert hosts.sent == [second]
