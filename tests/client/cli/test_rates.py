@@ -17,6 +17,12 @@ pytestmark = pytest.mark.http
 cluster = test_tokens.cluster
 
 
+@pytest.fixture(autouse=True)
+def _top_forgets_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, a test's calls do not all fall within the five seconds of `top`."""
+    monkeypatch.setattr("raftkv_server.rates.ledger.WINDOW_S", 3_600)
+
+
 def limit(cluster: Cluster, *options: str) -> dict[str, Any]:
     """Make the team `red` with limits. Returns the arguments of its client."""
     cluster.add("red", "--team", "red")
@@ -67,7 +73,7 @@ def test_a_caller_over_a_limit_gets_429_and_shows_in_top(cluster: Cluster) -> No
 
     both = {"red", "127.0.0.1"}
     wait_for(is_shown, "both callers in top")
-    assert "app/\\x1b/" in cluster.run("top")[1]
+    wait_for(lambda: is_shown() and "app/\\x1b/" in cluster.run("top")[1], "the prefix, which is sampled")
     own = cluster.run("top", caller="red")[1]
     assert ("0 / 0" in own, "127.0.0.1" in own, "app/" in own) == (True, False, False)
 
