@@ -7,7 +7,6 @@ start.
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 import sys
 from collections.abc import Callable, Sequence, Sized
@@ -17,6 +16,7 @@ from ssl import SSLError
 from typing import Any, Final
 
 from raftkv_server._util.pause_detector import PAUSE_MIN_S
+from raftkv_server._util.safe_logger import SafeLogger
 from raftkv_server.frontend.held_files import follow_certificate
 from raftkv_server.frontend.listener_settings import ListenerSettings
 from raftkv_server.frontend.sockets import allow_files
@@ -39,7 +39,7 @@ TLS_SHUTDOWN_TIMEOUT_S: Final = 86_400.0
 _PROBES: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 """Find a client whose machine is gone: its quiet watch or waiting lock would otherwise stay for ever."""
 
-_logger = logging.getLogger("raftkv.transport")
+_logger = SafeLogger("raftkv.transport")
 
 
 class Acceptor:

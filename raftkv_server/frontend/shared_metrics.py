@@ -9,6 +9,7 @@ from __future__ import annotations
 import mmap
 from collections.abc import Sequence
 
+from raftkv_server._util.safe_logger import SafeLogger
 from raftkv_server.process.incidents import report
 
 __all__ = ["SharedMetrics", "SharedRows", "report_refused"]
@@ -54,7 +55,10 @@ class SharedMetrics:
         return self._own[self._columns[name]]
 
     def __setitem__(self, name: str, value: int) -> None:
-        self._own[self._columns[name]] = value
+        try:
+            self._own[self._columns[name]] = value
+        except ValueError:  # a wrong count must not fail a request
+            SafeLogger("raftkv.transport").exception("the counter %s cannot be %d", name, value)
 
     def count_refused(self) -> None:
         """Count a connection that was refused because there were too many."""

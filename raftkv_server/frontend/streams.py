@@ -7,7 +7,6 @@ authentication and an orderly stop.
 from __future__ import annotations
 
 import asyncio
-import logging
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
@@ -18,6 +17,7 @@ from typing import Any, ClassVar, Final
 from raftkv_core.errors import InvalidRequest, Overloaded, RequestError
 from raftkv_core.interfaces.transport import InProcessTransport, Store
 from raftkv_server._util.pause_detector import PauseDetector
+from raftkv_server._util.safe_logger import SafeLogger
 from raftkv_server.auth import Access, LimitedStore, SignInPending, subject_of
 from raftkv_server.frontend.accepting import Acceptor
 from raftkv_server.frontend.failures import to_request_error
@@ -35,7 +35,7 @@ REPORT_INTERVAL_S: Final = 1.0
 LINGER_S: Final = 1.0
 """Time for which the socket of a refused client may stay open."""
 
-_logger = logging.getLogger("raftkv.transport")
+_logger = SafeLogger("raftkv.transport")
 
 
 class Client(asyncio.StreamReader):

@@ -6,18 +6,19 @@ with an expired certificate would only learn that the node did not answer.
 
 from __future__ import annotations
 
-import logging
 import ssl
 import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftkv_server._util.safe_logger import SafeLogger
+
 __all__ = ["FailureLog", "ReportingContext"]
 
 LOG_INTERVAL_S: Final = 10.0
 
-_logger = logging.getLogger("raftkv.transport")
+_logger = SafeLogger("raftkv.transport")
 
 
 class ReportingContext:

@@ -6,20 +6,20 @@ code, outcome and sentence travel beside it, in the headers `raftkv-code`, `raft
 
 from __future__ import annotations
 
-import logging
 from enum import IntEnum
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from raftkv_core import errors
 from raftkv_server.frontend import to_request_error
+from raftkv_server.frontend.connections import SafeLogger
 
 __all__ = ["Failure", "GrpcStatus", "failure_of", "printable"]
 
 TEXT_CHARACTERS_MAX: Final = 600
 """Clients limit the size of headers."""
 
-_logger = logging.getLogger("raftkv.transport")
+_logger = SafeLogger("raftkv.transport")
 
 
 class GrpcStatus(IntEnum):

@@ -73,7 +73,7 @@ class WorkerMetrics:
         numbers[at + status // 100] += 1
         at += _CLASSES
         numbers[at + bisect_left(BUCKETS_S, seconds)] += 1
-        numbers[at + len(BUCKETS_S) + 1] += int(seconds * 1e6)
+        numbers[at + len(BUCKETS_S) + 1] += int(seconds * 1e6) if seconds > 0 else 0  # tests freeze clocks
 
     def set_connections(self, count: int) -> None:
         """Set the number of open connections."""

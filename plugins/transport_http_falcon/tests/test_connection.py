@@ -5,15 +5,17 @@ from __future__ import annotations
 import http.client
 import itertools
 import json
+import logging
 import socket
 import ssl
 import struct
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from raftkv_transport_http_falcon.connections import connection as connection_module
@@ -723,3 +725,19 @@ class TestConnections:
                 connection.close()
         eventually(lambda: served.connections() == 0, "the room")
         assert_goes_on(served)
+
+
+@pytest.mark.parametrize("step_s", [-1e9, 1e30])
+def test_failing_metrics_and_logging_stop_no_request(
+    served: Any, step_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A connection answers each request although the clock gives impossible durations and the log raises."""
+    clock = itertools.count(0, step_s).__next__
+    monkeypatch.setattr("raftkv_transport_http_falcon.connections.exchange.perf_counter", clock)
+    monkeypatch.setattr(logging.getLogger("raftkv.http"), "handle", Mock(side_effect=RuntimeError))
+    monkeypatch.setattr(served.store, "_enter", Mock(side_effect=RuntimeError))
+    with closing(http.client.HTTPConnection("127.0.0.1", served.port, timeout=60)) as connection:
+        for path, status in (("/version", 200), ("/v1/status", 500), ("/version", 200)):
+            connection.request("GET", path)
+            response = connection.getresponse()
+            assert (response.status, bool(response.read()), response.will_close) == (status, True, False)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import Callable
 from typing import Final, Protocol, cast
@@ -19,6 +18,7 @@ from raftkv_server.frontend.connections import (
     Input,
     Output,
     PauseDetector,
+    SafeLogger,
     Shares,
     UnreadBudget,
     state_of,
@@ -31,7 +31,7 @@ __all__ = ["ClientSocket", "HttpVersion", "Worker"]
 
 GATHERED_BYTES: Final = 32 << 10
 
-_logger = logging.getLogger("raftkv.transport")
+_logger = SafeLogger("raftkv.transport")
 
 
 class Worker:

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import logging
-
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_server.auth import Authenticator, Unauthorized
+from raftkv_server.frontend.connections import SafeLogger
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
 
 __all__ = ["Auth"]
 
 
-_logger = logging.getLogger("raftkv.transport")
+_logger = SafeLogger("raftkv.transport")
 
 
 class Auth:

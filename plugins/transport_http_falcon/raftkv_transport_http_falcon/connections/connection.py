@@ -7,7 +7,6 @@ uvicorn's own protocol has no limits on headers, bodies or time, and costs twice
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 import struct
 from collections import deque
@@ -27,6 +26,7 @@ from raftkv_server.frontend.connections import (
     Input,
     Output,
     PauseDetector,
+    SafeLogger,
     node_stopping,
     state_of,
 )
@@ -56,7 +56,7 @@ _LINGER_BYTES: Final = 8 << 20
 _PROBE_INTERVAL_S: Final = 1.0
 """Seconds before probing a half-closed client."""
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
-_logger = logging.getLogger("raftkv.http")
+_logger = SafeLogger("raftkv.http")
 IDLE, READY, DISCARDING = Phase.IDLE, Phase.READY, Phase.DISCARDING
 
 

@@ -7,7 +7,6 @@ only exception is an import (`streamed_body`). A response is sent in one write, 
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
@@ -15,7 +14,7 @@ from functools import partial
 from time import perf_counter
 from typing import Any, Final, Protocol
 
-from raftkv_server.frontend.connections import Output
+from raftkv_server.frontend.connections import Output, SafeLogger
 from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY
 from raftkv_transport_http_falcon.connections.worker_state import WorkerState
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, title_of
@@ -74,7 +73,7 @@ if sys.version_info >= (3, 12):
 else:
     begin = asyncio.Task
 
-_logger = logging.getLogger("raftkv.http")
+_logger = SafeLogger("raftkv.http")
 
 
 def _status_line(status: int) -> bytes:
@@ -236,5 +235,8 @@ class Exchange:
     def _finish(self, status: int) -> None:
         self.state = self.FINISHED
         connection = self._connection
-        connection.shared.metrics.observe(self.scope[ROUTE], status, perf_counter() - self._began)
+        try:
+            connection.shared.metrics.observe(self.scope[ROUTE], status, perf_counter() - self._began)
+        except Exception:  # the connection must get to its next request
+            _logger.exception("a response could not be counted")
         connection.finished(self)

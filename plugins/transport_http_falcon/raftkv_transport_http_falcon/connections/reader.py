@@ -16,7 +16,6 @@ reader is always in one of these phases, each with its own deadline:
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import re
 from enum import IntEnum
@@ -26,7 +25,7 @@ from urllib.parse import quote, unquote
 import httptools
 
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX
-from raftkv_server.frontend.connections import head_without_upgrade, node_stopping
+from raftkv_server.frontend.connections import SafeLogger, head_without_upgrade, node_stopping
 from raftkv_transport_http_falcon.connections.exchange import Scope
 from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY, Source, StreamedBody
 from raftkv_transport_http_falcon.connections.worker_state import WorkerState
@@ -53,7 +52,7 @@ _SMALL_BYTES: Final = 16 << 10
 """Bodies up to this size do not count towards `bodies_bytes_max`. For longer ones, the token is checked first."""
 _SPECIAL: Final = frozenset({b"host", b"content-length", b"transfer-encoding", b"expect"})
 
-_logger = logging.getLogger("raftkv.http")
+_logger = SafeLogger("raftkv.http")
 
 
 class Phase(IntEnum):

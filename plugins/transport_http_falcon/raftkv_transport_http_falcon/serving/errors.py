@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 import falcon
@@ -10,6 +9,7 @@ import falcon.asgi
 
 from raftkv_core.errors import RequestError, RequestOutcome, StorageDamaged, StorageError
 from raftkv_server.frontend import to_request_error
+from raftkv_server.frontend.connections import SafeLogger
 from raftkv_transport_http_falcon.api.messages.answers import Response
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.connections.exchange import SAFE
@@ -17,7 +17,7 @@ from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, from_er
 
 __all__ = ["answer_errors"]
 
-_logger = logging.getLogger("raftkv.http")
+_logger = SafeLogger("raftkv.http")
 
 
 def answer_errors(app: falcon.asgi.App[Request, Response]) -> None:

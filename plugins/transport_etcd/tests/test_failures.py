@@ -1,0 +1,24 @@
+"""A defect in metrics or logging stops no connection."""
+
+import logging
+from unittest.mock import Mock
+
+import pytest
+
+from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core import commands
+from raftkv_server.frontend.shared_metrics import SharedMetrics
+
+
+def test_failing_metrics_and_logging_stop_no_request(etcd, monkeypatch, capsys):
+    """Each call gets its answer although no counter can be raised and the log raises, and stderr has the cause."""
+    read = SharedMetrics.__getitem__
+    monkeypatch.setattr(SharedMetrics, "__getitem__", lambda own, name: -9 if "total" in name else read(own, name))
+    monkeypatch.setattr(logging.getLogger("raftkv.transport"), "handle", Mock(side_effect=RuntimeError("bad log")))
+    monkeypatch.setattr(commands, "compact", Mock(side_effect=RuntimeError))
+    revision = etcd("KV/Put", key=b"a", value=b"1").header.revision
+    with pytest.raises(Failed) as raised:
+        etcd("KV/Compact", revision=revision)
+    assert raised.value.outcome == "unknown"
+    assert etcd("KV/Range", key=b"a").kvs[0].value == b"1"
+    assert "bad log" in capsys.readouterr().err
