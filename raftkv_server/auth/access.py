@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
+from time import time
 from typing import Any, Final
 
 from raftkv_core.interfaces.extensions import SignIn
@@ -21,8 +22,9 @@ from raftkv_server.auth.exchange import Exchanged, exchange
 from raftkv_server.auth.limited import LimitedStore
 from raftkv_server.auth.sign_ins import SignIns, require_unexpired, selected_sign_ins
 from raftkv_server.auth.token_files import TokenFile
-from raftkv_server.auth.tokens import TOKEN_PREFIX
+from raftkv_server.auth.tokens import TOKEN_PREFIX, is_current_exchange
 from raftkv_server.auth.user_cache import UserCache
+from raftkv_server.auth.waiting_sign_in import WaitingSignIn
 from raftkv_server.locks import Claims
 from raftkv_server.rates.meter import Meter
 
@@ -61,6 +63,7 @@ class Access:
         self._sign_ins = SignIns(store, sign_ins)
         self._files = _token_files_of_node() if sign_ins else []
         self._users = UserCache(store, checks_of(store).shown_rules)
+        self._new_tokens = WaitingSignIn("exchange", lambda _token: self._users.catch_up(), self._sign_ins.log_fault)
         self._meter = Meter(store)
         self._claims: dict[bytes, Claims] = {}
         self._tasks: list[asyncio.Task[None]] = []
@@ -74,7 +77,7 @@ class Access:
 
     async def close(self) -> None:
         """Stop following. Call this before the store is closed."""
-        tasks, self._tasks = [*self._tasks, *self._sign_ins.questions()], []
+        tasks, self._tasks = [*self._tasks, *self._sign_ins.questions(), *self._new_tokens.asking.values()], []
         for task in tasks:
             task.cancel()
         for task in tasks:
@@ -91,7 +94,14 @@ class Access:
         self._files += [file] if file else []
         label = config.security.audit_admin_name if (config := own_config()) else ""
         return Authenticator(
-            self._users, limit, file, names=names, find=self._find, label=label, exchange=self._exchange
+            self._users,
+            limit,
+            file,
+            names=names,
+            find=self._find,
+            label=label,
+            exchange=self._exchange,
+            catch_up=self._new_tokens.identify,
         )
 
     def _find(self, token: bytes, subject: str) -> Caller:
@@ -124,8 +134,11 @@ class Authenticator:
         find: Callable[[bytes, str], Caller] | None = None,
         label: str = "",
         exchange: Callable[[bytes], Awaitable[Exchanged | None]] | None = None,
+        catch_up: Callable[[bytes], object] | None = None,
     ) -> None:
+        """`catch_up` raises SignInPending until `users` has all changes from before its first call with a token."""
         self._exchange = exchange
+        self._catch_up = catch_up
         self._sweep_at = 0.0
         self._label = label
         self._find = find or users.caller
@@ -142,7 +155,7 @@ class Authenticator:
         the client's `address`, and `raftkv top` shows it for callers without a name.
 
         Raises Unauthorized, or Unavailable while this node cannot confirm its users. While a sign-in asks its
-        issuer, it raises SignInPending.
+        issuer, or this process looks for a newly exchanged token, it raises SignInPending.
         """
         if self._everybody is not None:
             return self._everybody.at(address)
@@ -156,6 +169,8 @@ class Authenticator:
             else:
                 store.refresh_caller()
         except Unauthorized as error:
+            if store is None and self._catch_up and is_current_exchange(token, time()):
+                self._catch_up(token)  # another worker or member may just have made it
             self._callers.pop(credential, None)
             self._users.refused(error, "", address=address)
             raise

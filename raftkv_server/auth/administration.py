@@ -14,14 +14,15 @@ from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Outcome, raise_for_status
+from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.callers import Caller, Right, Validity
 from raftkv_server.auth.tokens import digest_of, make_token
 from raftkv_server.fsm.users import Token, User, decode_users
 
-__all__ = ["Administration"]
+__all__ = ["Administration", "await_reachable"]
 
 ADD_TIMEOUT_S: Final = 2.0
-"""How long `add` waits for the members, so that a new token works on all of them at once."""
+"""How long `add` waits for the reachable members, so that a new token works on all of them at once."""
 REMOVE_TIMEOUT_S: Final = 30.0
 REPORTS_TIMEOUT_S: Final = 2.0
 RETRY_INTERVAL_S: Final = 0.05
@@ -62,7 +63,7 @@ class Administration:
         digest = digest_of(secret) if token else b""
         rights: dict[str, Any] = {"admin": admin, "metrics": metrics, "backup": backup, "subject": subject}
         command = commands.name_add(name, read, write, **rights, digest=digest, now_s=now_s, expires_s=expires_s)
-        unconfirmed = await self._change(command, ADD_TIMEOUT_S)
+        unconfirmed = await self._change(command)
         made = {"token": secret.decode(), "id": digest[:TOKEN_ID_BYTES].hex(), **_expiry(expires_s)}
         return {"name": name, **made, "unconfirmed": unconfirmed}
 
@@ -90,21 +91,24 @@ class Administration:
             subject=subject,
             token_id=_token_id(token_id),
         )
-        return {"name": name, "unconfirmed": await self._change(command, REMOVE_TIMEOUT_S)}
+        return {"name": name, "unconfirmed": await self._change(command, withdraws=True)}
 
     async def limit(self, name: str, limits: Mapping[str, int | None]) -> dict[str, Any]:
         """Set some limits of a user, or lift them with None: `writes`, `write_bytes` and `reads` for each second,
         `watches` and `leases`. The result has all its limits, and whether it is an admin, to whom none applies."""
         command = commands.name_limit(name, limits)
         known = (await self._users()).get(name) or User(0)  # first, as nothing may fail after the change
-        unconfirmed = await self._change(command, ADD_TIMEOUT_S)
+        unconfirmed = await self._change(command)
         stored = {kind: most for kind, most in {**dict(known.limit_rows), **limits}.items() if most is not None}
         return {"name": name, "limits": stored, "admin": known.admin, "unconfirmed": unconfirmed}
 
-    async def _change(self, command: bytes, wait_s: float) -> list[str]:
+    async def _change(self, command: bytes, *, withdraws: bool = False) -> list[str]:
+        """A withdrawal also waits for members that are out of reach, because they may still serve reads."""
         number = raise_for_status(await self._propose(command)).payload
         try:
-            return await self._store.names_unconfirmed(number, timeout_s=wait_s)
+            if withdraws:
+                return await self._store.names_unconfirmed(number, timeout_s=REMOVE_TIMEOUT_S)
+            return await await_reachable(self._store, number, ADD_TIMEOUT_S)
         except RequestError:  # the change is applied, so this must not look like a failure
             return ["all members"]
 
@@ -159,6 +163,15 @@ class Administration:
             for name, known in (await self._users()).items()
         ]
         return {"names": rows}
+
+
+async def await_reachable(store: Store, number: int, timeout_s: float) -> list[str]:
+    """Wait until the members in reach enforce a change of users. Returns all that have not confirmed it."""
+    deadline = boottime() + timeout_s
+    while (late := await store.names_unconfirmed(number, timeout_s=RETRY_INTERVAL_S)) and boottime() < deadline:
+        if {*late} <= {each.node_id for each in await store.members() if each.reachable is False}:
+            break
+    return late
 
 
 def _describe(token: Token) -> dict[str, Any]:

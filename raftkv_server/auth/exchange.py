@@ -10,7 +10,7 @@ from raftkv_core.errors import Refused
 from raftkv_core.interfaces.extensions import SignedIn
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Status, raise_for_status
-from raftkv_server.auth.administration import ADD_TIMEOUT_S
+from raftkv_server.auth.administration import await_reachable
 from raftkv_server.auth.limited import await_new_rights
 from raftkv_server.auth.sign_ins import EXPIRES_MAX_S, require_unexpired
 from raftkv_server.auth.tokens import derive_token, digest_of
@@ -20,6 +20,8 @@ __all__ = ["Exchanged", "exchange"]
 
 TOKENS_MAX: Final = 256
 """A name with this many tokens gets no more by exchange: all names' tokens must fit into one row."""
+OLDER_MEMBERS_TIMEOUT_S: Final = 1.0
+"""Members of 0.1.5 refuse a token until they have heard of it. etcdctl gives a login two seconds."""
 
 
 class Exchanged(NamedTuple):
@@ -40,11 +42,14 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
                 f"{caller.name} has {TOKENS_MAX} tokens already; ask an admin to shorten exchange_s",
                 code="too_many_tokens",
             )
+        is_mixed = bool((await store.status()).get("members_to_upgrade"))
         command = commands.name_add(caller.name, digest=digest, now_s=int(time()), expires_s=expires_s)
         # It is sent as the name itself, so apply refuses it rather than bring a removed name back.
         outcome = await store.propose(caller.head + command)
         if outcome.status == Status.RIGHTS_CHANGED:  # also when another job's token has just expired
             await await_new_rights(caller, lambda: users.signed_in(identity))
             return await exchange(store, users, credential, identity)
-        await store.names_unconfirmed(raise_for_status(outcome).payload, timeout_s=ADD_TIMEOUT_S)
+        number = raise_for_status(outcome).payload
+        if is_mixed:
+            await await_reachable(store, number, OLDER_MEMBERS_TIMEOUT_S)
     return Exchanged(caller.name, token, expires_s)

@@ -61,7 +61,7 @@ class SignIns:
         self._sign_ins = sign_ins
         self._quiet_until = 0.0
         self._waiting = {
-            name: WaitingSignIn(name, each.identify, self._log_fault)
+            name: WaitingSignIn(name, each.identify, self.log_fault)
             for name, each in sign_ins.items()
             if iscoroutinefunction(each.identify)
         }
@@ -83,10 +83,10 @@ class SignIns:
             except InvalidRequest as error:
                 raise Unauthorized(str(error)) from None
             except Exception as error:
-                raise Unauthorized(self._log_fault(name)) from error
+                raise Unauthorized(self.log_fault(name)) from error
         raise self.unknown()
 
-    def _log_fault(self, name: str) -> str:
+    def log_fault(self, name: str) -> str:
         if boottime() >= self._quiet_until:
             self._quiet_until = boottime() + FAULT_LOG_INTERVAL_S
             _logger.exception("the sign-in %s failed", name)

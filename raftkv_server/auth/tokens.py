@@ -16,7 +16,16 @@ from typing import Final
 
 from raftkv_server.auth.callers import Unauthorized
 
-__all__ = ["TOKEN_PREFIX", "UNKNOWN_TOKEN", "derive_token", "digest_of", "make_token", "person_in", "refusal_of"]
+__all__ = [
+    "TOKEN_PREFIX",
+    "UNKNOWN_TOKEN",
+    "derive_token",
+    "digest_of",
+    "is_current_exchange",
+    "make_token",
+    "person_in",
+    "refusal_of",
+]
 
 TOKEN_PREFIX: Final = b"rkv_"
 """Lets secret scanners recognise a leaked token."""
@@ -35,6 +44,12 @@ def make_token(expires_s: int = 0) -> bytes:
 def derive_token(credential: bytes, expires_s: int, person: str) -> bytes:
     secret = hmac.digest(credential, b"raftkv exchange", "sha256").hex().encode()
     return TOKEN_PREFIX + b"_".join((secret, _stamp(expires_s), person.encode().hex().encode()))
+
+
+def is_current_exchange(token: bytes, now_s: float) -> bool:
+    """Return whether the text is that of a token from an exchange, and has not expired."""
+    dated = _DATED.fullmatch(token)
+    return dated is not None and dated["person"] is not None and dated[1] > _stamp(now_s)
 
 
 def person_in(token: bytes) -> str:

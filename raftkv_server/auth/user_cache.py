@@ -61,6 +61,8 @@ class UserCache:
         self._users: dict[str, User] = {}
         self._credentials: dict[bytes | str, tuple[str, int]] = {}
         """Maps each token's digest, and each subject, to its user and the date of its end, or 0."""
+        self._catching_up = asyncio.Lock()
+        self._caught_up_at = -inf
         self.has_asked = asyncio.Event()
         """Set once the first request to the node has succeeded or failed."""
         self.guards: set[Guard] = set()
@@ -106,6 +108,17 @@ class UserCache:
                 "leader; retry later, or ask another node",
                 code="names_unconfirmed",
             )
+
+    async def catch_up(self) -> None:
+        """Learn of every change that was acknowledged before this call. Concurrent calls share their requests.
+        Raises RequestError."""
+        asked_at = boottime()
+        async with self._catching_up:
+            if self._caught_up_at <= asked_at:
+                began = boottime()
+                await self._store.get_many([])  # a read barrier
+                self._update(await self._store.names())
+                self._caught_up_at = began
 
     async def follow(self) -> None:
         try:

@@ -286,6 +286,7 @@ class NodeStatus:
                 {"node_id": node_id, "address": address} for node_id, address in config.cluster.members.items()
             ],
             "older_members": self._older_members(),
+            "members_to_upgrade": self._older_members(max(FORMATS_REPORTED)),
             "space": {
                 "used_bytes": self.space.used_bytes,
                 "file_bytes": self.space.file_bytes,

@@ -1,13 +1,15 @@
 """A sign-in's credential is exchanged for a token that outlives it."""
 
 import time
+from unittest.mock import AsyncMock
 
 import pytest
 
 from raftkv_core import SignedIn, commands
 from raftkv_core.commands.principal import person_of
 from raftkv_core.errors import Refused
-from raftkv_server.auth import Unauthorized, exchange, sign_ins, user_cache
+from raftkv_core.interfaces.consensus import MemberStatus
+from raftkv_server.auth import SignInPending, Unauthorized, exchange, sign_ins, user_cache
 from tests.server.auth.test_sign_ins import Table, access_with, later
 
 END_S = int(time.time()) + 86_400
@@ -16,6 +18,15 @@ END_S = int(time.time()) + 86_400
 def jobs():
     job = SignedIn("red", END_S, person="job 7", exchange_s=600)
     return Table({b"job": job, b"other job": job, b"plain": later("red")})
+
+
+async def enter(door, token):
+    """Admit a caller as the transports do."""
+    try:
+        return door.enter(token)
+    except SignInPending as pending:
+        await pending.wait()
+        return door.enter(token)
 
 
 async def test_the_token_outlives_the_credential_and_cannot_be_extended(teams, monkeypatch):
@@ -43,7 +54,7 @@ async def test_the_token_outlives_the_credential_and_cannot_be_extended(teams, m
         with pytest.raises(Unauthorized, match="has expired"):
             await door.exchange(b"job")
         with pytest.raises(Unauthorized, match="sign in again"):
-            access.door(names=True).enter(made.token)
+            await enter(access.door(names=True), made.token)
 
 
 async def test_the_token_ends_with_its_name(teams):
@@ -58,7 +69,7 @@ async def test_the_token_ends_with_its_name(teams):
         assert [each["name"] for each in (await teams.names.list())["names"]] == ["blue"]
         await teams.add("red", write=["red/*"])
         with pytest.raises(Unauthorized):
-            door.enter(made.token)
+            await enter(door, made.token)
 
 
 async def test_one_name_cannot_fill_the_list_of_tokens(teams, monkeypatch):
@@ -78,3 +89,35 @@ async def test_the_end_of_another_token_does_not_fail_an_exchange(teams):
         made = await door.exchange(b"job")
         await teams.until(lambda: door.enter(b"plain")._caller.tokens)
         assert door.enter(made.token).name == "red"
+
+
+async def test_a_new_token_works_at_a_worker_that_has_not_heard_of_it(teams):
+    """The login waits for no confirmation, and a made-up token is still refused."""
+    teams.store.names_unconfirmed = AsyncMock()
+    async with access_with(teams, mine=jobs()) as access, access_with(teams) as behind:
+        behind._tasks[0].cancel()
+        made = await access.door(names=True).exchange(b"job")
+        await teams.until(behind._tasks[0].done)
+        behind._users._trust.until = float("inf")
+        door = behind.door(names=True)
+        with pytest.raises(SignInPending):
+            door.enter(made.token)
+        assert (await enter(door, made.token)).name == "red"
+        with pytest.raises(Unauthorized, match="unknown token"):
+            await enter(door, made.token + b"00")
+    teams.store.names_unconfirmed.assert_not_called()
+
+
+async def test_additions_do_not_wait_for_a_member_that_is_down(teams, monkeypatch):
+    """A new token, a limit, and a login beside an older release wait only for the member that is in reach."""
+    monkeypatch.setattr(exchange, "OLDER_MEMBERS_TIMEOUT_S", 60)
+    store = teams.store
+    store.facts["members_to_upgrade"] = ["slow"]
+    members = [MemberStatus(name, "", "follower", name == "slow", None, None) for name in ("down", "slow")]
+    store.members = AsyncMock(return_value=members)
+    store.names_unconfirmed = AsyncMock(side_effect=[["down", "slow"], ["down"]] * 3)
+    assert (await teams.names.add("green"))["unconfirmed"] == ["down"]
+    assert (await teams.names.limit("green", {"leases": 1}))["unconfirmed"] == ["down"]
+    async with access_with(teams, mine=jobs()) as access:
+        await access.door(names=True).exchange(b"job")
+    assert store.names_unconfirmed.await_count == 6
