@@ -117,7 +117,7 @@ class Access:
         if not credential or credential.startswith(TOKEN_PREFIX) or any(f.allows(credential) for f in self._files):
             return None
         identity = self._sign_ins.identify(credential)
-        return await exchange(self._store, self._users, credential, identity) if identity.exchange_s else None
+        return await exchange(self._store, self._users, credential, identity)
 
 
 class Authenticator:

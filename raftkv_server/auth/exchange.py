@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from itertools import chain
 from time import time
 from typing import Final, NamedTuple
 
@@ -13,8 +15,9 @@ from raftkv_core.values import Status, raise_for_status
 from raftkv_server.auth.administration import await_reachable
 from raftkv_server.auth.limited import await_new_rights
 from raftkv_server.auth.sign_ins import EXPIRES_MAX_S, require_unexpired
-from raftkv_server.auth.tokens import derive_token, digest_of
+from raftkv_server.auth.tokens import derive_token, derive_tokens, digest_of
 from raftkv_server.auth.user_cache import UserCache
+from raftkv_server.fsm.users import Token
 
 __all__ = ["Exchanged", "exchange"]
 
@@ -22,6 +25,10 @@ TOKENS_MAX: Final = 256
 """A name with this many tokens gets no more by exchange: all names' tokens must fit into one row."""
 OLDER_MEMBERS_TIMEOUT_S: Final = 1.0
 """Members of 0.1.5 refuse a token until they have heard of it. etcdctl gives a login two seconds."""
+SALTS: Final = 64
+"""Tell apart the tokens that one credential gets within a second. A salt is not stored, so a login tries all."""
+_FORMAT: Final = 8
+"""From this format on, no member runs 0.1.5."""
 
 
 class Exchanged(NamedTuple):
@@ -30,26 +37,48 @@ class Exchanged(NamedTuple):
     expires_s: int
 
 
-async def exchange(store: Store, users: UserCache, credential: bytes, identity: SignedIn) -> Exchanged:
-    """Return the one token of this credential, and store it first if it is new. Raises RequestError."""
+async def exchange(store: Store, users: UserCache, credential: bytes, identity: SignedIn) -> Exchanged | None:
+    """Return the stored token of this credential, or store a new one. Returns None if its issuer allows no new one.
+    Raises RequestError."""
     expires_s = int(min(identity.expires_s + identity.exchange_s, EXPIRES_MAX_S))
-    token = derive_token(credential, expires_s, identity.person)
-    digest, caller = digest_of(token), users.signed_in(identity)
-    if time() >= expires_s or all(each.digest != digest for each in caller.tokens):
-        require_unexpired(identity)
-        if len(caller.tokens) >= TOKENS_MAX:
-            raise Refused(
-                f"{caller.name} has {TOKENS_MAX} tokens already; ask an admin to shorten exchange_s",
-                code="too_many_tokens",
-            )
-        is_mixed = bool((await store.status()).get("members_to_upgrade"))
-        command = commands.name_add(caller.name, digest=digest, now_s=int(time()), expires_s=expires_s)
-        # It is sent as the name itself, so apply refuses it rather than bring a removed name back.
-        outcome = await store.propose(caller.head + command)
-        if outcome.status == Status.RIGHTS_CHANGED:  # also when another job's token has just expired
-            await await_new_rights(caller, lambda: users.signed_in(identity))
-            return await exchange(store, users, credential, identity)
-        number = raise_for_status(outcome).payload
-        if is_mixed:
-            await await_reachable(store, number, OLDER_MEMBERS_TIMEOUT_S)
+    has_expired = identity.expires_s <= time()
+    if not (identity.exchange_s or has_expired):
+        return None
+    caller, salt = users.signed_in(identity), users.number % SALTS
+    for stored in sorted(caller.tokens, key=lambda each: each.expires_s != expires_s):
+        # An expired credential gets no new token, so look for one from before a change of exchange_s too.
+        if stored.expires_s > time() and (stored.expires_s == expires_s or has_expired):
+            if token := _derive_again(credential, identity.person, stored):
+                return Exchanged(caller.name, token, stored.expires_s)
+            await asyncio.sleep(0)
+    require_unexpired(identity)
+    if len(caller.tokens) >= TOKENS_MAX:
+        raise Refused(
+            f"{caller.name} has {TOKENS_MAX} tokens already; ask an admin to shorten exchange_s",
+            code="too_many_tokens",
+        )
+    now_s, status = int(time()), await store.status()
+    is_mixed = status["format"] < _FORMAT and bool(status.get("members_to_upgrade"))
+    if is_mixed:  # the job may log in again at a member of 0.1.5
+        token = derive_token(credential, expires_s, identity.person)
+    else:
+        [token] = derive_tokens(credential, now_s, expires_s, identity.person, [salt])
+    command = commands.name_add(caller.name, digest=digest_of(token), now_s=now_s, expires_s=expires_s)
+    # It is sent as the name itself, so apply refuses it rather than bring a removed name or token back.
+    outcome = await store.propose(caller.head + command)
+    if outcome.status == Status.RIGHTS_CHANGED:  # also when another job's token has just expired
+        await await_new_rights(caller, lambda: users.signed_in(identity))
+        return await exchange(store, users, credential, identity)
+    number = raise_for_status(outcome).payload
+    if is_mixed:
+        await await_reachable(store, number, OLDER_MEMBERS_TIMEOUT_S)
+    elif users.number < number:  # or the next login here would store a second token
+        await users.catch_up()
     return Exchanged(caller.name, token, expires_s)
+
+
+def _derive_again(credential: bytes, person: str, stored: Token) -> bytes | None:
+    """Return the text of a stored token, if it was exchanged for this credential."""
+    salted = derive_tokens(credential, stored.created_s, stored.expires_s, person, range(SALTS))
+    candidates = chain([derive_token(credential, stored.expires_s, person)], salted)
+    return next((each for each in candidates if digest_of(each) == stored.digest), None)

@@ -12,6 +12,7 @@ import hmac
 import re
 import secrets
 import time
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raftkv_server.auth.callers import Unauthorized
@@ -20,6 +21,7 @@ __all__ = [
     "TOKEN_PREFIX",
     "UNKNOWN_TOKEN",
     "derive_token",
+    "derive_tokens",
     "digest_of",
     "is_current_exchange",
     "make_token",
@@ -42,8 +44,19 @@ def make_token(expires_s: int = 0) -> bytes:
 
 
 def derive_token(credential: bytes, expires_s: int, person: str) -> bytes:
+    """Return the token that release 0.1.5 gives for a credential."""
     secret = hmac.digest(credential, b"raftkv exchange", "sha256").hex().encode()
     return TOKEN_PREFIX + b"_".join((secret, _stamp(expires_s), person.encode().hex().encode()))
+
+
+def derive_tokens(
+    credential: bytes, created_s: int, expires_s: int, person: str, salts: Iterable[int]
+) -> Iterator[bytes]:
+    """Yield a credential's token for each salt. None of them can be computed from another."""
+    key = hmac.digest(credential, b"raftkv exchange %d %d" % (created_s, expires_s), "sha256")
+    tail = b"_%b_%b" % (_stamp(expires_s), person.encode().hex().encode())
+    for salt in salts:
+        yield TOKEN_PREFIX + hmac.digest(key, b"%d" % salt, "sha256").hex().encode() + tail
 
 
 def is_current_exchange(token: bytes, now_s: float) -> bool:

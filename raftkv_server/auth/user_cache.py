@@ -56,7 +56,8 @@ class UserCache:
         self._make_caller = partial(Caller, shown_rules=shown_rules)
         self._store = store
         self._id = secrets.randbits(63)
-        self._number = 0
+        self.number = 0
+        """The number of the newest change of users that this process knows."""
         self._trust = Validity(-inf)
         self._users: dict[str, User] = {}
         self._credentials: dict[bytes | str, tuple[str, int]] = {}
@@ -143,8 +144,8 @@ class UserCache:
     def _update(self, news: NamesNews) -> None:
         """Apply the node's answer. A node that has just started may be behind this process, and confirms nothing."""
         until = self._trust.until if news.trusted_until == -inf else news.trusted_until
-        if news.number > self._number:
-            self._number, self._users = decode_users(news.row)
+        if news.number > self.number:
+            self.number, self._users = decode_users(news.row)
             names = self._users.items()
             self._credentials = {
                 each.digest: (name, each.expires_s) for name, known in names for each in known.tokens

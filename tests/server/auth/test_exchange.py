@@ -10,6 +10,7 @@ from raftkv_core.commands.principal import person_of
 from raftkv_core.errors import Refused
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_server.auth import SignInPending, Unauthorized, exchange, sign_ins, user_cache
+from raftkv_server.auth.tokens import derive_token, digest_of
 from tests.server.auth.test_sign_ins import Table, access_with, later
 
 END_S = int(time.time()) + 86_400
@@ -121,3 +122,34 @@ async def test_additions_do_not_wait_for_a_member_that_is_down(teams, monkeypatc
     async with access_with(teams, mine=jobs()) as access:
         await access.door(names=True).exchange(b"job")
     assert store.names_unconfirmed.await_count == 6
+
+
+@pytest.mark.parametrize("older", [[], ["node2"]], ids=["of today", "from an upgrade"])
+@pytest.mark.parametrize("removed", ["token", "name"])
+async def test_a_removed_token_does_not_return(teams, monkeypatch, removed, older):
+    """The next login gets another token, even within the same second."""
+    monkeypatch.setattr(exchange, "time", lambda: END_S - 60)
+    monkeypatch.setattr(exchange, "OLDER_MEMBERS_TIMEOUT_S", 60)
+    async with access_with(teams, mine=jobs()) as access:
+        door = access.door(names=True)
+        teams.store.facts["members_to_upgrade"] = older
+        leaked = (await door.exchange(b"job")).token
+        assert (leaked == derive_token(b"job", END_S + 600, "job 7")) == bool(older)
+        teams.store.facts["members_to_upgrade"] = []
+        assert (await door.exchange(b"job")).token == leaked
+        await teams.names.remove("red", token_id=digest_of(leaked)[:4].hex() if removed == "token" else "")
+        await teams.add("red")
+        assert (await enter(door, (await door.exchange(b"job")).token)).name == "red"
+        with pytest.raises(Unauthorized):
+            await enter(door, leaked)
+
+
+@pytest.mark.parametrize("exchange_s", [0, 1, 9_000])
+async def test_a_job_keeps_its_token_when_the_setting_changes(teams, monkeypatch, exchange_s):
+    """Its expired credential still gives the token, with the end that it had."""
+    async with access_with(teams, mine=(issuer := jobs())) as access:
+        made = await access.door(names=True).exchange(b"job")
+        issuer.table[b"job"].exchange_s = exchange_s
+        for module in (exchange, sign_ins):
+            monkeypatch.setattr(module, "time", lambda: END_S + 60)
+        assert await access.door(names=True).exchange(b"job") == made
