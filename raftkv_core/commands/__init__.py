@@ -26,6 +26,8 @@ before it is proposed and again when it is applied, where an invalid command get
 | NAME_ADD | name, read rules, write rules, admin, metrics, subject, a token's SHA-256 or b"", its date (s) |
 | NAME_ADD_UNTIL | the same, and the date at which the token expires (s) |
 | NAME_REMOVE | name, read rules, write rules, admin, metrics, subject (a flag), a token's id or b"" |
+| NAME_ADD_EXCHANGED | those of NAME_ADD_UNTIL, and the token's issuer and person |
+| TOKENS_REVOKE | issuer, person; "" fits any |
 | NAME_ADD_BACKUP, NAME_REMOVE_BACKUP | those of NAME_ADD_UNTIL and NAME_REMOVE; they include the right `backup` |
 | NAME_LIMIT | name, map of a kind of limit to its number or nil |
 | NAMES_SEEN | node id, number of a change of users |
@@ -109,6 +111,7 @@ __all__ = [
     "lease_keepalive",
     "lease_revoke",
     "name_add",
+    "name_add_exchanged",
     "name_limit",
     "name_remove",
     "op_add",
@@ -125,6 +128,7 @@ __all__ = [
     "quota_set",
     "settings",
     "skip_revisions",
+    "tokens_revoke",
     "txn",
 ]
 
@@ -402,6 +406,17 @@ def name_add(
     op = Op.NAME_ADD_BACKUP if backup else Op.NAME_ADD_UNTIL if expires_s else Op.NAME_ADD
     dates_s = (now_s,) if op == Op.NAME_ADD else (now_s, expires_s)
     return _command(op, None, name, read, write, admin, metrics, subject, digest, *dates_s)
+
+
+def name_add_exchanged(name: str, *, digest: bytes, now_s: int, expires_s: int, issuer: str, person: str) -> bytes:
+    """Give a user a token that was exchanged for a sign-in's credential."""
+    no_rights = (), (), False, False, ""
+    return _command(Op.NAME_ADD_EXCHANGED, None, name, *no_rights, digest, now_s, expires_s, issuer, person)
+
+
+def tokens_revoke(issuer: str = "", person: str = "") -> bytes:
+    """Remove, from all users, the exchanged tokens of an issuer, of a person, or of that issuer's person."""
+    return _command(Op.TOKENS_REVOKE, None, issuer, person)
 
 
 def name_remove(

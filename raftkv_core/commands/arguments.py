@@ -18,7 +18,13 @@ from msgspec.msgpack import Decoder
 from raftkv_core import limits
 from raftkv_core.commands.cluster_settings import SETTINGS, check_settings
 from raftkv_core.commands.operations import Base, Op, Operator, Target
-from raftkv_core.commands.rules import check_name_add, check_name_limit, check_name_remove
+from raftkv_core.commands.rules import (
+    check_name_add,
+    check_name_add_exchanged,
+    check_name_limit,
+    check_name_remove,
+    check_origin,
+)
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest
@@ -589,6 +595,8 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.NAME_REMOVE: (7, check_name_remove),
     Op.NAME_ADD_BACKUP: (9, check_name_add),
     Op.NAME_REMOVE_BACKUP: (7, check_name_remove),
+    Op.NAME_ADD_EXCHANGED: (11, check_name_add_exchanged),
+    Op.TOKENS_REVOKE: (2, check_origin),
     Op.NAME_LIMIT: (2, check_name_limit),
     Op.NAMES_SEEN: (2, _names_seen),
     Op.LEASE_GRANT: (2, _lease_grant),

@@ -74,6 +74,8 @@ class Op(IntEnum):
     SKIP_REVISIONS = 42
     FORMAT_8 = 43
     """Only raises the store's format."""
+    NAME_ADD_EXCHANGED = 44
+    TOKENS_REVOKE = 45
 
 
 WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))

@@ -10,13 +10,23 @@ from __future__ import annotations
 import re
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
 
-__all__ = ["LIMITS", "Rules", "check_name_add", "check_name_limit", "check_name_remove", "check_rules", "rule_for"]
+__all__ = [
+    "LIMITS",
+    "Rules",
+    "check_name_add",
+    "check_name_add_exchanged",
+    "check_name_limit",
+    "check_name_remove",
+    "check_origin",
+    "check_rules",
+    "rule_for",
+]
 
 DIGEST_BYTES: Final = 32
 TOKEN_ID_BYTES: Final = 4
@@ -27,6 +37,7 @@ LIMITS: Final = {"writes": 1, "write_bytes": 1, "reads": 1, "watches": 0, "lease
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 _LETTER: Final = r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff*]"
 _RULE: Final = re.compile(rf"{_LETTER}+\*?|\*")
+_ORIGIN: Final = re.compile(r"[^\ud800-\udfff]{0,1024}")
 _SUBJECT: Final = re.compile(rf"(?:{_LETTER}|\*){{0,128}}")
 
 
@@ -133,6 +144,17 @@ def check_name_add(  # noqa: PLR0917 - in the order of the encoding
         raise InvalidRequest(f"a token is stored as its SHA-256, not as {safe_repr(digest)}", code="bad_token")
     if not all(type(date_s) is int and 0 <= date_s < 1 << 63 for date_s in dates_s):
         raise InvalidRequest(f"a token's dates are in seconds since 1970, not {safe_repr(dates_s)}", code="bad_token")
+
+
+def check_name_add_exchanged(*arguments: Any) -> None:
+    check_name_add(*arguments[:-2])
+    check_origin(*arguments[-2:])
+
+
+def check_origin(issuer: str, person: str) -> None:
+    is_text = all(type(each) is str and _ORIGIN.fullmatch(each) for each in (issuer, person))
+    if not (is_text and (issuer or person)):
+        raise InvalidRequest("give an issuer or a person, of at most 1,024 characters", code="bad_token")
 
 
 def check_name_remove(  # noqa: PLR0917 - in the order of the encoding

@@ -38,16 +38,23 @@ class SignedIn(_NameAndEnd):
     exchange_s: float = 0
     """If set, the credential can be exchanged for a token that lasts this much longer. Return the user of an expired
     credential too, as etcd's clients log in with it again; RaftKV refuses it for everything else."""
+    issuer: str = ""
+    """One of `SignIn.trusted_issuers`, which an exchanged token records. Otherwise it records the sign-in's name."""
 
-    def __new__(cls, name: str, expires_s: float, *, person: str = "", exchange_s: float = 0) -> SignedIn:
+    def __new__(
+        cls, name: str, expires_s: float, *, person: str = "", exchange_s: float = 0, issuer: str = ""
+    ) -> SignedIn:
         """As a tuple it has only the first two, which plugins unpack and compare."""
         made = super().__new__(cls, name, expires_s)
-        made.person, made.exchange_s = person, exchange_s
+        made.person, made.exchange_s, made.issuer = person, exchange_s, issuer
         return made
 
 
 class SignIn(ABC):
     """Turns a credential that is none of RaftKV's tokens into a user. Each worker has one, on its event loop."""
+
+    trusted_issuers: tuple[str, ...] = ()
+    """Set by `__init__`. `raftkv doctor` reports exchanged tokens of an issuer that no sign-in trusts."""
 
     @abstractmethod
     def __init__(self, settings: Any) -> None:

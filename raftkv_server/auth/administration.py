@@ -93,6 +93,10 @@ class Administration:
         )
         return {"name": name, "unconfirmed": await self._change(command, withdraws=True)}
 
+    async def revoke(self, *, issuer: str = "", person: str = "") -> dict[str, Any]:
+        """Remove all exchanged tokens of an issuer, of a person, or of that issuer's person. Waits like `remove`."""
+        return {"unconfirmed": await self._change(commands.tokens_revoke(issuer, person), withdraws=True)}
+
     async def limit(self, name: str, limits: Mapping[str, int | None]) -> dict[str, Any]:
         """Set some limits of a user, or lift them with None: `writes`, `write_bytes` and `reads` for each second,
         `watches` and `leases`. The result has all its limits, and whether it is an admin, to whom none applies."""
@@ -175,7 +179,8 @@ async def await_reachable(store: Store, number: int, timeout_s: float) -> list[s
 
 
 def _describe(token: Token) -> dict[str, Any]:
-    return {"id": token.id.hex(), "created": token.created_s, **_expiry(token.expires_s)}
+    origin = {"issuer": token.issuer, "person": token.person} if token.issuer else {}
+    return {"id": token.id.hex(), "created": token.created_s, **_expiry(token.expires_s), **origin}
 
 
 def _expiry(expires_s: int) -> dict[str, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from itertools import chain
 from time import time
 from typing import Final, NamedTuple
@@ -28,7 +29,7 @@ OLDER_MEMBERS_TIMEOUT_S: Final = 1.0
 SALTS: Final = 64
 """Tell apart the tokens that one credential gets within a second. A salt is not stored, so a login tries all."""
 _FORMAT: Final = 8
-"""From this format on, no member runs 0.1.5."""
+"""From this format on, tokens record issuer and person, and no member runs 0.1.5."""
 
 
 class Exchanged(NamedTuple):
@@ -48,7 +49,7 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
     for stored in sorted(caller.tokens, key=lambda each: each.expires_s != expires_s):
         # An expired credential gets no new token, so look for one from before a change of exchange_s too.
         if stored.expires_s > time() and (stored.expires_s == expires_s or has_expired):
-            if token := _derive_again(credential, identity.person, stored):
+            if token := _derive_again(credential, stored.person or identity.person, stored):
                 return Exchanged(caller.name, token, stored.expires_s)
             await asyncio.sleep(0)
     require_unexpired(identity)
@@ -63,7 +64,9 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
         token = derive_token(credential, expires_s, identity.person)
     else:
         [token] = derive_tokens(credential, now_s, expires_s, identity.person, [salt])
-    command = commands.name_add(caller.name, digest=digest_of(token), now_s=now_s, expires_s=expires_s)
+    with_origin = partial(commands.name_add_exchanged, issuer=identity.issuer, person=identity.person)
+    add = with_origin if status["format"] >= _FORMAT else commands.name_add
+    command = add(caller.name, digest=digest_of(token), now_s=now_s, expires_s=expires_s)
     # It is sent as the name itself, so apply refuses it rather than bring a removed name or token back.
     outcome = await store.propose(caller.head + command)
     if outcome.status == Status.RIGHTS_CHANGED:  # also when another job's token has just expired

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Mapping, Sequence
+import shlex
+from collections.abc import Coroutine, Mapping, Sequence, Set
 from contextlib import suppress
 from inspect import iscoroutinefunction
 from time import gmtime, strftime, time
@@ -59,6 +60,8 @@ class SignIns:
     def __init__(self, store: Store, sign_ins: Mapping[str, SignIn]) -> None:
         self._store = store
         self._sign_ins = sign_ins
+        # A released sign-in need not be a subclass of SignIn.
+        self._issuers = {name: getattr(each, "trusted_issuers", ()) for name, each in sign_ins.items()}
         self._quiet_until = 0.0
         self._waiting = {
             name: WaitingSignIn(name, each.identify, self.log_fault)
@@ -77,7 +80,8 @@ class SignIns:
                     continue
                 person = str(identity.person)[:PERSON_CHARACTERS_MAX].encode(errors="replace").decode()
                 expires_s, exchange_s = min(identity.expires_s, EXPIRES_MAX_S), max(0, identity.exchange_s)
-                return SignedIn(str(identity.name), expires_s, person=person, exchange_s=exchange_s)
+                issuer = identity.issuer if identity.issuer in self._issuers[name] else name
+                return SignedIn(str(identity.name), expires_s, person=person, exchange_s=exchange_s, issuer=issuer)
             except Unavailable:
                 raise
             except InvalidRequest as error:
@@ -99,6 +103,21 @@ class SignIns:
     def unknown(self) -> Unauthorized:
         """Make the error for a credential that nobody recognises."""
         return Unauthorized(UNKNOWN_TOKEN + "".join(f", also to the sign-in {name}" for name in self._sign_ins))
+
+    async def report_gone(self, issuers: Set[str]) -> None:
+        """Tell the doctor which of these issuers of stored tokens this node no longer trusts."""
+        trusted = {*self._issuers}.union(*self._issuers.values())
+        findings = [
+            Finding(
+                "issuer_gone",
+                "warning",
+                f"exchanged tokens of the issuer {issuer} are still valid, but this node does not trust that issuer",
+                "If you have removed the issuer on purpose, end its tokens",
+                f"raftkv token revoke --issuer {shlex.quote(issuer)}",
+            )
+            for issuer in sorted(issuers - trusted)
+        ]
+        await self._store.tell_findings("issuers", findings)
 
     def background_work(self) -> list[Coroutine[Any, Any, None]]:
         """Return the coroutines to run as tasks."""

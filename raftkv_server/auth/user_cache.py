@@ -6,7 +6,7 @@ import asyncio
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from functools import partial
 from math import inf
 from time import time
@@ -52,7 +52,15 @@ class UserCache:
     Each request to the node also confirms that this process enforces the previous answer.
     """
 
-    def __init__(self, store: Store, shown_rules: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        store: Store,
+        shown_rules: Sequence[str] = (),
+        on_issuers: Callable[[Set[str]], Awaitable[None]] | None = None,
+    ) -> None:
+        """`on_issuers` gets the issuers of the stored tokens when they change, and after the node was down."""
+        self._on_issuers = on_issuers
+        self._issuers: Set[str] = set()
         self._make_caller = partial(Caller, shown_rules=shown_rules)
         self._store = store
         self._id = secrets.randbits(63)
@@ -129,15 +137,18 @@ class UserCache:
 
     async def _follow(self) -> None:
         known = -1
+        told: Set[str] | None = None
         while True:
             try:
                 news = await self._store.names(known, follower=self._id)
+                self._update(news)
+                if self._on_issuers and self.number and told != self._issuers:
+                    await self._on_issuers(told := self._issuers)
             except RequestError:  # the node is down; its last answer expires by itself
-                known = -1
+                known, told = -1, None
                 self.has_asked.set()
                 await asyncio.sleep(RETRY_INTERVAL_S)
             else:
-                self._update(news)
                 known = news.number
                 self.has_asked.set()
 
@@ -150,6 +161,7 @@ class UserCache:
             self._credentials = {
                 each.digest: (name, each.expires_s) for name, known in names for each in known.tokens
             }
+            self._issuers = {each.issuer for _name, known in names for each in known.tokens if each.issuer}
             self._credentials.update((known.subject, (name, 0)) for name, known in names if known.subject)
             self._trust.until = -inf  # all callers are looked up again
             self._trust = Validity(until)

@@ -706,6 +706,8 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.NAME_REMOVE: lambda applier, *arguments: applier.users.remove(*arguments),
     Op.NAME_ADD_BACKUP: lambda applier, *arguments: applier.users.add(*arguments, backup=True),
     Op.NAME_REMOVE_BACKUP: lambda applier, *arguments: applier.users.remove(*arguments, backup=True),
+    Op.NAME_ADD_EXCHANGED: lambda applier, *arguments: applier.users.add(*arguments),
+    Op.TOKENS_REVOKE: lambda applier, *arguments: applier.users.revoke(*arguments),
     Op.NAME_LIMIT: lambda applier, *arguments: applier.users.limit(*arguments),
     Op.NAMES_SEEN: Applier._note_users_seen,
     Op.LEASE_GRANT: Applier._grant,
@@ -734,7 +736,7 @@ _PAUSING_HANDLERS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {
 }
 _USER_OPERATIONS: Final = frozenset(
     (Op.NAME_ADD, Op.NAME_ADD_UNTIL, Op.NAME_ADD_BACKUP, Op.NAME_REMOVE, Op.NAME_REMOVE_BACKUP, Op.NAME_LIMIT)
-)
+) | {Op.NAME_ADD_EXCHANGED, Op.TOKENS_REVOKE}
 """Operations that encode all users again."""
 
 _SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)

@@ -36,6 +36,9 @@ class Token(NamedTuple):
     created_s: int
     expires_s: int = 0
     """0: never. Apply does not look at it: see `node/writes/token_expiry.py`."""
+    issuer: str = ""
+    """Only a token that was exchanged in format 8 or later has this, and a person."""
+    person: str = ""
 
     @property
     def id(self) -> bytes:
@@ -143,7 +146,7 @@ class Users:
         metrics: bool,
         subject: str,
         digest: bytes,
-        *dates_s: int,
+        *token_fields: int | str,
         backup: bool = False,
     ) -> int:
         """Create a user, or add to it. A subject replaces the one that it had. Returns the number of the change."""
@@ -161,7 +164,7 @@ class Users:
             old.admin or admin,
             old.metrics or metrics,
             subject or old.subject,
-            (*old.token_rows, (digest, *dates_s)) if is_new_token else old.token_rows,
+            (*old.token_rows, (digest, *token_fields)) if is_new_token else old.token_rows,
             old.limit_rows,
             old.backup or backup,
         )
@@ -169,7 +172,7 @@ class Users:
             raise CommandRefused(
                 Status.TOO_LARGE, f"a name has at most {RULES_MAX} rules; use prefixes, such as 'app/*'"
             )
-        return self._set(name, new, grows=True)
+        return self._set({name: new}, grows=True)
 
     def remove(  # noqa: PLR0917 - in the order of the encoding
         self,
@@ -190,7 +193,7 @@ class Users:
         """
         old = self._existing(name)
         if not (read or write or admin or metrics or backup or subject or token_id):
-            return self._set(name, None)
+            return self._set({name: None})
         tokens = tuple(token for token in old.token_rows if token[0][:TOKEN_ID_BYTES] != token_id)
         missing = [f"read rule {rule!r}" for rule in read if rule not in old.read]
         missing += [f"write rule {rule!r}" for rule in write if rule not in old.write]
@@ -213,22 +216,37 @@ class Users:
             old.limit_rows,
             old.backup and not backup,
         )
-        return self._set(name, new)
+        return self._set({name: new})
+
+    def revoke(self, issuer: str, person: str) -> int:
+        """Remove the tokens with this issuer and person, where "" fits any. Returns the number of the change."""
+        changes = {}
+        for name, old in self._users.items():
+            kept = tuple(
+                row
+                for row, token in zip(old.token_rows, old.tokens, strict=True)
+                if issuer not in ("", token.issuer) or person not in ("", token.person)
+            )
+            if kept != old.token_rows:
+                changes[name] = old._replace(rights_version=self.number + 1, token_rows=kept)
+        if not changes:
+            raise CommandRefused(Status.NOT_GRANTED, "no token fits; `raftkv token list` shows issuers and persons")
+        return self._set(changes)
 
     def limit(self, name: str, changes: Mapping[str, int | None]) -> int:
         """Set or lift some limits of a user. Returns the number of the change."""
         old = self._existing(name)
         limits = {**dict(old.limit_rows), **changes}
         rows = tuple((kind, most) for kind in LIMITS if (most := limits.get(kind)) is not None)
-        return self._set(name, old._replace(limit_rows=rows), grows=len(rows) > len(old.limit_rows))
+        return self._set({name: old._replace(limit_rows=rows)}, grows=len(rows) > len(old.limit_rows))
 
     def _existing(self, name: str) -> User:
         if name not in self._users:
             raise CommandRefused(Status.NO_SUCH_NAME, f"there is no name {name}; `raftkv token list` shows the names")
         return self._users[name]
 
-    def _set(self, name: str, new: User | None, *, grows: bool = False) -> int:
-        users = {other: known for other, known in {**self._users, name: new}.items() if known is not None}
+    def _set(self, changes: Mapping[str, User | None], *, grows: bool = False) -> int:
+        users = {other: known for other, known in {**self._users, **changes}.items() if known is not None}
         rows = [(other, _fields_of(users[other])) for other in sorted(users)]
         row: bytes = bytes((FORMAT, 0)) + msgpack.packb([self.number + 1, rows])
         if grows and len(row) > USERS_BYTES_MAX:
@@ -238,14 +256,15 @@ class Users:
         digest = self._state.local_digest + row_hash(USERS_KEY, row)
         self._state.local_digest = (digest - (row_hash(USERS_KEY, self.row) if self.row else 0)) & DIGEST_MASK
         self._buffer.put("meta", USERS_KEY, row)
-        if name in self._users:
-            del self.principals[encode_principal(name, self._users[name].rights_version)]
-        self._expiring.pop(name, None)
-        self.limits.pop(name, None)
-        if new is not None:
-            self.principals[encode_principal(name, new.rights_version)] = Principal(name, new)
-            self._expiring.update(_first_expiries({name: new}))
-            if new.limits:
-                self.limits[name] = new.limits
+        for name, new in changes.items():
+            if name in self._users:
+                del self.principals[encode_principal(name, self._users[name].rights_version)]
+            self._expiring.pop(name, None)
+            self.limits.pop(name, None)
+            if new is not None:
+                self.principals[encode_principal(name, new.rights_version)] = Principal(name, new)
+                self._expiring.update(_first_expiries({name: new}))
+                if new.limits:
+                    self.limits[name] = new.limits
         self.row, self.number, self._users = row, self.number + 1, users
         return self.number

@@ -48,6 +48,8 @@ _FIELDS: Final[dict[int, tuple[str, ...]]] = {
     Op.NAME_ADD_BACKUP: (*_RIGHTS, "created", "expires"),
     Op.NAME_REMOVE: _RIGHTS,
     Op.NAME_REMOVE_BACKUP: _RIGHTS,
+    Op.NAME_ADD_EXCHANGED: (*_RIGHTS, "created", "expires", "issuer"),
+    Op.TOKENS_REVOKE: ("issuer", "target"),
     Op.NAME_LIMIT: ("target", "limits"),
     Op.SETTINGS: ("settings",),
     Op.QUOTA_SET: ("prefix", "keys_max", "bytes_max"),
@@ -235,7 +237,7 @@ class AuditLog:
                     facts = {**_key(facts.pop("prefix"), "prefix"), **facts}
                 if op in (Op.NAME_ADD_BACKUP, Op.NAME_REMOVE_BACKUP):
                     facts["backup"] = True
-                event = Op(op).name.lower().removesuffix("_until").removesuffix("_backup")
+                event = Op(op).name.lower().removesuffix("_until").removesuffix("_backup").removesuffix("_exchanged")
                 yield {"event": event, **sender, **facts}
 
 

@@ -189,6 +189,7 @@ ROUTES = [
     ("management", "DELETE", "/v1/names/a"),
     ("management", "PATCH", "/v1/limits/a"),
     ("management", "GET", "/v1/can"),
+    ("management", "DELETE", "/v1/tokens"),
     ("management", "GET", "/v1/cluster"),
     ("management", "POST", "/v1/scrub"),
     ("management", "GET", "/status"),

@@ -27,6 +27,7 @@ class JwtSignIn(SignIn):
 
     def __init__(self, settings: JwtSettings) -> None:
         self._issuers = {each.issuer: _Issuer(each) for each in settings.all_issuers}
+        self.trusted_issuers = tuple(self._issuers)
         self._refreshing: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -76,7 +77,13 @@ class _Issuer:
         for match in self._matches:
             if all(_values(_find_claim(claims, claim)) & _values(wanted) for claim, wanted in match.claims.items()):
                 person = _find_claim(claims, settings.person_claim) or claims.get("sub", "")
-                return SignedIn(match.name, claims["exp"], person=str(person), exchange_s=settings.exchange_s)
+                return SignedIn(
+                    match.name,
+                    claims["exp"],
+                    person=str(person),
+                    exchange_s=settings.exchange_s,
+                    issuer=settings.issuer,
+                )
         asked = sorted({claim for match in self._matches for claim in match.claims})
         if is_unverified and "email" in asked:
             raise InvalidRequest("the token's email is not verified; verify the address with its issuer")

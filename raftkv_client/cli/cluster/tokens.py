@@ -135,7 +135,8 @@ def _row(known: dict[str, Any]) -> tuple[str, str, str]:
 
 def _describe_token(token: dict[str, Any]) -> str:
     until = f", until {_moment(token['expires'])}" if "expires" in token else ""
-    return f"{token['id']} ({time.strftime('%Y-%m-%d', time.gmtime(token['created']))}{until})"
+    origin = "".join(f", {part} {shlex.quote(token[part])}" for part in ("issuer", "person") if token.get(part))
+    return f"{token['id']} ({time.strftime('%Y-%m-%d', time.gmtime(token['created']))}{until}{origin})"
 
 
 def _moment(time_s: int) -> str:
@@ -179,6 +180,38 @@ def remove(
     print_result(
         done, f"removed from {name}" if token_id or any(given.values()) else f"{name} is removed", as_json=as_json
     )
+    _require_confirmed(done)
+
+
+@app.command()
+@management_command
+def revoke(
+    connect: Connect,
+    context: typer.Context,
+    *,
+    issuer: Annotated[str | None, typer.Option(help="As `raftkv token list` shows it.", show_default=False)] = None,
+    person: Annotated[
+        str | None, typer.Option(help="At any issuer, unless one is given.", show_default=False)
+    ] = None,
+    config: Config = None,
+    as_json: Json = False,
+) -> None:
+    """End all exchanged tokens of an issuer or a person, under every name.
+
+    Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
+    """
+    given = {part: text for part, text in (("issuer", issuer), ("person", person)) if text is not None}
+    if not given or not all(given.values()):  # an unset shell variable must not widen the choice
+        raise InvalidRequest("give --issuer, --person or both, and leave neither empty")
+    if config:
+        done = _local(context)(config, lambda users: users.revoke(**given))
+    else:
+        done = _ask(connect, "DELETE", f"/v1/tokens?{urlencode(given, errors='surrogateescape')}")
+    print_result(done, "the tokens are removed", as_json=as_json)
+    _require_confirmed(done)
+
+
+def _require_confirmed(done: dict[str, Any]) -> None:
     if late := done["unconfirmed"]:
         raise OutcomeUnknown(
             f"the change is stored, but not confirmed by {', '.join(late)}; they may allow the old access until they "

@@ -66,6 +66,8 @@ _CLIENTS: Final = frozenset(
         Op.NAME_ADD_BACKUP,
         Op.NAME_REMOVE,
         Op.NAME_LIMIT,
+        Op.NAME_ADD_EXCHANGED,
+        Op.TOKENS_REVOKE,
         Op.NAME_REMOVE_BACKUP,
         Op.FORMAT_5,
         Op.FORMAT_6,

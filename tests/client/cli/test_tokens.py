@@ -7,6 +7,7 @@ import re
 import shlex
 from collections.abc import Callable
 from datetime import datetime, timezone
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import pytest
 
 from raftkv_client import Client, Forbidden
 from raftkv_client.cli.cluster.rules import team_rules, warning_for
+from raftkv_core import commands
 from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import Deployment
 from tests.support.commands import run_here, said_here
@@ -241,3 +243,24 @@ def test_the_right_to_back_up(cluster: Cluster, tmp_path: Path) -> None:
     assert cluster.run("token", "remove", "archive", "--backup")[:2] == (0, "removed from archive\n")
     assert cluster.run(*backup, caller="archive")[0] == ExitCode.CONFIGURATION
     assert "archive has no right backup" in cluster.run("token", "remove", "archive", "--backup")[2]
+
+
+@pytest.mark.parametrize(
+    ("options", "left"),
+    [(["--issuer=ci"], ["03"]), (["--person=ada l"], ["02"]), (["--issuer=ci", "--person=ada l"], ["02", "03"])],
+)
+def test_the_tokens_of_an_issuer_or_a_person_are_revoked(
+    cluster: Cluster, options: list[str], left: list[str]
+) -> None:
+    """One command covers all names and leaves other tokens. An empty or unknown choice removes nothing."""
+    own = cluster.add("c")
+    origins = [("a", "ci", "ada l"), ("b", "ci", "bo"), ("b", "sso", "ada l")]
+    for number, (name, issuer, person) in enumerate(origins, 1):
+        token = {"digest": bytes([number]) * 32, "now_s": 1, "expires_s": 1 << 33, "issuer": issuer, "person": person}
+        cluster.served.call(partial(cluster.served.store.apply, commands.name_add_exchanged(name, **token)))
+    assert "issuer ci, person 'ada l'" in cluster.run("token", "list")[1]
+    assert cluster.run("token", "revoke")[0] == cluster.run("token", "revoke", "--issuer=ci", "--person=")[0] == 2
+    assert "no token fits" in cluster.run("token", "revoke", "--person=ad")[2]
+    assert cluster.run("token", "revoke", *options)[0] == 0
+    names = json.loads(cluster.run("token", "list", "--json")[1])
+    assert [token["id"] for name in names for token in name["tokens"]] == [*(4 * each for each in left), own]

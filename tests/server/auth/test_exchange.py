@@ -153,3 +153,34 @@ async def test_a_job_keeps_its_token_when_the_setting_changes(teams, monkeypatch
         for module in (exchange, sign_ins):
             monkeypatch.setattr(module, "time", lambda: END_S + 60)
         assert await access.door(names=True).exchange(b"job") == made
+
+
+@pytest.mark.parametrize("form", [7, 8])
+async def test_an_exchange_records_its_origin_only_in_format_8(teams, form):
+    """It never raises the format. The name of a sign-in without issuers stands for the issuer."""
+    teams.store.apply(getattr(commands, f"format_{form}")())
+    async with access_with(teams, mine=jobs()) as access:
+        await access.door(names=True).exchange(b"job")
+    token = (await teams.names.list())["names"][-1]["tokens"][-1]
+    assert (token.get("issuer"), token.get("person")) == (("mine", "job 7") if form == 8 else (None, None))
+    assert (await teams.store.status())["format"] == form
+
+
+async def test_tokens_of_an_issuer_that_is_gone_are_reported_until_they_are_revoked(teams):
+    """They are no finding while the node trusts their issuer."""
+    await teams.access.close()
+    teams.store.apply(commands.format_8())
+    mine, findings = jobs(), teams.store.findings
+    mine.trusted_issuers, mine.table[b"job"].issuer = ("https://ci",), "https://ci"
+    async with access_with(teams, mine=mine) as access:
+        made = await access.door(names=True).exchange(b"job")
+    async with access_with(teams, mine=mine):
+        assert findings["issuers"] == []
+    async with access_with(teams, mine=jobs()) as access:
+        door = access.door(names=True)
+        assert door.enter(made.token).name == "red"
+        assert [each.command for each in findings["issuers"]] == ["raftkv token revoke --issuer https://ci"]
+        teams.store.apply(commands.tokens_revoke("https://ci"))
+        await teams.until(lambda: not findings["issuers"])
+        with pytest.raises(Unauthorized):
+            door.enter(made.token)

@@ -168,8 +168,9 @@ async def test_failed_background_work_is_a_finding_until_it_runs_again(teams, mo
     monkeypatch.setattr(sign_ins, "RECOVERED_S", 0.0)
     told = []
 
-    async def tell(_source, findings):
-        told.append([finding.summary for finding in findings])
+    async def tell(source, findings):
+        if source == "sign_in.mine":
+            told.append([finding.summary for finding in findings])
 
     monkeypatch.setattr(teams.store, "tell_findings", tell)
     mine = Table({})

@@ -296,7 +296,9 @@ class Model:
             self._most = self.wide_keys_max, self.wide_bytes_max
             self._is_strict = op == Op.TXN_STRICT
             return self._follow(*self._decide(*arguments))
-        if op in (Op.NAME_ADD, Op.NAME_ADD_UNTIL, Op.NAME_ADD_BACKUP, Op.NAME_REMOVE, Op.NAME_REMOVE_BACKUP):
+        if op == Op.TOKENS_REVOKE:
+            return self._revoke_tokens(*arguments)
+        if Op(op).name.startswith(("NAME_ADD", "NAME_REMOVE")):
             change = self._remove_from_user if op in (Op.NAME_REMOVE, Op.NAME_REMOVE_BACKUP) else self._add_to_user
             backup = {("backup", True)} if op in (Op.NAME_ADD_BACKUP, Op.NAME_REMOVE_BACKUP) else set()
             change(arguments[0], _rights(*arguments[1:5]) | backup, *arguments[5:])
@@ -588,6 +590,17 @@ class Model:
         if digest and digest not in [token[0] for token in user.tokens]:
             user = user._replace(tokens=(*user.tokens, (digest, *dates)))
         self.users[name] = user._replace(rights=user.rights | rights, subject=subject or user.subject)
+
+    def _revoke_tokens(self, issuer: str, person: str) -> int:
+        exchanged = [(name, token) for name, user in self.users.items() for token in user.tokens if token[3:]]
+        found = [(name, token) for name, token in exchanged if token[3:] == (issuer or token[3], person or token[4])]
+        if not found:
+            raise _Refused(Status.NOT_GRANTED)
+        self.user_changes += 1
+        for name, token in found:
+            left = tuple(each for each in self.users[name].tokens if each != token)
+            self.users[name] = self.users[name]._replace(rights_version=self.user_changes, tokens=left)
+        return self.user_changes
 
     def _limit_user(self, name: str, changes: dict[str, int | None]) -> int:
         if name not in self.users:

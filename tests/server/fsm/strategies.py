@@ -214,6 +214,8 @@ actions: st.SearchStrategy[Action] = weighted(
     (3, st.tuples(st.just(Op.TXN_STRICT), _strict_compares, _wides, _flags)),
     (2, st.tuples(st.just(Op.NAME_ADD), _names, _rights, _subjects, _digests, st.sampled_from([0, 1, 9, 1 << 62]))),
     (1, st.tuples(st.just(Op.NAME_REMOVE), _names, _rights, _seldom, _digests)),
+    (1, st.tuples(st.just(Op.NAME_ADD_EXCHANGED), _names, _digests, st.sampled_from(["ax", "ay", "bx"]))),
+    (1, st.tuples(st.just(Op.TOKENS_REVOKE), st.sampled_from([("a", ""), ("", "x"), ("a", "x")]))),
     (1, st.tuples(st.just(Op.NAME_LIMIT), _names, _limits)),
     (1, st.tuples(st.just(Op.ADVERTISE), st.sampled_from(["n1", "n2"]), st.sampled_from(["x", "etcd"]), _urls)),
     (3, st.tuples(st.just(Op.QUOTA_SET), _quotas)),
@@ -361,6 +363,12 @@ class Sender:
             if op == Op.NAME_REMOVE:
                 return Command(commands.name_remove(name, read, write, **rights, token_id=digest[:4]))
             return Command(commands.name_add(name, read, write, **rights, digest=digest, now_s=5, expires_s=end[0]))
+        if op == Op.NAME_ADD_EXCHANGED:
+            name, digest, (issuer, person) = rest
+            token = {"digest": digest, "now_s": 5, "expires_s": 9, "issuer": issuer, "person": person}
+            return Command(commands.name_add_exchanged(name, **token))
+        if op == Op.TOKENS_REVOKE:
+            return Command(commands.tokens_revoke(*rest[0]))
         if op == Op.NAME_LIMIT:
             return Command(commands.name_limit(*rest))
         if op == Op.QUOTA_SET:

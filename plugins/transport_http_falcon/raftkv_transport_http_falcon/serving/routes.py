@@ -130,6 +130,7 @@ ROUTES: Final = (
     Route("management", "/v1/names", users.UsersResource),
     Route("management", "/v1/names/{caller}", users.UserResource),
     Route("management", "/v1/limits/{caller}", users.LimitsResource),
+    Route("management", "/v1/tokens", users.TokensResource),
     Route("management", "/v1/can", users.CanResource),
     Route("management", "/openapi.json", openapi.ManagementOpenapiResource),
     Route("management", "/status", management.StatusResource, management.method_not_allowed),

@@ -18,7 +18,15 @@ from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.connections.exchange import ADDRESS
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = ["CanResource", "ExchangeResource", "LimitsResource", "UserResource", "UsersResource", "WhoamiResource"]
+__all__ = [
+    "CanResource",
+    "ExchangeResource",
+    "LimitsResource",
+    "TokensResource",
+    "UserResource",
+    "UsersResource",
+    "WhoamiResource",
+]
 
 _FLAGS: Final = ("admin", "metrics", "backup", "subject")
 
@@ -59,6 +67,24 @@ class UserResource(Resource):
     async def on_delete(self, req: Request, resp: Response, caller: bytes) -> None:
         wants_msgpack(req)  # raises 406 before anything is removed
         respond(req, resp, await Administration(req.store).remove(_text(caller), **_parts(req)))
+
+
+class TokensResource(Resource):
+    """DELETE: end exchanged tokens, of all users."""
+
+    @writes(
+        "end the exchanged tokens of an issuer or a person",
+        document(schemas.TokensRevoked),
+        "issuer",
+        "person",
+        errors={404},
+        right="admin",
+    )
+    async def on_delete(self, req: Request, resp: Response) -> None:
+        wants_msgpack(req)  # raises 406 before anything is removed
+        req.query()
+        origin = {name: given for name, given in _parts(req).items() if name in ("issuer", "person")}
+        respond(req, resp, await Administration(req.store).revoke(**origin))
 
 
 class LimitsResource(Resource):

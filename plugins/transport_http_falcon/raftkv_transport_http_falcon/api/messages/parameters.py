@@ -92,6 +92,8 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "metrics": (bool, "only the right `metrics`"),
     "backup": (bool, "only the right `backup`"),
     "subject": (bool, "only the certificate's subject"),
+    "issuer": (str, "only the tokens of this issuer"),
+    "person": (str, "only the tokens of this person"),
     "If-Match": (str, "only if the key is at the revision of this ETag; `*`: if it exists"),
     "If-None-Match": (str, "only if the key is not at the revision of this ETag; `*`: if it does not exist"),
     "Idempotency-Key": (

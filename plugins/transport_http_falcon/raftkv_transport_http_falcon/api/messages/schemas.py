@@ -425,6 +425,14 @@ class Token(Struct, kw_only=True):
     id: str
     created: Number
     expires: Number | UnsetType = UNSET
+    issuer: str | UnsetType = UNSET
+    person: str | UnsetType = UNSET
+
+
+class TokensRevoked(Struct, kw_only=True):
+    """Members in `unconfirmed` may not refuse the tokens yet."""
+
+    unconfirmed: list[str]
 
 
 Limits = dict[Literal["writes", "write_bytes", "reads", "watches", "leases"], Number]
