@@ -172,10 +172,17 @@ class Administration:
 async def await_reachable(store: Store, number: int, timeout_s: float) -> list[str]:
     """Wait until the members in reach enforce a change of users. Returns all that have not confirmed it."""
     deadline = boottime() + timeout_s
-    while (late := await store.names_unconfirmed(number, timeout_s=RETRY_INTERVAL_S)) and boottime() < deadline:
-        if {*late} <= {each.node_id for each in await store.members() if each.reachable is False}:
-            break
-    return late
+    while True:
+        try:
+            late = await store.names_unconfirmed(number, timeout_s=RETRY_INTERVAL_S)
+            if not late or boottime() >= deadline:
+                return late
+            if {*late} <= {each.node_id for each in await store.members() if each.reachable is False}:
+                return late
+        except Unavailable:  # a busy node may miss so short a timeout
+            if boottime() >= deadline:
+                raise
+            await asyncio.sleep(RETRY_INTERVAL_S)
 
 
 def _describe(token: Token) -> dict[str, Any]:

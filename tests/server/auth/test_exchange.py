@@ -7,7 +7,7 @@ import pytest
 
 from raftkv_core import SignedIn, commands
 from raftkv_core.commands.principal import person_of
-from raftkv_core.errors import Refused
+from raftkv_core.errors import Refused, Unavailable
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_server.auth import SignInPending, Unauthorized, exchange, sign_ins, user_cache
 from raftkv_server.auth.tokens import derive_token, digest_of
@@ -116,12 +116,12 @@ async def test_additions_do_not_wait_for_a_member_that_is_down(teams, monkeypatc
     store.facts["members_to_upgrade"] = ["slow"]
     members = [MemberStatus(name, "", "follower", name == "slow", None, None) for name in ("down", "slow")]
     store.members = AsyncMock(return_value=members)
-    store.names_unconfirmed = AsyncMock(side_effect=[["down", "slow"], ["down"]] * 3)
+    store.names_unconfirmed = AsyncMock(side_effect=[["down", "slow"], Unavailable("busy"), ["down"]] * 3)
     assert (await teams.names.add("green"))["unconfirmed"] == ["down"]
     assert (await teams.names.limit("green", {"leases": 1}))["unconfirmed"] == ["down"]
     async with access_with(teams, mine=jobs()) as access:
         await access.door(names=True).exchange(b"job")
-    assert store.names_unconfirmed.await_count == 6
+    assert store.names_unconfirmed.await_count == 9
 
 
 @pytest.mark.parametrize("older", [[], ["node2"]], ids=["of today", "from an upgrade"])
