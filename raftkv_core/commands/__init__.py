@@ -26,13 +26,15 @@ before it is proposed and again when it is applied, where an invalid command get
 | NAME_ADD | name, read rules, write rules, admin, metrics, subject, a token's SHA-256 or b"", its date (s) |
 | NAME_ADD_UNTIL | the same, and the date at which the token expires (s) |
 | NAME_REMOVE | name, read rules, write rules, admin, metrics, subject (a flag), a token's id or b"" |
+| NAME_ADD_EXCHANGED | those of NAME_ADD_UNTIL, and the token's issuer and person |
+| TOKENS_REVOKE | issuer, person; "" fits any |
 | NAME_ADD_BACKUP, NAME_REMOVE_BACKUP | those of NAME_ADD_UNTIL and NAME_REMOVE; they include the right `backup` |
 | NAME_LIMIT | name, map of a kind of limit to its number or nil |
 | NAMES_SEEN | node id, number of a change of users |
 | QUOTA_SET, QUOTA_REMOVE, QUOTA_COUNT | those of `quota_set`, `quota_remove` and `quota_count` |
 | TICK | term, interval (ms) |
 | SEAL | history id |
-| FORMAT_5, FORMAT_6, FORMAT_7 | none |
+| FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8 | none |
 | RAISE_LIMITS | sizes (1: long keys, 2: large values, 3: both) |
 | TIME | the revision before the first one with this time, the last one, the time (ms since 1970) |
 | CHECK | node id, index, digests (an array of the two) |
@@ -104,10 +106,12 @@ __all__ = [
     "format_5",
     "format_6",
     "format_7",
+    "format_8",
     "lease_grant",
     "lease_keepalive",
     "lease_revoke",
     "name_add",
+    "name_add_exchanged",
     "name_limit",
     "name_remove",
     "op_add",
@@ -124,6 +128,7 @@ __all__ = [
     "quota_set",
     "settings",
     "skip_revisions",
+    "tokens_revoke",
     "txn",
 ]
 
@@ -403,6 +408,17 @@ def name_add(
     return _command(op, None, name, read, write, admin, metrics, subject, digest, *dates_s)
 
 
+def name_add_exchanged(name: str, *, digest: bytes, now_s: int, expires_s: int, issuer: str, person: str) -> bytes:
+    """Give a user a token that was exchanged for a sign-in's credential."""
+    no_rights = (), (), False, False, ""
+    return _command(Op.NAME_ADD_EXCHANGED, None, name, *no_rights, digest, now_s, expires_s, issuer, person)
+
+
+def tokens_revoke(issuer: str = "", person: str = "") -> bytes:
+    """Remove, from all users, the exchanged tokens of an issuer, of a person, or of that issuer's person."""
+    return _command(Op.TOKENS_REVOKE, None, issuer, person)
+
+
 def name_remove(
     name: str,
     read: Sequence[str] = (),
@@ -500,8 +516,13 @@ def format_6() -> bytes:
 
 
 def format_7() -> bytes:
-    """Raise the store to format 7, which finishes an upgrade. Releases before 0.1.5 cannot open it afterwards."""
+    """Raise the store to format 7. Releases before 0.1.5 cannot open it afterwards."""
     return _command(Op.FORMAT_7, None)
+
+
+def format_8() -> bytes:
+    """Raise the store to format 8, which finishes an upgrade. Releases before 0.1.6 cannot open it afterwards."""
+    return _command(Op.FORMAT_8, None)
 
 
 def raise_limits(sizes: int) -> bytes:

@@ -72,13 +72,24 @@ class Op(IntEnum):
     FORMAT_7 = 41
     """Only raises the store's format. From then on, rows get checksums: see `fsm/storage/checksums.py`."""
     SKIP_REVISIONS = 42
+    FORMAT_8 = 43
+    """Only raises the store's format."""
+    NAME_ADD_EXCHANGED = 44
+    TOKENS_REVOKE = 45
 
 
 WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))
 """The commands that are wide transactions."""
 _MADE_OF_LISTS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.LEASE_KEEPALIVE))
 
-_LAST_OPERATIONS: Final = (Op.CHECK, Op.IN_TURN, Op.NAMES_SEEN, Op.RAISE_LIMITS, Op.NAME_REMOVE_BACKUP)
+_LAST_OPERATIONS: Final = (
+    Op.CHECK,
+    Op.IN_TURN,
+    Op.NAMES_SEEN,
+    Op.RAISE_LIMITS,
+    Op.NAME_REMOVE_BACKUP,
+    Op.SKIP_REVISIONS,
+)
 """The last operation of each released format, from 2 on. A released format never gains an operation."""
 
 

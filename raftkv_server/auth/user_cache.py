@@ -6,7 +6,7 @@ import asyncio
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from functools import partial
 from math import inf
 from time import time
@@ -52,15 +52,26 @@ class UserCache:
     Each request to the node also confirms that this process enforces the previous answer.
     """
 
-    def __init__(self, store: Store, shown_rules: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        store: Store,
+        shown_rules: Sequence[str] = (),
+        on_issuers: Callable[[Set[str]], Awaitable[None]] | None = None,
+    ) -> None:
+        """`on_issuers` gets the issuers of the stored tokens when they change, and after the node was down."""
+        self._on_issuers = on_issuers
+        self._issuers: Set[str] = set()
         self._make_caller = partial(Caller, shown_rules=shown_rules)
         self._store = store
         self._id = secrets.randbits(63)
-        self._number = 0
+        self.number = 0
+        """The number of the newest change of users that this process knows."""
         self._trust = Validity(-inf)
         self._users: dict[str, User] = {}
         self._credentials: dict[bytes | str, tuple[str, int]] = {}
         """Maps each token's digest, and each subject, to its user and the date of its end, or 0."""
+        self._catching_up = asyncio.Lock()
+        self._caught_up_at = -inf
         self.has_asked = asyncio.Event()
         """Set once the first request to the node has succeeded or failed."""
         self.guards: set[Guard] = set()
@@ -107,6 +118,17 @@ class UserCache:
                 code="names_unconfirmed",
             )
 
+    async def catch_up(self) -> None:
+        """Learn of every change that was acknowledged before this call. Concurrent calls share their requests.
+        Raises RequestError."""
+        asked_at = boottime()
+        async with self._catching_up:
+            if self._caught_up_at <= asked_at:
+                began = boottime()
+                await self._store.get_many([])  # a read barrier
+                self._update(await self._store.names())
+                self._caught_up_at = began
+
     async def follow(self) -> None:
         try:
             await self._follow()
@@ -115,27 +137,31 @@ class UserCache:
 
     async def _follow(self) -> None:
         known = -1
+        told: Set[str] | None = None
         while True:
             try:
                 news = await self._store.names(known, follower=self._id)
+                self._update(news)
+                if self._on_issuers and self.number and told != self._issuers:
+                    await self._on_issuers(told := self._issuers)
             except RequestError:  # the node is down; its last answer expires by itself
-                known = -1
+                known, told = -1, None
                 self.has_asked.set()
                 await asyncio.sleep(RETRY_INTERVAL_S)
             else:
-                self._update(news)
                 known = news.number
                 self.has_asked.set()
 
     def _update(self, news: NamesNews) -> None:
         """Apply the node's answer. A node that has just started may be behind this process, and confirms nothing."""
         until = self._trust.until if news.trusted_until == -inf else news.trusted_until
-        if news.number > self._number:
-            self._number, self._users = decode_users(news.row)
+        if news.number > self.number:
+            self.number, self._users = decode_users(news.row)
             names = self._users.items()
             self._credentials = {
                 each.digest: (name, each.expires_s) for name, known in names for each in known.tokens
             }
+            self._issuers = {each.issuer for _name, known in names for each in known.tokens if each.issuer}
             self._credentials.update((known.subject, (name, 0)) for name, known in names if known.subject)
             self._trust.until = -inf  # all callers are looked up again
             self._trust = Validity(until)

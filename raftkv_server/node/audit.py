@@ -48,6 +48,8 @@ _FIELDS: Final[dict[int, tuple[str, ...]]] = {
     Op.NAME_ADD_BACKUP: (*_RIGHTS, "created", "expires"),
     Op.NAME_REMOVE: _RIGHTS,
     Op.NAME_REMOVE_BACKUP: _RIGHTS,
+    Op.NAME_ADD_EXCHANGED: (*_RIGHTS, "created", "expires", "issuer"),
+    Op.TOKENS_REVOKE: ("issuer", "target"),
     Op.NAME_LIMIT: ("target", "limits"),
     Op.SETTINGS: ("settings",),
     Op.QUOTA_SET: ("prefix", "keys_max", "bytes_max"),
@@ -64,6 +66,7 @@ _CAUSES: Final[dict[int, str]] = {
     Op.FORMAT_5: "the end of a lease with many or foreign keys, or finish-upgrade of 0.1.3",
     Op.FORMAT_6: "finish-upgrade",
     Op.FORMAT_7: "finish-upgrade",
+    Op.FORMAT_8: "finish-upgrade",
 }
 """Why an operation that raised the store's format was proposed."""
 
@@ -204,7 +207,7 @@ class AuditLog:
     def _describe(self, raised: FormatRaise) -> Event:
         if raised.op is None:
             cause = "a copy of the store from another member"
-        elif raised.op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7) and self._is_of_new_cluster(raised):
+        elif raised.op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8) and self._is_of_new_cluster(raised):
             cause = "a new cluster"
         else:
             cause = _CAUSES.get(raised.op) or f"the first {Op(raised.op).name.lower()}"
@@ -234,7 +237,7 @@ class AuditLog:
                     facts = {**_key(facts.pop("prefix"), "prefix"), **facts}
                 if op in (Op.NAME_ADD_BACKUP, Op.NAME_REMOVE_BACKUP):
                     facts["backup"] = True
-                event = Op(op).name.lower().removesuffix("_until").removesuffix("_backup")
+                event = Op(op).name.lower().removesuffix("_until").removesuffix("_backup").removesuffix("_exchanged")
                 yield {"event": event, **sender, **facts}
 
 
