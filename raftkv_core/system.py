@@ -6,6 +6,7 @@ block, and raise OSError.
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import shutil
@@ -62,7 +63,12 @@ def require_linux(what: str) -> None:
 def sync_file(descriptor: int) -> None:
     """Make a file's content and attributes survive a power loss."""
     if sys.platform == "darwin":  # its fsync leaves the data in the drive's cache
-        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):
+                raise  # after a failed write, another sync could report success
+            os.fsync(descriptor)  # all that a network share offers
     else:
         os.fsync(descriptor)
 

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
+from typing import Final
 
 import msgspec
 from raftkv_backup import api
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.init.cluster import BACKUP_KEY, CREDENTIALS, Cluster, Files
+from raftkv_ops.init.draft import Draft
 
-__all__ = ["check_key", "credential_steps", "key_advice", "set_target"]
+__all__ = ["check_key", "credential_steps", "key_advice", "retire_key", "set_target"]
+
+RETIRED_KEYS: Final = "hosts/retired-backup-keys"
+"""The former public keys, so that a stale key file brings none back."""
 
 
 def set_target(cluster: Cluster, address: str, key_file: Path | None, credentials_file: Path | None) -> Files:
@@ -20,8 +25,11 @@ def set_target(cluster: Cluster, address: str, key_file: Path | None, credential
     A cluster keeps its key, unless its key file has lost it. It then takes the last one there, else the last in
     `key_file`, else a new one."""
     own_key = cluster.folder / BACKUP_KEY
-    address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, {}
+    address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, Files()
     if own_key.exists() and recipient not in (held := api.public_keys(own_key)):
+        if held[-1].encode() in (Draft(cluster).get(RETIRED_KEYS) or b""):
+            raise ConfigError(f"{own_key} is from before a rotation; nothing was changed. Get its newest copy")
+        written |= retire_key(cluster) if recipient else {}
         recipient = held[-1]
     elif not recipient and key_file:
         recipient, written[BACKUP_KEY] = api.public_keys(key_file)[-1], key_file.read_bytes()
@@ -38,6 +46,13 @@ def set_target(cluster: Cluster, address: str, key_file: Path | None, credential
             raise ConfigError(f"{source} holds a private key, which must go to no host; that belongs to --key-file")
         written[CREDENTIALS] = cluster.shared[CREDENTIALS] = content
     return written
+
+
+def retire_key(cluster: Cluster) -> Files:
+    """Return the file that records the present key as a former one."""
+    return {
+        RETIRED_KEYS: (Draft(cluster).get(RETIRED_KEYS) or b"") + f"{cluster.choices.backup_recipient}\n".encode()
+    }
 
 
 def check_key(cluster: Cluster, key_file: Path | None) -> None:

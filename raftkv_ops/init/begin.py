@@ -32,6 +32,7 @@ from raftkv_ops.init.options import edit
 from raftkv_ops.init.restore import BACKUP, Restore
 from raftkv_ops.init.signing import check_authority, load_authority, trusted_authority
 from raftkv_ops.init.steps import become_admin, print_steps, save, target_of, validity, warn
+from raftkv_server._util.scratch_folders import SCRATCH_PREFIX
 from raftkv_server.cli.backup import fewer_members
 from raftkv_server.cli.config_text import consensus_engines
 from raftkv_server.cli.lazy import installed_plugins
@@ -68,7 +69,8 @@ def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Fil
             "dots, dashes and underscores, and begins with a letter or digit"
         )
     brought = (BACKUP_KEY, CREDENTIALS, BACKUP, CONFIGURATION, "plugins")
-    if folder.exists() and (not folder.is_dir() or any(each.name not in brought for each in folder.iterdir())):
+    names = (each.name for each in folder.glob("*") if not each.name.startswith(SCRATCH_PREFIX))
+    if folder.exists() and (not folder.is_dir() or any(name not in brought for name in names)):
         raise ConfigError(
             f"{folder} exists and is not an empty folder; nothing was changed. Choose another name, or use --add, "
             "--renew or --restore if it holds a cluster"

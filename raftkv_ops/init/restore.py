@@ -8,13 +8,13 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 
 from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_core._util.files import saving
 from raftkv_core.config import load_config
 from raftkv_ops.backup_source import BackupSource
+from raftkv_server._util.scratch_folders import scratch_folder
 from raftkv_server.cli.lazy import installed_plugins
 from raftkv_server.fsm.snapshots.snapshot import read_rows
 from raftkv_server.node.storage.backup import check_backup, read_backup, read_members, restore, snapshot_in
@@ -39,8 +39,8 @@ class Restore:
         is_new = not folder.exists()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
-            with TemporaryDirectory(prefix="restore-", dir=folder) as scratch:
-                file = source.fetch(Path(scratch))
+            with scratch_folder(folder) as scratch:
+                file = source.fetch(scratch)
                 check_backup(file, min_revision, short=short)
                 if source.address:
                     file.replace(folder / BACKUP)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from datetime import datetime, timedelta, timezone
 from typing import Final
 
@@ -11,6 +12,7 @@ from raftkv_backup import api
 from raftkv_backup.settings import KEEP, parse_rules
 
 from raftkv_core.errors import ConfigError
+from raftkv_ops.init.backups import retire_key
 from raftkv_ops.init.cluster import BACKUP_KEY, CONFIGURATION, Cluster
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.options import edit
@@ -27,9 +29,15 @@ def rotate_key(cluster: Cluster) -> None:
     if not cluster.choices.backup:
         raise ConfigError(f"{cluster.folder} makes no backups; set them up with --backup ADDRESS")
     target, key_file, (private_key, recipient) = target_of(cluster), cluster.folder / BACKUP_KEY, api.make_key()
-    old_keys = key_file.read_bytes().rstrip() + b"\n\n" if key_file.exists() else b""
-    retired = {cluster.choices.backup_recipient, *(api.public_keys(key_file) if old_keys else ())}
-    draft = Draft(cluster, {BACKUP_KEY: old_keys + private_key.encode()})  # saved before any file that names it
+    retired = api.public_keys(key_file) if key_file.exists() else []
+    if cluster.choices.backup_recipient not in retired:
+        raise ConfigError(
+            f"{key_file} lacks the present key, which the kept backups need; nothing was changed. Put the newest "
+            "copy of that file there. If the key is lost for good, append one from `age-keygen`, and run "
+            f"`raftkv init {cluster.argument('')} --backup {shlex.quote(cluster.choices.backup)}`"
+        )
+    keys = key_file.read_bytes().rstrip() + b"\n\n" + private_key.encode()
+    draft = Draft(cluster, {BACKUP_KEY: keys, **retire_key(cluster)})  # saved before any file that names it
     target.update(draft)  # edits that all nodes have go into the shared file
     if listed := draft.options(CONFIGURATION).get(_RECIPIENTS):
         recipients = [recipient, *(each for each in listed if each not in retired)]
@@ -47,7 +55,7 @@ def rotate_key(cluster: Cluster) -> None:
             raise ConfigError(f"{cluster.folder / name}: {error}") from None
     until = datetime.now(timezone.utc) + timedelta(days=min(max(ages_s) / 86_400 + 1, 1_000_000))
     draft.save()
-    typer.echo(f"Added a new key to the end of {key_file}; renew your copies of that file.")
+    typer.echo(f"Added a new key to the end of {key_file}; append it to every copy of that file.")
     typer.echo(
         f"If the nodes get it today, the old key is needed until {until:%Y-%m-%d}, and for as long as "
         "`raftkv backups list` shows backups from before the change."

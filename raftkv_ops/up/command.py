@@ -37,6 +37,7 @@ from raftkv_ops.up.member import LocalMember
 from raftkv_ops.up.metrics import compare
 from raftkv_ops.up.single_process import one_node, serve
 from raftkv_ops.up.view import Plain, Row, Table, open_view
+from raftkv_server._util.scratch_folders import scratch_folder
 from raftkv_server.cli.config_text import consensus_engines
 from raftkv_server.cli.errors import report
 from raftkv_server.cli.lazy import installed_plugins, names_of
@@ -209,8 +210,8 @@ def _restore(
 
     if not fresh:
         check_conflict(data_dir, wanted)
-    with exiting_on_sigterm(), TemporaryDirectory(prefix="restore-", dir=data_dir) as scratch:
-        backup = source.fetch(Path(scratch))
+    with exiting_on_sigterm(), scratch_folder(data_dir) as scratch:
+        backup = source.fetch(scratch)
         check_backup(backup)
         if fresh:
             wipe(data_dir)

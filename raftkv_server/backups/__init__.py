@@ -10,10 +10,20 @@ merge_backup(full, increments, path)                # one ordinary backup file a
 verify_backup(path, folder)                         # restore it, and count what is there
 """
 
+from raftkv_server._util.scratch_folders import scratch_folder
 from raftkv_server.backups.follower import BackupGap, Follower, FullBackup
 from raftkv_server.backups.merge import merge_backup
 from raftkv_server.backups.records import read_records
 from raftkv_server.backups.verify import verify_backup
 from raftkv_server.fsm.snapshots.increments import BackupPosition
 
-__all__ = ["BackupGap", "BackupPosition", "Follower", "FullBackup", "merge_backup", "read_records", "verify_backup"]
+__all__ = [
+    "BackupGap",
+    "BackupPosition",
+    "Follower",
+    "FullBackup",
+    "merge_backup",
+    "read_records",
+    "scratch_folder",
+    "verify_backup",
+]

@@ -7,7 +7,6 @@ import shutil
 import sys
 from contextlib import nullcontext
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Annotated
 
 import typer
@@ -17,6 +16,7 @@ from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
+from raftkv_server._util.scratch_folders import scratch_folder
 from raftkv_server.node.storage.backup import Backup, read_backup, read_members
 from raftkv_server.node.storage.backup import backup as make_backup
 from raftkv_server.node.storage.backup import restore as make_restore
@@ -106,7 +106,7 @@ def backup(
         raise exists
     if not (config or url):
         raise ConfigError("Missing option '--config', or '--url' for a node on another machine")
-    with exiting_on_sigterm(), TemporaryDirectory() if to_output else nullcontext() as folder:
+    with exiting_on_sigterm(), scratch_folder() if to_output else nullcontext() as folder:
         path = file if folder is None else Path(folder, "backup")
         try:
             with progress_bar("backup") as progress:

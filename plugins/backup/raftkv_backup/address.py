@@ -65,18 +65,23 @@ def variable_prefix(address: str) -> str:
 
 def read_credentials(address: str, file: Path | None) -> dict[str, str]:
     """Return the file's variables for this kind of store. Raises ConfigError."""
-    from dotenv import dotenv_values  # noqa: PLC0415 - every command imports this module
+    from dotenv.parser import parse_stream  # noqa: PLC0415 - every command imports this module
 
     if file is None or is_folder(address):
         return {}
     try:
-        values = dotenv_values(stream=StringIO(file.read_text("utf-8", "replace")), interpolate=False)
+        text = file.read_text("utf-8-sig", "replace")
     except OSError as error:
         raise ConfigError(f"cannot read the credentials file {file}: {error.strerror}") from None
-    prefix = variable_prefix(address)
-    if not all(re.fullmatch(f"{prefix}[A-Z0-9_]+", name) and value is not None for name, value in values.items()):
-        raise ConfigError(
-            f"each line of {file} must be a comment or {prefix}NAME=VALUE, such as {prefix}PROXY_URL or "
-            f"{prefix}CA_BUNDLE"
-        )
+    prefix, values = variable_prefix(address), {}
+    for name, value, (source, line), is_bad in parse_stream(StringIO(text)):
+        swallows_next = re.search(rf"\n\s*(export +)?{prefix}\w+ *=", value or "")  # two quotes are missing
+        if is_bad or swallows_next or (name and (value is None or not re.fullmatch(f"{prefix}[A-Z0-9_]+", name))):
+            number = line + source.removesuffix(source.lstrip()).count("\n")
+            raise ConfigError(
+                f"line {number} of {file} must be a comment or {prefix}NAME=VALUE with any quotes closed, such as "
+                f"{prefix}PROXY_URL or {prefix}CA_BUNDLE"
+            )
+        if name:
+            values[name] = value
     return {name: value for name, value in values.items() if value}

@@ -11,7 +11,6 @@ import sys
 from collections.abc import Callable, Sequence
 from datetime import datetime, timezone
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, BinaryIO
 
 import typer
@@ -31,6 +30,7 @@ __all__ = [
     "check_address",
     "credentials_template",
     "fetch",
+    "find_unreadable",
     "list_epochs",
     "make_key",
     "public_keys",
@@ -68,6 +68,15 @@ def list_epochs(address: str, credentials_file: Path | None = None) -> list[Epoc
     return read_epochs(Target(address, credentials_file))
 
 
+def find_unreadable(address: str, cluster: str, key_file: Path, credentials_file: Path | None) -> dict[str, str]:
+    """Say by epoch which kept backups of the named cluster the key file cannot read."""
+    require_libraries()
+    from raftkv_backup.target import Target
+    from raftkv_backup.unreadable import describe_unreadable
+
+    return describe_unreadable(Target(address, credentials_file), cluster, key_file)
+
+
 def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:
     """List the epochs, and let the user choose. Without a terminal, the error lists them."""
     from raftkv_backup.epochs import choose_epoch
@@ -102,6 +111,7 @@ def fetch(
     from raftkv_backup.encryption import read_identities
     from raftkv_backup.epochs import choose_epoch, read_epochs
     from raftkv_backup.target import Target
+    from raftkv_server.backups import scratch_folder
 
     try:
         time = None if at is None else parse_time(at, datetime.now(timezone.utc))
@@ -113,7 +123,7 @@ def fetch(
     chosen = choose_epoch(read_epochs(target, epoch or ""), choose)
     with progress_bar("fetch") as progress:
         if isinstance(file, Path):
-            with TemporaryDirectory(prefix=".raftkv-fetch-", dir=file.parent) as folder:
+            with scratch_folder(file.parent) as folder:
                 fetched = restore.fetch(target, chosen, identities, Path(folder, "backup"), progress, at=time)
                 Path(folder, "backup").replace(file)
         else:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from raftkv_backup.manifest import Cut
 from raftkv_backup.target import Target
 
-__all__ = ["Catalog", "link", "newest_cuts", "path_to"]
+__all__ = ["Catalog", "full_cuts", "link", "newest_cuts", "path_to"]
 
 Links = Mapping[Cut, Cut | None]
 
@@ -50,12 +50,17 @@ def path_to(cut: Cut, links: Links) -> list[Cut]:
 def newest_cuts(target: Target, epoch: str, without: Collection[Cut] = ()) -> list[Cut]:
     """Return the path to the newest cut; empty if there is no full backup. It lists only what follows the newest
     full backup, and no parts, so that a new leader continues before the history is compacted."""
-    fulls = [cut for cut in _cuts(target.sizes(f"{epoch}/full")) if cut not in without]
+    fulls = [cut for cut in full_cuts(target, epoch) if cut not in without]
     if not fulls:
         return []
     later = _cuts(target.sizes(f"{epoch}/changes", f"{epoch}/changes/{fulls[-1].log_index:020}"))
     links = link(cut for cut in (fulls[-1], *later) if cut not in without)
     return path_to(max(links), links)
+
+
+def full_cuts(target: Target, epoch: str) -> list[Cut]:
+    """Return the full backups, oldest first."""
+    return _cuts(target.sizes(f"{epoch}/full"))
 
 
 def _cuts(names: Iterable[str]) -> list[Cut]:

@@ -10,7 +10,6 @@ import time
 from datetime import datetime, timezone
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -117,12 +116,13 @@ def verify(
 ) -> None:
     """Restore the newest moment into a temporary folder, and compare it with the digest that the cluster recorded.
 
-    Exits with 1 if an object is damaged or missing. TMPDIR needs room for about three times the data.
+    Exits with 1 if an object is damaged or missing, or if the key cannot read all backups of the epoch.
+    TMPDIR needs room for about three times the data.
 
     With --url or RAFTKV_URL, it takes that cluster's backups, and fails if they lack a change that is older than
     --max-age, by default five minutes. Without a cluster, --max-age limits the age of the newest moment.
     """
-    from raftkv_server.backups import verify_backup
+    from raftkv_server.backups import scratch_folder, verify_backup
 
     if file and (at or epoch):
         raise ConfigError("a file holds one moment; leave out --at and --epoch")
@@ -131,7 +131,7 @@ def verify(
     due_s = max(0.0, time.time() - parse_duration(max_age or MAX_AGE))
     own_epoch = "" if file or epoch else _ask_epoch_of_cluster(connect, context)
     choose = partial(live.choose_own, own_epoch, at) if own_epoch else api.ask_epoch
-    with TemporaryDirectory(prefix="raftkv-verify-") as folder:
+    with scratch_folder() as folder:
         (restored := Path(folder, "restored")).mkdir()
         if file:
             found = verify_backup(file, restored)
@@ -159,6 +159,13 @@ def verify(
     print_result(facts, f"verified {about}, digest {found.keys_digest}", as_json=as_json)
     if facts.get("faults"):
         raise Damaged("this moment can be restored, but other objects are damaged or missing")
+    if target and key_file and not file:
+        unreadable = api.find_unreadable(target, fetched.epoch.cluster, key_file, credentials_file)
+        own = "" if at else unreadable.pop(fetched.epoch.id, "")
+        for other in unreadable.values():
+            typer.echo(printable(f"warning: {other}"), err=True)
+        if own:
+            raise BackupError(f"{own}. {live.FIND_KEY}")
 
 
 def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:

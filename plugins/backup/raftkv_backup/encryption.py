@@ -59,5 +59,5 @@ def decrypt(name: str, part: bytes, identities: Sequence[Any]) -> bytes:
         return zstandard.decompress(frame)
     except (pyrage.DecryptError, zstandard.ZstdError, OSError) as error:
         if "No matching keys" in str(error):
-            raise ConfigError(f"{name} was encrypted for another key; give that one with --key-file") from None
+            raise ConfigError(f"{name} was encrypted for another key; append that one to the key file") from None
         raise Damaged(f"{name} cannot be decrypted: {error}") from None

@@ -16,7 +16,7 @@ from raftkv_backup.target import Target
 from raftkv_client.cli.plugins import format_time, printable
 from raftkv_core.errors import ConfigError
 
-__all__ = ["Epoch", "choose_epoch", "describe_fulls", "find_manifest", "read_epochs", "time_of"]
+__all__ = ["Epoch", "choose_epoch", "describe_fulls", "epoch_ids", "find_manifest", "read_epochs", "time_of"]
 
 READERS: Final = 8
 
@@ -50,13 +50,16 @@ def find_manifest(target: Target, cut: Cut) -> Manifest | None:
         return None
 
 
+def epoch_ids(target: Target) -> list[str]:
+    return [each for each in target.folders() if re.fullmatch("[0-9a-f]{32}", each)]  # lost+found is unreadable
+
+
 def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
     """Return the epochs with backups whose id begins with `prefix`, newest first. Raises BackupError if there is
     none."""
     found = []
-    for epoch in target.folders():
-        is_wanted = epoch.startswith(prefix) and re.fullmatch("[0-9a-f]{32}", epoch)  # lost+found is unreadable
-        if is_wanted and (catalog := Catalog.read(target, epoch)).cuts:
+    for epoch in epoch_ids(target):
+        if epoch.startswith(prefix) and (catalog := Catalog.read(target, epoch)).cuts:
             cuts = list(catalog.links()) or catalog.cuts
             last = next(filter(None, (find_manifest(target, cut) for cut in cuts[:-READERS:-1])), None)
             cluster, revision = (last.cluster, last.position.revision) if last else ("?", 0)

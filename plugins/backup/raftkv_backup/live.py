@@ -12,7 +12,7 @@ from datetime import datetime, timezone
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import typer
 
@@ -22,14 +22,16 @@ from raftkv_backup.manifest import fingerprint, newest_chain
 from raftkv_client import Compacted, Entry
 from raftkv_client.cli.plugins import CliClient, ask_node, parse_time
 from raftkv_client.health import Finding, Survey
-from raftkv_core.errors import ConfigError
+from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_server.backups import read_records
 
 if TYPE_CHECKING:
     from raftkv_backup.epochs import Epoch
     from raftkv_backup.restore import Fetched
 
-__all__ = ["check_current", "choose_own", "findings", "read_entries"]
+__all__ = ["FIND_KEY", "check_current", "choose_own", "findings", "read_entries"]
+
+FIND_KEY: Final = "Append their key from another copy of that file. If it is lost, so are they; they expire as usual"
 
 
 def choose_own(epoch: str, at: str | None, epochs: Sequence[Epoch]) -> Epoch:
@@ -57,7 +59,7 @@ def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
 
 
 def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
-    """Report the members whose backups the key cannot read."""
+    """Report the members whose backups the key cannot read, or else the kept backups that it cannot."""
     recipients = {
         node_id: {value for name, value in figures.items() if name.startswith("recipient_")}
         for node_id, status in survey.answers.items()
@@ -76,28 +78,52 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
         return
     if others := ", ".join(node_id for node_id, each in recipients.items() if not each & held):
         summary = f"{key_file} cannot read the backups of {others}: it is none of their recipients"
-        remedy = "Find their key, or give the members a new one"
-        yield Finding("backup_key", "critical", None, summary, remedy, "raftkv init FOLDER --rotate-backup-key")
+        remedy = (
+            "Get the newest copy of that file. If their key is lost, append a new one from `age-keygen`, and give "
+            "that to the members"
+        )
+        yield Finding("backup_key", "critical", None, summary, remedy, "raftkv init FOLDER --backup ADDRESS")
+    elif recipients and (address := os.environ.get("RAFTKV_BACKUP_TARGET")):
+        yield from _kept_findings(survey, address, key_file)
+
+
+def _kept_findings(survey: Survey, address: str, key_file: Path) -> Iterator[Finding]:
+    """Another epoch may be that of another cluster with the same name, so it gets only a note."""
+    try:
+        unreadable = api.find_unreadable(address, survey.own["cluster_name"], key_file, _credentials_file())
+    except RaftkvError as error:
+        remedy = "Run `raftkv backups verify` where the target can be reached"
+        yield Finding("backup_key", "note", None, f"the keys of the kept backups are not checked: {error}", remedy)
+        return
+    own = newest_chain(survey.own["history_id"], unreadable)
+    for epoch, summary in unreadable.items():
+        yield Finding("backup_key", "warning" if epoch == own else "note", None, summary, FIND_KEY)
+
+
+def _credentials_file() -> Path | None:
+    return Path(name) if (name := os.environ.get("RAFTKV_BACKUP_CREDENTIALS_FILE")) else None
 
 
 def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> Iterator[Entry]:
     """Yield the keys with a prefix in order, as the backups have them for a time. Raises RaftkvError."""
-    address, key_file, credentials = (
-        os.environ.get(f"RAFTKV_BACKUP_{name}") for name in ("TARGET", "KEY_FILE", "CREDENTIALS_FILE")
-    )
+    address, key_file = (os.environ.get(f"RAFTKV_BACKUP_{name}") for name in ("TARGET", "KEY_FILE"))
     if not (address and key_file):
         raise ConfigError("set RAFTKV_BACKUP_TARGET and RAFTKV_BACKUP_KEY_FILE, or source the cluster's admin.env")
     status = ask_node(db).own
     with TemporaryFile() as file:  # it has no name, so even SIGKILL leaves nothing decrypted
-        fetched = api.fetch(
-            address,
-            file,
-            key_file=Path(key_file),
-            credentials_file=Path(credentials) if credentials else None,
-            at=at,
-            epoch=epoch,
-            choose=partial(choose_own, status["history_id"], at),
-        )
+        try:
+            fetched = api.fetch(
+                address,
+                file,
+                key_file=Path(key_file),
+                credentials_file=_credentials_file(),
+                at=at,
+                epoch=epoch,
+                choose=partial(choose_own, status["history_id"], at),
+            )
+        except RaftkvError as error:
+            error.args = (str(error).replace(" --at", " --to"),)  # as `revert` calls that option
+            raise
         if not epoch and fetched.epoch.cluster != status["cluster_name"]:
             raise ConfigError(f"{fetched} is of another cluster; pass --epoch {fetched.epoch.id[:8]} if you mean it")
         file.seek(0)

@@ -101,3 +101,25 @@ def test_verify_and_the_doctor_compare_with_the_cluster(live: Live) -> None:
     site.key_file.write_text(api.make_key()[0])
     code, said = site.command("doctor")
     assert (code, "cannot read the backups of node1" in said) == (1, True), said
+
+
+@pytest.mark.long
+def test_kept_backups_that_the_key_cannot_read_are_named(live: Live) -> None:
+    """After a rotation that lost the old key, both `verify` and the doctor fail, until that key is back."""
+    site, node, db = live
+    db.put("a", "1")
+    before, old = saved_moment(node), site.key_file.read_text()
+    private, public = api.make_key()
+    node.stop()
+    node.config.write_text(node.config.read_text().replace(api.public_keys(site.key_file)[0], public))
+    site.key_file.write_text(private)
+    node.start()
+    wait_for(lambda: site.command("backups", "now")[0] == 0, "a full backup")
+    for words in (["backups", "verify"], ["doctor"]):
+        code, said = site.command(*words)
+        assert (code, "cannot read 1 of the" in said) == (1, True), said
+    assert "append that one to the key file" in site.command("revert", "a", "--to", before, "--from-backups")[1]
+    assert "later time with --to" in site.command("revert", "a", "--to", "1 h ago", "--from-backups")[1]
+    site.key_file.write_text(old + private)
+    assert site.command("backups", "verify")[0] == 0
+    assert "backup_key" not in site.command("doctor", "--json")[1]

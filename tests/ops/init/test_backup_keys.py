@@ -43,11 +43,12 @@ def test_present_added_and_restored_nodes_get_the_new_key(tmp_path: Path, has_se
 
 @pytest.mark.long
 def test_pods_get_the_new_key(tmp_path: Path) -> None:
-    """Only the key file still names the old one."""
+    """Only the key file and the list of former keys still name the old one."""
     init(folder := tmp_path / "kv", "--kubernetes", "--backup", "s3://bucket")
     init(folder, "--rotate-backup-key")
     old, _new = api.public_keys(folder / "backup.key")
-    assert [name for name, content in contents(folder).items() if old.encode() in content] == ["backup.key"]
+    naming = {name for name, content in contents(folder).items() if old.encode() in content}
+    assert naming == {"backup.key", "hosts/retired-backup-keys"}
 
 
 @pytest.mark.long

@@ -1,0 +1,51 @@
+"""Finds the kept backups that a key file cannot read, as after a rotation that has lost the old key."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from raftkv_backup.catalog import full_cuts
+from raftkv_backup.encryption import decrypt, read_identities
+from raftkv_backup.epochs import READERS, epoch_ids, find_manifest, time_of
+from raftkv_backup.errors import Damaged
+from raftkv_backup.manifest import Cut, fingerprint
+from raftkv_backup.target import Target
+from raftkv_client.cli.plugins import format_time
+from raftkv_core.errors import ConfigError
+
+__all__ = ["describe_unreadable"]
+
+
+def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[str, str]:
+    """Return a sentence for each epoch of the named cluster that has such backups. Raises RaftkvError.
+
+    Only full backups are examined, as each change of the recipients begins with one."""
+    lacks_key, found = partial(_lacks_key, target, cluster, read_identities(key_file)), {}
+    with ThreadPoolExecutor(READERS) as pool:
+        for epoch in epoch_ids(target):
+            cuts = full_cuts(target, epoch)
+            if lost := [cut for cut, is_lost in zip(cuts, pool.map(lacks_key, cuts), strict=True) if is_lost]:
+                span = " to ".join(dict.fromkeys(format_time(time_of(cut)) for cut in (lost[0], lost[-1])))
+                found[epoch] = (
+                    f"{key_file} cannot read {len(lost)} of the {len(cuts)} full backups of epoch {epoch[:8]} "
+                    f"({span}), nor the changes that build on them"
+                )
+    return found
+
+
+def _lacks_key(target: Target, cluster: str, identities: Sequence[Any], cut: Cut) -> bool:
+    if (manifest := find_manifest(target, cut)) is None or manifest.cluster != cluster:
+        return False
+    if manifest.recipients:
+        return manifest.recipients.isdisjoint(fingerprint(str(each.to_public())) for each in identities)
+    try:
+        with suppress(Damaged):  # that is no fault of the key
+            decrypt(name := cut.part_names[-1], target.get(name) or b"", identities)
+    except ConfigError:
+        return True
+    return False

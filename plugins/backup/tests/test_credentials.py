@@ -1,0 +1,19 @@
+"""No line of a credentials file is dropped."""
+
+from __future__ import annotations
+
+import pytest
+from raftkv_backup.address import read_credentials
+
+from raftkv_core.errors import ConfigError
+
+
+@pytest.mark.parametrize(
+    "line", ['AWS_A="hush', "SET AWS_A=hush", "AWS_A: hush", 'export AWS_A="hush";', 'AWS_A="hush\nAWS_B=b"', "hush"]
+)
+def test_a_bad_line_is_refused_by_its_number(tmp_path, line):
+    """The error does not quote it."""
+    (file := tmp_path / "backup.env").write_text(f"\ufeffAWS_REGION=here\r\n# a comment\n\n{line}\nAWS_C=c\n")
+    with pytest.raises(ConfigError, match="line 4 of") as raised:
+        read_credentials("s3://bucket", file)
+    assert "hush" not in str(raised.value)
