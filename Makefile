@@ -10,6 +10,7 @@ PINS := $(wildcard constraints/*.txt)
 INSTALLED := $(VENV)/.installed
 TOX := $(VENV)/.tox-installed
 DEV := $(VENV)/.dev-installed
+ADMIN := $(VENV)/.admin-installed
 RUN_TOX = $(VENV)/bin/python -m tox run --quiet --skip-missing-interpreters false -e
 
 .PHONY: help up test matrix soak fuzz sidecar dist image freeze bench lint types docs dev constraints clean
@@ -18,7 +19,7 @@ RUN_TOX = $(VENV)/bin/python -m tox run --quiet --skip-missing-interpreters fals
 
 # Ignore the stamps if their interpreter is gone, for example after an upgrade.
 ifeq ($(shell test -x $(VENV)/bin/python && echo present),)
-.PHONY: $(INSTALLED) $(TOX) $(DEV)
+.PHONY: $(INSTALLED) $(TOX) $(DEV) $(ADMIN)
 endif
 
 help: ## list these commands
@@ -50,8 +51,8 @@ bench: $(INSTALLED) ## compare speed with etcd, on one node and three, then meas
 sidecar: $(TOX) ## build the Go program of the consensus engine "sidecar", if its sources have changed
 	@exec $(VENV)/bin/python -m tools.sidecar
 
-dist: $(INSTALLED) ## build the wheels for x86-64 and arm64 hosts into dist/, with the Go program inside
-	@exec $(VENV)/bin/python -m tools.packaging.wheels
+dist: $(INSTALLED) $(ADMIN) ## build the hosts' wheels into dist/; ARGS="--python 3.11" adds their dependencies
+	@exec $(VENV)/bin/python -m tools.packaging.wheels $(ARGS)
 
 image: ## build the container image raftkv:VERSION, and save it into dist/; needs Docker
 	docker build --tag raftkv:$(VERSION) .
@@ -82,6 +83,10 @@ clean: ## remove everything that make created, except data directories
 
 $(INSTALLED): requirements.txt pyproject.toml raftkv_client/VERSION $(PINS) tools/venv.sh
 	@PYTHON="$(PYTHON)" tools/venv.sh $(VENV) -r requirements.txt
+	@touch $@
+
+$(ADMIN): pyproject.toml $(PINS) tools/venv.sh
+	@PYTHON="$(PYTHON)" tools/venv.sh $(VENV) --group admin
 	@touch $@
 
 $(TOX): pyproject.toml $(PINS) tools/venv.sh

@@ -72,7 +72,16 @@ class Wheel(bdist_wheel):
             self._add_sources(built / PACKAGE / "source")
         else:
             self._add_program(built / PACKAGE / "bin")
+        os.environ.setdefault("SOURCE_DATE_EPOCH", "315532800")  # the first date that a zip file can have
         super().run()
+
+    def write_wheelfile(self, wheelfile_base: str, *_: str) -> None:  # type: ignore[override]
+        """Leave nothing of this machine in the wheel, as `raftkv deploy` restarts nodes for any difference. This is
+        the last step before the files are packed."""
+        super().write_wheelfile(wheelfile_base)
+        if self.bdist_dir:
+            for path in Path(self.bdist_dir).rglob("*"):
+                path.chmod(0o755 if path.is_dir() or path.name == PROGRAM.name else 0o644)
 
     def _add_program(self, folder: Path) -> None:
         folder.mkdir(parents=True)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.host import PLACES, Host
-from raftkv_ops.init.cluster import CHAIN, CONFIGURATION, ROOT
+from raftkv_ops.init.cluster import CHAIN, CONFIGURATION, KEY, ROOT
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.options import ETC, Options, describe, differing, edit, is_founding, parse
 from raftkv_ops.init.sharing import first_options, is_released
 
-__all__ = ["adopt_edits"]
+__all__ = ["adopt_edits", "choose_key"]
 
 
 def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
@@ -24,6 +27,8 @@ def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
             continue
         if recorded is None and ours and name in (CHAIN, ROOT) and _is_renewal(content, ours):
             continue
+        if name == KEY and ours is None:
+            continue
         where = f"{host.place}:{PLACES.get(name, ETC + name)}"
         if ours != recorded:
             raise ConfigError(
@@ -32,6 +37,22 @@ def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
             )
         draft.changes[path] = content
         draft.notes.append(f"{where} was edited, so it goes into {path}")
+
+
+def choose_key(draft: Draft, host: Host) -> bytes:
+    """Return the key of the folder's certificate. Git carries only the certificate, so the host may be the only one
+    that has the key. Raises ConfigError if neither has."""
+    chain, ours = (draft.get(f"{host.id}/{name}") or b"" for name in (CHAIN, KEY))
+    with suppress(ValueError, TypeError):  # the check on the host names what is wrong
+        its = host.files.get(KEY, b"")
+        if load_pem_private_key(its, None).public_key() == x509.load_pem_x509_certificate(chain).public_key():
+            return its
+    if not ours:
+        raise ConfigError(
+            f"neither the folder nor {host.place} has the key of {host.id}/{CHAIN}; nothing was changed. Let the "
+            f"admin who made it deploy, or make new keys with `raftkv init {draft.cluster.argument('')} --renew`"
+        )
+    return ours
 
 
 def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:

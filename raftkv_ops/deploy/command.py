@@ -10,6 +10,7 @@ import typer
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.machines import deploy_machines
 from raftkv_ops.deploy.pods import deploy_pods
+from raftkv_ops.deploy.rollout import Interrupted, say
 from raftkv_ops.init.cluster import Cluster
 
 __all__ = ["deploy"]
@@ -23,12 +24,19 @@ def deploy(
         typer.Option(help="RaftKV's wheel, or a folder with one for each processor. Default: keep the release."),
     ] = None,
     user: Annotated[
-        str, typer.Option(help="Log in as this user: root, or one with sudo. Default: as ssh does.")
-    ] = "",
+        str | None,
+        typer.Option(help="Log in as this user: root, or one with sudo. Default: as last time, or as ssh does."),
+    ] = None,
+    reinstate: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="FILE", help="Deploy this secret file although a newer one has replaced it; repeatable."
+        ),
+    ] = None,
     start: Annotated[
         list[str] | None, typer.Option(metavar="NODE", help="Also start this node, which was stopped; repeatable.")
     ] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan, and check the options.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask, not even before an outage.")] = False,
 ) -> None:
     """Make a cluster follow its folder: options, plugins, certificates, members and release.
@@ -41,18 +49,26 @@ def deploy(
     if cluster.choices.namespace:
         if wheel or user or start:
             raise ConfigError("--wheel, --user and --start are for machines; set the image in workload.yaml")
-        return deploy_pods(cluster, dry_run=dry_run, yes=yes)
-    if cluster.is_trial:
+    elif cluster.is_trial:
         raise ConfigError(
             f"a trial has no hosts; run `raftkv init {cluster.argument('')} --update`, and restart its nodes"
         )
     if unknown := sorted({*(start or ())} - cluster.current.keys()):
         raise ConfigError(f"--start {unknown[0]}: the nodes are {', '.join(cluster.current)}")
-    return deploy_machines(cluster, _wheels(wheel) if wheel else [], user, start or [], dry_run=dry_run, yes=yes)
+    try:
+        if cluster.choices.namespace:
+            deploy_pods(cluster, reinstate or [], dry_run=dry_run, yes=yes)
+        else:
+            wheels = _wheels(wheel) if wheel else []
+            deploy_machines(cluster, wheels, user, start or [], reinstate or [], dry_run=dry_run, yes=yes)
+    except (KeyboardInterrupt, typer.Abort) as error:
+        say(error if isinstance(error, Interrupted) else "Interrupted. No node was changed.")
+        raise
 
 
 def _wheels(path: Path) -> list[Path]:
-    found = [each for each in (path, *path.glob("*")) if each.is_file() and each.match("raftkv-*.whl")]
-    if not found:
+    """Return RaftKV's wheels, and those that may be its dependencies."""
+    found = [each for each in (path, *path.glob("*.whl")) if each.is_file()]
+    if not any(each.match("raftkv-*.whl") for each in found):
         raise ConfigError(f"--wheel {path}: there is no raftkv-*.whl; `make dist` builds them")
-    return found
+    return [*found, *found[0].parent.glob("dependencies/*.whl")]

@@ -11,7 +11,7 @@ from cryptography.exceptions import InvalidSignature
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.init.cluster import CONFIGURATION, Files
-from raftkv_ops.init.options import describe, differing, parse
+from raftkv_ops.init.options import describe, differing, parse, reordered_tables
 
 __all__ = ["check_peers", "check_rolling", "describe_changes"]
 
@@ -30,6 +30,7 @@ def describe_changes(old: Files, new: Files) -> Iterator[str]:
     """Yield each option that changes, and the name of each other file that does."""
     before, after = (parse(files.get(CONFIGURATION, b""), CONFIGURATION) for files in (old, new))
     yield from (describe(*each) for each in differing(before, after).items())
+    yield from (f"the order of {'.'.join(table)}" for table in reordered_tables(before, after))
     yield from (name for name, content in new.items() if name != CONFIGURATION and old.get(name) != content)
 
 

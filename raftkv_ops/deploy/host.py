@@ -22,16 +22,19 @@ PLACES: Final = {
 """Where `install.sh` puts the files that no option names."""
 _RECORD: Final = f"{ETC}.deployed/"
 _PROGRAM: Final = "/opt/raftkv/bin/raftkv"
+_CHECKED_PROGRAM: Final = "/opt/raftkv-releases/checked/bin/raftkv"
+_HISTORIES: Final = "/var/lib/raftkv-fingerprints"
 _FACTS: Final = """uname -m
 systemctl show --value --property SubState raftkv
 for each in /etc/raftkv.switching {data}/identity.json; do [ -e "$each" ] && echo yes || echo no; done
+[ ! -e /opt/raftkv ] || /opt/raftkv/bin/python -Ic 'import msgpack' 2>/dev/null && echo works || echo broken
 [ ! -d /opt/raftkv/wheels ] || {{ cd /opt/raftkv/wheels; sha256sum -- *; }}"""
 
 
 class Host(Node):
     """Files have the names and paths that they have in a node's folder."""
 
-    def __init__(self, node_id: str, place: str, address: str, ssh: Ssh) -> None:
+    def __init__(self, node_id: str, place: str, address: str, ssh: Ssh, cluster_id: str) -> None:
         super().__init__(node_id, place, address)
         self.ssh = ssh
         self.files: Files = {}
@@ -46,6 +49,11 @@ class Host(Node):
         self.is_stopped = self.is_switching = self.has_data = False
         self.uploads: dict[str, bytes | Path] = {}
         self.store_format = 0
+        self.is_broken = False
+        """Its Python cannot run the installed release, as after an upgrade of the system."""
+        self.needs_release = False
+        self.secret_history = b""
+        self._history_file = f"{_HISTORIES}/{cluster_id}"
 
     @property
     def installed(self) -> str:
@@ -54,7 +62,8 @@ class Host(Node):
 
     def inspect(self, data_dir: str) -> None:
         """Read the host's state. `data_dir` is the one in the node's folder."""
-        found = self.ssh.download([ETC + CONFIGURATION, _RECORD])
+        found = self.ssh.download([ETC + CONFIGURATION, _RECORD, self._history_file])
+        self.secret_history = found.get(self._history_file, b"")
         self.recorded = {path.removeprefix(_RECORD): each for path, each in found.items() if path.startswith(_RECORD)}
         self.deployment = self.recorded.pop("deployment", b"").strip()
         options = parse(found.get(ETC + CONFIGURATION, b""), f"{self.place}:{ETC}{CONFIGURATION}")
@@ -72,20 +81,32 @@ class Host(Node):
         if self.installed == self.id:
             data_dir = options.get(("node", "data_dir"), data_dir)
         facts = self.ssh.run(_FACTS.format(data=shlex.quote(own if data_dir == "data" else data_dir)))
-        self.processor, state, is_switching, has_data, *wheels = facts.decode().splitlines()
+        self.processor, state, is_switching, has_data, python, *wheels = facts.decode().splitlines()
         self.is_switching, self.has_data = is_switching == "yes", has_data == "yes"
+        self.is_broken = python == "broken"
         self.wheels = {name: checksum for checksum, name in (line.split(maxsplit=1) for line in wheels)}
         self.is_stopped = state.startswith(("stop", "final")) or state in ("dead", "failed")
         self.running = self.installed if self.ask() or state == "running" else ""
 
+    def keep_history(self, copy: bytes) -> None:
+        """Store what `SecretHistory.save` has returned."""
+        if copy != self.secret_history:
+            path = shlex.quote(self._history_file)
+            write = f"umask 077; mkdir -p {_HISTORIES}; cat >{path}.new; [ $(wc -c <{path}.new) = {len(copy)} ]"
+            self.ssh.run(f"{write}; sync {path}.new; mv {path}.new {path}", copy)
+
+    @property
+    def _program(self) -> str:
+        return _CHECKED_PROGRAM if self.is_broken else _PROGRAM
+
     def read_status(self) -> bytes:
-        return self.ssh.run(f"{_PROGRAM} status --json --config {ETC}{CONFIGURATION}")
+        return self.ssh.run(f"{self._program} status --json --config {ETC}{CONFIGURATION}")
 
     def raftkv(self, *words: str) -> bytes:
         variables = self.uploads.get(f"{self.id}/host.env", b"")
         assert isinstance(variables, bytes)
         lines = [line for line in variables.decode().splitlines() if line.startswith("RAFTKV_")]
-        return self.ssh.run(shlex.join(["env", *lines, _PROGRAM, *words]))
+        return self.ssh.run(shlex.join(["env", *lines, self._program, *words]))
 
     def check(self) -> bool:
         """Upload and try the new files and release, and return whether they are good. The node goes on."""
@@ -99,7 +120,7 @@ class Host(Node):
 
     def apply(self) -> None:
         said = self._install("--apply", *self._new_wheels) if self.needs_start else self._install()
-        self.has_data = True
+        self.has_data, self.is_broken = True, False
         say("\n".join(said.splitlines()[:-1]), "  ")
 
     def give_up(self) -> None:

@@ -2,6 +2,7 @@
 
 D/deployments   the id of each run that changed something; a host with another id is ahead of this folder
 D/node1/begun   the node has been a member, so it must never start without its data
+D/.user         the last --user. Git leaves it out, as each admin may have another
 """
 
 from __future__ import annotations
@@ -16,12 +17,14 @@ from typing import Final
 
 from raftkv_core.addresses import Address
 from raftkv_core.errors import ConfigError
-from raftkv_ops.deploy.adoption import adopt_edits
+from raftkv_ops.deploy.adoption import adopt_edits, choose_key
 from raftkv_ops.deploy.differences import check_peers, check_rolling, describe_changes
+from raftkv_ops.deploy.dry_run import check_options
 from raftkv_ops.deploy.host import PLACES, Host
 from raftkv_ops.deploy.rollout import CommandFailed, Rollout, on_all, say
+from raftkv_ops.deploy.secret_history import SecretHistory
 from raftkv_ops.deploy.ssh import Ssh
-from raftkv_ops.init.cluster import CERTIFICATES, CONFIGURATION, Cluster, Files, template
+from raftkv_ops.init.cluster import CERTIFICATES, CHAIN, CONFIGURATION, KEY, ROOT, Cluster, Files, template
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.machines import BEGUN, Machines
 from raftkv_ops.init.options import ETC, named_files
@@ -30,17 +33,29 @@ from raftkv_ops.init.restore import BACKUP
 __all__ = ["deploy_machines"]
 
 _DEPLOYMENTS: Final = "deployments"
+_USER: Final = ".user"
 
 
 def deploy_machines(
-    cluster: Cluster, wheels: Sequence[Path], user: str, start: Sequence[str], *, dry_run: bool, yes: bool
+    cluster: Cluster,
+    wheels: Sequence[Path],
+    user: str | None,
+    start: Sequence[str],
+    reinstated: Sequence[str] = (),
+    *,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     draft, machines = Draft(cluster), Machines(cluster)
     for node_id in cluster.current:
         if draft.get(f"{node_id}/{CONFIGURATION}") is None:
             raise ConfigError(f"{cluster.folder / node_id} is missing; put it back, or use `raftkv init --remove`")
     machines.update(draft)
-    hosts = [Host(each, at, machines.raft_address(each), Ssh(at, user)) for each, at in cluster.current.items()]
+    login = (draft.get(_USER) or b"").decode().strip() if user is None else user
+    hosts = [
+        Host(each, at, machines.raft_address(each), Ssh(at, login), cluster.choices.id)
+        for each, at in cluster.current.items()
+    ]
     with ExitStack() as stack:
         for host in hosts:  # in one order, so that one of two deployments gets all locks
             try:
@@ -48,6 +63,8 @@ def deploy_machines(
             except CommandFailed as error:
                 host.obstacle = f"it cannot be reached as root ({error}); mend that, or use `raftkv init --remove`"
         reached = [host for host in hosts if not host.obstacle]
+        if reached:
+            draft.changes[_USER] = login.encode() or None
         on_all(lambda host: _inspect(draft, host), reached)
         for host in reached:
             if host.installed == host.id:
@@ -58,15 +75,51 @@ def deploy_machines(
         rollout = Rollout(cluster, hosts)
         for host in reached:
             host.obstacle = _obstacle(draft, host, hosts, rollout.voters, start)
-            if not host.obstacle:
-                _compare(draft, host, hosts)
-                _compare_release(draft, host, wheels)
+        history = _plan(draft, hosts, wheels, reinstated)
         draft.print_notes()
-        if rollout.confirm(dry_run=dry_run, yes=yes):
-            _carry_out(draft, rollout, hosts, user)
-        if not dry_run:
+        with rollout.reporting_interruption():
+            if rollout.confirm(dry_run=dry_run, yes=yes):
+                _carry_out(draft, rollout, hosts, login, history)
+            elif dry_run:
+                return _check_options(draft, [host for host in hosts if host.changes])
+            else:
+                _record_secrets(history, reached)
             _record_members(draft, rollout, hosts)
-            rollout.finish()
+            return rollout.finish()
+
+
+def _plan(draft: Draft, hosts: Sequence[Host], wheels: Sequence[Path], reinstated: Sequence[str]) -> SecretHistory:
+    """Note what each host needs. Raises ConfigError."""
+    wanted = {host: _wanted_files(draft, host) for host in hosts if not host.obstacle}
+    history = SecretHistory(draft, (host.secret_history for host in hosts))
+    history.admit(
+        {host.id: _secrets(host.files) if host.installed == host.id else {} for host in wanted},
+        {host.id: _secrets(files) for host, files in wanted.items()},
+        reinstated,
+    )
+    for host, files in wanted.items():
+        _compare(draft, host, hosts, files)
+        _compare_release(draft, host, wheels)
+    return history
+
+
+def _secrets(files: Files) -> Files:
+    """Return the files that git does not carry."""
+    public = (CONFIGURATION, ROOT, CHAIN, *PLACES)
+    return {name: content for name, content in files.items() if name not in public and not name.endswith(".py")}
+
+
+def _record_secrets(history: SecretHistory, hosts: Sequence[Host]) -> None:
+    copy = history.save()
+    on_all(lambda host: host.keep_history(copy), [host for host in hosts if not host.obstacle])
+
+
+def _check_options(draft: Draft, hosts: Sequence[Host]) -> None:
+    """A host that keeps its release can check all files without a lasting change. Raises ConfigError."""
+    if not all(on_all(Host.check, [host for host in hosts if not host.needs_release])):
+        raise ConfigError("the check failed")
+    texts = {host.id: draft.get(f"{host.id}/{CONFIGURATION}") or b"" for host in hosts if host.needs_release}
+    check_options(texts, has_plugins=bool(draft.plugins()) or any(host.installed for host in hosts))
 
 
 def _inspect(draft: Draft, host: Host) -> None:
@@ -120,11 +173,16 @@ def _obstacle(draft: Draft, host: Host, hosts: Sequence[Host], voters: Sequence[
     return ""
 
 
-def _compare(draft: Draft, host: Host, hosts: Sequence[Host]) -> None:
-    """Note which files the host needs. Raises ConfigError for a change that would split the cluster."""
-    files = _read(draft, host, [CONFIGURATION, *PLACES, *named_files(draft.options(f"{host.id}/{CONFIGURATION}"))])
+def _wanted_files(draft: Draft, host: Host) -> Files:
+    names = [CONFIGURATION, *PLACES, *named_files(draft.options(f"{host.id}/{CONFIGURATION}"))]
     if host.installed == host.id:
-        files |= _read(draft, host, [*host.recorded])  # `install.sh` alone also takes files that no option names
+        names += host.recorded  # `install.sh` alone also takes files that no option names
+    return _read(draft, host, names) | ({KEY: choose_key(draft, host)} if KEY in names else {})
+
+
+def _compare(draft: Draft, host: Host, hosts: Sequence[Host], files: Files) -> None:
+    """Note which of these files the host needs. Raises ConfigError for a change that would split the cluster."""
+    if host.installed == host.id:
         if host.has_data:
             check_rolling(host.id, host.files, files)
         # An edit on the host may not be in effect yet, so it counts as a change too.
@@ -140,7 +198,11 @@ def _compare(draft: Draft, host: Host, hosts: Sequence[Host]) -> None:
         check_peers(host.id, files, peers[0].files)
     host.needs_start = not {*host.changes} <= {*CERTIFICATES}
     host.store_format = max(each.status.get("format", 0) for each in hosts)
-    files |= _read(draft, host, [BEGUN, "restore", *CERTIFICATES]) | {"install.sh": template("install.sh").encode()}
+    files = (
+        _read(draft, host, [BEGUN, "restore", *CERTIFICATES])
+        | files
+        | {"install.sh": template("install.sh").encode()}
+    )
     host.uploads |= {f"{host.id}/{name}": content for name, content in files.items()}
     if "restore" in files and host.installed != host.id and (draft.cluster.folder / BACKUP).exists():
         host.uploads[BACKUP] = draft.cluster.folder / BACKUP
@@ -148,15 +210,20 @@ def _compare(draft: Draft, host: Host, hosts: Sequence[Host]) -> None:
 
 def _compare_release(draft: Draft, host: Host, wheels: Sequence[Path]) -> None:
     endings = (f"_{host.processor}.whl", "-any.whl")
-    own = {path.name: path.read_bytes() for path in wheels if path.name.endswith(endings)}
+    fitting = [path for path in wheels if path.name.endswith(endings)]
+    own = {path.name: path.read_bytes() for path in fitting if path.name.startswith("raftkv-")}
     if len(own) != 1 and (wheels or not (host.installed or host.wheels)):
         raise ConfigError(f"{host.place} needs --wheel with exactly one wheel for {host.processor}; see `make dist`")
     plugins = _read(draft, host, [name for name in draft.plugins(f"{host.id}/") if name.endswith(endings)])
     wanted = {Path(name).name: sha256(content).hexdigest() for name, content in (own | plugins).items()}
     changes = [name for name, checksum in wanted.items() if host.wheels.get(name) != checksum]
     changes += [f"no {name}" for name in host.wheels if name not in wanted and not name.startswith("raftkv-")]
+    changes += ["a new environment, as its Python has changed"] * host.is_broken
     host.changes += changes
-    host.needs_start |= bool(changes)
+    host.needs_release = bool(changes)
+    host.needs_start |= host.needs_release
+    if host.needs_release:
+        host.uploads |= {f"dependencies/{path.name}": path for path in fitting if path.name not in own}
     host.uploads |= own | {f"{host.id}/{name}": content for name, content in plugins.items()}
 
 
@@ -164,7 +231,7 @@ def _read(draft: Draft, host: Host, names: Sequence[str]) -> Files:
     return {name: content for name in names if (content := draft.get(f"{host.id}/{name}")) is not None}
 
 
-def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str) -> None:
+def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str, history: SecretHistory) -> None:
     deployment = f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())}-{secrets.token_hex(4)}\n".encode()
     changing = [host for host in hosts if host in rollout.changing]
     for host in changing:
@@ -172,6 +239,7 @@ def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str)
         host.uploads[f"{host.id}/deployment"] = deployment
     if not all(on_all(Host.check, changing)):
         raise ConfigError("the check failed, so no node was stopped or changed")
+    _record_secrets(history, hosts)
     draft.changes[_DEPLOYMENTS] = (draft.get(_DEPLOYMENTS) or b"") + deployment
     _record_members(draft, rollout, hosts)
     leaving = {each: Address.parse(rollout.members[each]["address"]).host for each in rollout.leaving}

@@ -17,7 +17,9 @@ import yaml
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.differences import check_peers, check_rolling, describe_changes
+from raftkv_ops.deploy.dry_run import check_options
 from raftkv_ops.deploy.rollout import POLL_INTERVAL_S, CommandFailed, Node, Rollout, on_all, run, say
+from raftkv_ops.deploy.secret_history import SecretHistory
 from raftkv_ops.init.cluster import CERTIFICATES, CONFIGURATION, Cluster, Files
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.kubernetes import MANIFESTS, NODES, WORKLOAD, Kubernetes
@@ -95,35 +97,55 @@ class Pod(Node):
         self._kubectl("create", f"--raw={path}", document=eviction)
 
 
-def deploy_pods(cluster: Cluster, *, dry_run: bool, yes: bool) -> None:
+def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, yes: bool) -> None:
     draft, target, kubectl = Draft(cluster), Kubernetes(cluster), Kubectl(cluster.choices.namespace)
     target.update(draft)
     objects, workload = _read_manifests(draft)
-    name, template, new = f"statefulset/{cluster.choices.name}", workload["spec"]["template"], _files(objects)
+    name, template = f"statefulset/{cluster.choices.name}", workload["spec"]["template"]
+    certificates = _files([kubectl.get(f"secret/{cluster.choices.name}-tls")])  # a second admin may lack them
+    new = certificates | _files(objects)
     restarting = sorted((file, _BOOTSTRAP.sub(b"", each)) for file, each in new.items() if file not in CERTIFICATES)
     stamp = sha256(repr((template, restarting)).encode()).hexdigest()[:16]
     template["metadata"].setdefault("annotations", {})[_STAMP] = stamp
-    live, old = kubectl.get(name), _live_files(kubectl, objects)
+    live, old = kubectl.get(name), certificates | _live_files(kubectl, objects)
+    record = f"{cluster.choices.name}-fingerprints"
+    history = SecretHistory(draft, [_files([kubectl.get(f"secret/{record}")]).get(cluster.choices.id, b"")])
+    history.admit({"pods": _secrets(old)}, {"pods": _secrets(new)}, reinstated)
+    kept = _secret(record, {cluster.choices.id: history.save()})
     pods = [Pod(each, pod, target.raft_address(each), kubectl) for each, pod in cluster.current.items()]
     on_all(Node.ask, pods)
     for pod in pods:
         _compare(pod, old, new, (stamp, live.get("status", {}).get("updateRevision")))
     rollout = Rollout(cluster, pods)
     draft.print_notes()
-    if rollout.confirm(dry_run=dry_run, yes=yes):
-        _check(kubectl, workload, new, pods)
-        draft.save()
-        workload["spec"]["replicas"] = max(len(pods), live.get("spec", {}).get("replicas", 0))  # until they have left
-        kubectl("apply", document=_list(objects))
-        kubectl.wait(name, lambda found: found["status"].get("observedGeneration") == found["metadata"]["generation"])
-        rollout.carry_out()
-    if not dry_run:
+    with rollout.reporting_interruption():
+        if rollout.confirm(dry_run=dry_run, yes=yes):
+            _check(kubectl, workload, new, pods)
+            draft.save()
+            present = live.get("spec", {}).get("replicas", 0)
+            workload["spec"]["replicas"] = max(len(pods), present)  # until they have left
+            kubectl("apply", document=_list([kept, *objects]))
+            kubectl.wait(name, lambda now: now["status"].get("observedGeneration") == now["metadata"]["generation"])
+            rollout.carry_out()
+        if dry_run:
+            check_options({pod.id: new[f"{pod.place}.toml"] for pod in pods if pod.changes}, has_plugins=True)
+            return
         rollout.finish()
         draft.changes[NODES] = _BOOTSTRAP.sub(b"", draft.get(NODES) or b"")
         objects, workload = _read_manifests(draft)
         workload["spec"]["template"] = template
         draft.save()
-        kubectl("apply", document=_list(objects))
+        kubectl("apply", document=_list([kept, *objects]))
+
+
+def _secrets(files: Files) -> Files:
+    """Return the files that git does not carry."""
+    return {name: content for name, content in files.items() if not name.endswith((".toml", ".py"))}
+
+
+def _secret(name: str, files: Files) -> dict[str, Any]:
+    data = {file: b64encode(content).decode() for file, content in files.items()}
+    return {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data}
 
 
 def _read_manifests(draft: Draft) -> tuple[list[Any], Any]:
@@ -204,11 +226,9 @@ def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -
     others = [each for each in volume["sources"] if all(source.get("name") not in ours for source in each.values())]
     volume["sources"] = [*others, {"secret": {"name": name}}]
     spec["volumes"] += [{"name": each["metadata"]["name"]} for each in workload["spec"]["volumeClaimTemplates"]]
-    head, data = (
-        {"apiVersion": "v1", "metadata": {"name": name}},
-        {n: b64encode(each).decode() for n, each in files.items()},
+    trial = _list(
+        [_secret(name, files), {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}]
     )
-    trial = _list([{**head, "kind": "Secret", "data": data}, {**head, "kind": "Pod", "spec": spec}])
     try:
         kubectl("create", document=trial)
         ended = kubectl.wait(f"pod/{name}", lambda pod: pod["status"]["phase"] in ("Succeeded", "Failed"))

@@ -7,9 +7,9 @@ import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import IO, Any, Final, TypeVar
 
 import typer
@@ -19,7 +19,7 @@ from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_ops.init.cluster import Cluster
 from raftkv_server.cli.terminal import confirm_by_name
 
-__all__ = ["CommandFailed", "Node", "Rollout", "on_all", "run", "say"]
+__all__ = ["CommandFailed", "Interrupted", "Node", "Rollout", "on_all", "run", "say"]
 
 PATIENCE_S: Final = 90.0
 """How long a node may make no progress."""
@@ -33,6 +33,10 @@ R = TypeVar("R")
 
 class CommandFailed(RaftkvError):
     """ssh or kubectl, or the command that it ran, has failed. The message is its output."""
+
+
+class Interrupted(KeyboardInterrupt):
+    """Ctrl-C during a rollout. The message has the state of each node."""
 
 
 def run(command: Sequence[str], stdin: bytes | IO[bytes] = b"") -> bytes:
@@ -102,6 +106,7 @@ class Rollout:
     def __init__(self, cluster: Cluster, nodes: Sequence[Node]) -> None:
         self._cluster = cluster
         self._nodes = nodes
+        self._begun: set[str] = set()
 
     @property
     def members(self) -> dict[str, dict[str, Any]]:
@@ -183,6 +188,27 @@ class Rollout:
             self._apply(node)
             self._watch(node, [check for check in _FAILURES if check not in known])
 
+    def _describe_interruption(self) -> str:
+        """Say in what state the nodes are left."""
+        lines = ["Interrupted. Run the same command again to finish."]
+        for node in self._nodes:
+            if node.id not in self._begun:
+                state = "not changed" if node.changes or node.obstacle else "up to date"
+            elif node.changes:
+                state = "its change was under way; once begun there, it goes on by itself"
+            else:
+                state = "has its changes"
+            lines.append(f"  {node.id} on {node.place}: {state}")
+        lines += [f"  {node.id} may not be a member yet" for node in self._joining]
+        return "\n".join([*lines, *(f"  {node_id} may still be a member" for node_id in self.leaving)])
+
+    @contextmanager
+    def reporting_interruption(self) -> Iterator[None]:
+        try:
+            yield
+        except KeyboardInterrupt:
+            raise Interrupted(self._describe_interruption()) from None
+
     def finish(self) -> None:
         """Raise RaftkvError unless the whole cluster follows its folder."""
         if left := [f"{node.id}: {node.obstacle}" for node in self._nodes if node.obstacle]:
@@ -215,6 +241,7 @@ class Rollout:
 
     def _apply(self, node: Node) -> None:
         say(f"{node.id}: {'starting' if node.needs_start else 'updating'}")
+        self._begun.add(node.id)
         try:
             node.apply()
         except CommandFailed as error:

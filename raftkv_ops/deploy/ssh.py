@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import io
+import os
+import secrets
 import shlex
+import socket
 import subprocess
 import tarfile
+import threading
+import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Final
 
+from raftkv_client.cli.printing import printable
 from raftkv_core.errors import RaftkvError
 from raftkv_ops.deploy.rollout import CommandFailed, run
 from raftkv_ops.init.cluster import Files
@@ -18,11 +25,17 @@ from raftkv_ops.init.cluster import Files
 __all__ = ["UPLOADS", "Ssh"]
 
 UPLOADS: Final = "/var/lib/raftkv-deploy"
-_HOLD: Final = f"""exec 8>/run/raftkv-deploy.lock
-flock --wait 3 8 || {{ echo taken; exit; }}
-clean() {{ flock /run/raftkv-install.lock rm -rf {UPLOADS}; }}
-clean; mkdir -m 700 {UPLOADS}; echo locked; cat; clean"""
-"""Holds the lock until the connection ends, and then until an installer that still runs has finished."""
+SILENCE_S: Final = 90
+"""A host frees its lock after this long without a heartbeat; sshd would keep a cut connection for hours."""
+HEARTBEAT_INTERVAL_S: Final = 10
+_HOLD: Final = """exec 8>/run/raftkv-deploy.lock
+flock --wait 3 8 || {{ echo "taken $(cat /run/raftkv-deploy.holder 2>/dev/null)"; exit; }}
+echo {holder} >/run/raftkv-deploy.holder
+clean() {{ flock /run/raftkv-install.lock rm -rf {uploads}; }}
+clean; mkdir -m 700 {uploads}; touch {proof}; echo locked
+while timeout {silence_s} sh -c 'read -r beat'; do :; done
+rm -f {proof}; clean; rm -f /run/raftkv-deploy.holder"""
+"""Holds the lock until the heartbeats end, and then until an installer that still runs has finished."""
 
 
 class Ssh:
@@ -32,29 +45,54 @@ class Ssh:
         self._host = host
         self._options = ["-T", "-oConnectTimeout=20", "-oServerAliveInterval=15", *(["-l", user] if user else [])]
         self._holder: subprocess.Popen[bytes] | None = None
+        self._proof = f"{UPLOADS}/.held-{secrets.token_hex(8)}"
+        """Exists while the lock is ours. A laptop that wakes up does not know at once that it has lost it."""
+        self._closed = threading.Event()
+        self._heartbeat = threading.Thread(target=self._beat, daemon=True)
 
     def lock(self) -> None:
         """Keep other deployments off the host until `close`. Raises RaftkvError if one is there."""
+        who = f"{os.environ.get('USER') or f'user {os.getuid()}'} on {socket.gethostname()}, process {os.getpid()}"
+        who += time.strftime(", since %Y-%m-%d %H:%M UTC", time.gmtime())
+        script = _HOLD.format(holder=shlex.quote(who), uploads=UPLOADS, proof=self._proof, silence_s=SILENCE_S)
         holder = self._holder = subprocess.Popen(  # noqa: S603
-            self._command(_HOLD), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+            self._command(script), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )
         line = b""
         for line in holder.stdout or ():
             if line == b"locked\n":
+                self._heartbeat.start()
                 return
-            if line == b"taken\n":
-                raise RaftkvError(f"another deployment is at work on {self._host}; repeat this when it has ended")
+            if line.startswith(b"taken "):
+                other = printable(line.removeprefix(b"taken").decode(errors="replace").strip()) or "an older release"
+                raise RaftkvError(
+                    f"another deployment is at work on {self._host} ({other}); repeat this when it has ended. If it "
+                    "has lost its connection, the host is free two minutes later, once its installer has finished"
+                )
         holder.wait()
         raise CommandFailed(line.decode(errors="replace").strip())
 
+    def _beat(self) -> None:
+        assert self._holder is not None
+        assert self._holder.stdin is not None
+        with suppress(BrokenPipeError):  # the next `run` reports it
+            while not self._closed.wait(HEARTBEAT_INTERVAL_S):
+                os.write(self._holder.stdin.fileno(), b"\n")
+
     def close(self) -> None:
+        self._closed.set()
+        if self._heartbeat.is_alive():
+            self._heartbeat.join()
         if self._holder is not None:
             self._holder.communicate()
 
     def run(self, script: str, stdin: bytes | IO[bytes] = b"") -> bytes:
+        lost = f"the connection to {self._host} was lost, and its lock with it"
         if self._holder is None or self._holder.poll() is not None:
-            raise CommandFailed(f"the connection to {self._host} was lost, and its lock with it")
-        return run(self._command(script), stdin)
+            raise CommandFailed(lost)
+        return run(
+            self._command(f"[ -e {self._proof} ] || {{ echo {shlex.quote(lost)} >&2; exit 1; }}\n{script}"), stdin
+        )
 
     def download(self, paths: Sequence[str]) -> Files:
         """Return those of these files that exist, and all in these folders, by their absolute paths."""

@@ -62,6 +62,8 @@ CONFIGURATION: Final = "raftkv.toml"
 BACKUP_KEY: Final = "backup.key"
 CREDENTIALS: Final = "backup.env"
 _ENVIRONMENT: Final = "admin.env"
+_FOLDER: Final = "_raftkv_folder"
+"""The shell's variable in which admin.env has its own folder."""
 _TOKEN: Final = "admin.token"  # noqa: S105 - the name of its file
 CHOICES: Final = "cluster.toml"
 _HOSTS: Final = "hosts"
@@ -136,6 +138,11 @@ class Cluster:
             raise ConfigError(f"{folder / CHOICES}: {error}") from None
         found = [path for path in (folder / _HOSTS).iterdir() if re.fullmatch(r"node\d+", path.name)]
         hosts = {path.name: path.read_text().strip() for path in sorted(found, key=lambda path: _number(path.name))}
+        if missing := [name for name in (SECRET_FILE, _TOKEN) if not (folder / name).exists()]:
+            raise ConfigError(
+                f"{folder} lacks {' and '.join(missing)}, as git carries no secrets; copy the newest from another "
+                f"admin, or from {ETC} on a host"
+            )
         shared = {name: (folder / name).read_bytes() for name in (ROOT, SECRET_FILE, _TOKEN)}
         if choices.backup and not choices.backup_folder:
             shared[CREDENTIALS] = (folder / CREDENTIALS).read_bytes() if (folder / CREDENTIALS).exists() else b""
@@ -183,6 +190,10 @@ class Cluster:
         title = "Written by `raftkv init`, which reads it again in later runs."
         chosen = {key: value for key, value in msgspec.structs.asdict(self.choices).items() if value != ""}
         return self._admin_environment(variables) | {CHOICES: _toml(title, {"": chosen}).encode()}
+
+    def missing_environment(self) -> Files:
+        """Return admin.env, if this copy of the folder lacks it."""
+        return {} if (self.folder / _ENVIRONMENT).exists() else self._admin_environment(".")
 
     def own_files(self) -> Files:
         """Return the files that belong to no node."""
@@ -260,7 +271,9 @@ class Cluster:
             text = path.read_text("utf-8", "surrogateescape").removesuffix("\n") + "\n"
             values = {name: value for name, value in values.items() if re.search(variables, name)}
         else:
-            text = f"# Source this file to use {self.choices.name} as its admin.\n"
+            text = template(_ENVIRONMENT)
+        if f"{_FOLDER}=" not in text and any(_FOLDER in value for value in values.values()):  # of an earlier release
+            text = template(_ENVIRONMENT) + text
         for name, value in values.items():
             before, *after = re.split(rf"^export {name}=.*\n", text, flags=re.MULTILINE)
             text = f"{before}export {name}={value}\n{''.join(after)}"
@@ -275,7 +288,7 @@ class Cluster:
             return shlex.quote(",".join(f"https://{address(host, port)}" for host in hosts))
 
         def path(name: str) -> str:
-            return shlex.quote(str(self.folder.resolve() / name))
+            return f'"${_FOLDER}/{name}"'
 
         values = {
             "RAFTKV_URL": urls(ports.http),

@@ -28,6 +28,8 @@ __all__ = [
     "is_local",
     "named_files",
     "parse",
+    "reorder",
+    "reordered_tables",
 ]
 
 Key = tuple[str, ...]
@@ -71,7 +73,35 @@ def dump(options: Options) -> bytes:
 
 def differing(old: Options, new: Options) -> Options:
     """Return the changes that turn `old` into `new`."""
-    return {key: new.get(key) for key in {**old, **new} if old.get(key) != new.get(key)}
+    return {key: new.get(key) for key in {**old, **new} if _ordered(old.get(key)) != _ordered(new.get(key))}
+
+
+def reordered_tables(old: Options, new: Options) -> list[Key]:
+    """Return the tables within plugins' options whose common entries have another order. It can decide: of a
+    sign-in's `names`, the first that fits wins."""
+    tables = dict.fromkeys(key[:-1] for key in new if len(key) > 3)
+    return [table for table in tables if _entries(old, table, new) != _entries(new, table, old)]
+
+
+def reorder(content: bytes, model: Options) -> bytes:
+    """Return a file in which such tables have the order of `model`. Entries that it lacks keep their places."""
+    options = parse(content, "")
+    for table in reordered_tables(options, model):
+        common, keys = iter(_entries(model, table, options)), _entries(options, table, options)
+        wanted = [next(common) if key in model else key for key in keys]
+        content = edit(edit(content, dict.fromkeys(keys)), {key: options[key] for key in wanted})
+    return content
+
+
+def _entries(options: Options, table: Key, among: Options) -> list[Key]:
+    return [key for key in options if key[:-1] == table and key in among]
+
+
+def _ordered(value: Any) -> Any:
+    """Return a value that also compares the order of those tables, within a list of tables."""
+    if isinstance(value, dict):
+        return {name: [*each.items()] if isinstance(each, dict) else _ordered(each) for name, each in value.items()}
+    return [*map(_ordered, value)] if isinstance(value, list) else value
 
 
 def describe(key: Key, value: Any) -> str:

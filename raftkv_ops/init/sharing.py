@@ -29,6 +29,7 @@ from raftkv_ops.init.options import (
     is_local,
     named_files,
     parse,
+    reorder,
 )
 
 __all__ = ["first_options", "is_released", "merge_files", "merge_options", "record_of", "shared_files"]
@@ -70,6 +71,7 @@ def merge_options(
         draft.changes[CONFIGURATION] = template(CONFIGURATION).encode()
     if is_released(draft.get(".gitignore") or b""):
         draft.changes[".gitignore"] = template("gitignore").encode()
+    draft.changes |= draft.cluster.missing_environment()
     present = {node_id: parse(text, f"{CONFIGURATION} of {node_id}") for node_id, text in texts.items()}
     before = {each: draft.options(record_of(each)) or first_options(generated[each], present[each]) for each in texts}
     edits = {node_id: differing(before[node_id], present[node_id]) for node_id in texts}
@@ -91,7 +93,7 @@ def merge_options(
             for key, value in options.items()
             if value and holds_secret(key, value)
         ]
-        merged[node_id] = edit(text, differing(present[node_id], options))
+        merged[node_id] = reorder(edit(text, differing(present[node_id], options)), shared)
         draft.changes[record_of(node_id)] = dump(wanted)
     return merged
 

@@ -32,7 +32,8 @@ def make_clone(folder: Path) -> None:
     (folder / ".venv").mkdir()
     for name in ("pyvenv.cfg", "lib"):
         (folder / ".venv" / name).symlink_to(Path(sys.prefix, name))
-    (folder / ".venv/.installed").touch()
+    for stamp in (".installed", ".admin-installed"):
+        (folder / ".venv" / stamp).touch()
 
 
 @pytest.fixture(scope="module")
@@ -41,6 +42,7 @@ def followed(tmp_path_factory: pytest.TempPathFactory, wheel: Path) -> Iterator[
     make_clone(home := tmp_path_factory.mktemp("admin"))
     with open_lab(home) as lab:
         lab.hosts("up 1 2 3 4")
+        lab.run("echo User unknown >>/etc/ssh/ssh_config")  # the lab's own file; the hosts lack the admin's login
         environ = {
             "PATH": f"{find_go(MODULE).path.parent}:{os.environ['PATH']}",  # the Go that built it
             "XDG_CACHE_HOME": str(BUILT.parent),  # has the Go program

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import platform
 import secrets
 import shlex
 import shutil
@@ -21,6 +22,7 @@ from tests.hosts.lab import HERE, MARKS, PATIENT, TARGET, THREE, Lab
 from tests.hosts.wheels import build_released, build_wheel
 from tests.support.old_code import THEN
 from tools.docs.check import ROOT
+from tools.packaging.dependencies import collect
 
 pytestmark = MARKS
 
@@ -220,6 +222,7 @@ def misspelt_setting(lab: Lab) -> None:
     before = starts(lab)
     with lab.edited("raftkv.toml", "audit_prefixes", "audit_prefixs"):
         assert "Did you mean" in lab.refusal()
+        assert "Did you mean" in lab.refusal("--dry-run")
     assert starts(lab) == before
 
 
@@ -247,12 +250,30 @@ def renewal(lab: Lab) -> None:
 
 
 def replaced_host(lab: Lab) -> None:
+    """The new one has no package index."""
     lab.hosts("wipe 3")
     assert "cannot be reached" in lab.refusal()
     lab.hosts("up 3")
     assert "--add kv3.example.org" in lab.refusal("--wheel dist")
     lab.run("raftkv init mycluster --add kv3.example.org")
+    lab.on(3, "rm -r /srv/wheels")
+    assert "make dist ARGS='--python 3.11'" in lab.refusal("--wheel dist")
+    collect(next(lab.home.glob("dist/*.whl")), "3.11", platform.machine(), lab.home / "dist/dependencies")
     assert "node4 has replaced node3" in lab.deploy("--wheel dist")
+
+
+def second_admin(lab: Lab) -> None:
+    """With a clone, the shared secrets and no node's key. The first admin then replaces a token that has leaked."""
+    commit = "git -C mycluster add -A; git -C mycluster -c user.name=a -c user.email=a@example.org commit -qm change"
+    lab.run(f"git init -q mycluster; {commit}; git clone -q mycluster second")
+    lab.run("cp mycluster/{admin.token,cluster.secret,issuer.pem,ci.pem} second")
+    assert lab.run("raftkv deploy second --yes").count("up to date") == 4
+    lab.run("cp mycluster/admin.token leaked; cat >mycluster/admin.token", secrets.token_hex(24))
+    lab.deploy()
+    lab.run(f"{commit}; git -C second pull -q")
+    assert "lacks the newest admin.token" in lab.run("! raftkv deploy second --yes")
+    assert lab.run("cp mycluster/admin.token second; raftkv deploy second --yes").count("up to date") == 4
+    lab.run(". second/admin.env; raftkv get red/mark; ! raftkv get red/mark --token-file leaked")
 
 
 def total_loss(lab: Lab) -> None:
@@ -284,7 +305,7 @@ STEPS = [
 
 
 def test_a_year_in_the_life(lab: Lab) -> None:
-    """Until the total loss, a writer sees no failure and keeps its lock."""
+    """Until its token is replaced, a writer sees no failure and keeps its lock."""
     begin(lab)
     check(lab)
     with lab.start(shlex.join(["python", str(HERE / "writer.py")])) as writer:
@@ -296,5 +317,6 @@ def test_a_year_in_the_life(lab: Lab) -> None:
             check(lab)
             assert writer.poll() is None, writer.stdout.read()
         assert (writer.communicate()[0], writer.returncode) == ("", 0)
-    total_loss(lab)
-    check(lab)
+    for step in (second_admin, total_loss):
+        step(lab)
+        check(lab)

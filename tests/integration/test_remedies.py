@@ -27,6 +27,7 @@ from raftkv_testing.namespaces import Network
 from raftkv_testing.ports import free_http_port
 from tests.integration.test_doctor import PLANTED
 from tests.robustness.cluster import NAMES, Cluster
+from tests.support.admin_env import read_admin_env
 from tests.support.certificates import Authority
 from tests.support.commands import run_here, said_here
 from tests.support.doctor import findings_of
@@ -299,7 +300,7 @@ def test_certificates_from_init_that_end_soon(tmp_path: Path, engine: str, monke
     with monkeypatch.context() as patched:
         patched.setattr("raftkv_ops.init.certificates.NODE_LIFETIME", timedelta(days=3))
         said_here("init", folder, "--hosts", ",".join(hosts), "--consensus", engine, "--http-port", str(port))
-    admin = dict(re.findall(r"export (\w+)=(.*)", (folder / "admin.env").read_text()))
+    admin = read_admin_env(folder)
 
     def processes() -> list[str]:
         return [(folder / name / "data/run/node.pid").read_text() for name in NAMES]

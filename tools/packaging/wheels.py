@@ -5,14 +5,17 @@ They differ only in the sidecar's program, which Go cross-compiles.
 
 from __future__ import annotations
 
+import argparse
 import os
 import platform
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
 
 from tools.go.programs import ROOT, build
+from tools.packaging.dependencies import collect
 from tools.sidecar import PROGRAM, install
 
 __all__ = ["programs"]
@@ -29,9 +32,20 @@ def programs() -> dict[str, Path]:
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(prog="make dist")
+    parser.add_argument(
+        "--python",
+        nargs="+",
+        default=[],
+        choices=sorted(path.stem.removeprefix("py") for path in ROOT.glob("constraints/py*.txt")),
+        help="add all dependencies for hosts with these Pythons, which then need no package index",
+    )
+    pythons = parser.parse_args().python
     built, dist = programs(), ROOT / "dist"
     for old in dist.glob("raftkv-*.whl"):
         old.unlink()
+    if (dependencies := dist / "dependencies").exists():
+        shutil.rmtree(dependencies)
     for processor, program in built.items():
         subprocess.run(  # noqa: S603 - our own command line
             [
@@ -42,6 +56,9 @@ def main() -> None:
             env={**os.environ, "SIDECAR_PROGRAM": str(program)},
             check=True,
         )
+        for python in pythons:
+            print(f"==> Collecting the dependencies for Python {python} on {processor}", flush=True)
+            collect(next(dist.glob(f"raftkv-*_{processor}.whl")), python, processor, dependencies)
     for wheel in sorted(dist.glob("raftkv-*.whl")):
         print(wheel.relative_to(ROOT))
 

@@ -14,6 +14,7 @@ import typer
 
 from raftkv_client.cli.asking import Config, Connect, Json, client_command
 from raftkv_client.cli.backups import find_backups
+from raftkv_client.cli.cluster.folder_remedies import use_folder
 from raftkv_client.cli.cluster.surveying import ask_every_url, ask_locally
 from raftkv_client.cli.printing import printable
 from raftkv_client.health import Finding, Survey, report
@@ -56,6 +57,7 @@ def doctor(
     if (key_file := os.environ.get("RAFTKV_BACKUP_KEY_FILE")) and (backups := find_backups()):
         more += backups.findings(survey, Path(key_file))
     found = report(survey, more, needs_all=True)
+    use_folder(found)
     if as_json:
         typer.echo(json.dumps(found, indent=2))
     else:

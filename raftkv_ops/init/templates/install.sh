@@ -9,6 +9,7 @@
 #     sh install.sh --undo              go back to the unit, files and release from before the last --apply
 #
 # It takes RaftKV's wheel for this machine's processor. Other wheels, and those in plugins/, are plugins.
+# With their dependencies in a folder dependencies/ beside that wheel, it needs no package index.
 # Releases go to /opt/raftkv-releases, with a link at /opt/raftkv; this folder's files to /etc/raftkv, the data to
 # /var/lib/raftkv/NODE, and the audit log to /var/log/raftkv. It never deletes data.
 # A node from `raftkv init --restore` first restores restore.backup, which must lie beside this folder.
@@ -101,22 +102,46 @@ for x86_64, for aarch64, and for the machine that it runs on"
     fi
 }
 
+works() {
+    "$1/bin/python" -Ic 'import msgpack' 2>/dev/null
+}
+
+# Asks the package index only if the wheels at hand are not enough.
+pip_install() {
+    set -- --quiet --constraint "$work/pins" --find-links "$release/dependencies" --find-links "$work/wheels" "$@"
+    "$release/bin/pip" install --no-index "$@" >/dev/null 2>&1 || "$release/bin/pip" install "$@" ||
+        fail "pip failed. If this host has no package index, build the wheels with: \
+make dist ARGS='--python $("$release/bin/python" -V | grep -o '3\.[0-9]*')'"
+}
+
 # Installs the gathered wheels beside the running release, and sets $release.
 build_release() {
     [ -n "$(ls "$work/wheels")" ] || return 0
     release=$releases/$(cd "$work/wheels" && sha256sum -- * | LC_ALL=C sort | sha256sum | cut -c-16)
-    [ ! -d "$release/wheels" ] || return 0
-    "${PYTHON:-$(readlink -e /opt/raftkv/bin/python || echo python3)}" -m venv --clear "$release" ||
+    python=${PYTHON:-$(readlink -e /opt/raftkv/bin/python || echo python3)}
+    if works /opt/raftkv && diff -rq "$work/wheels" /opt/raftkv/wheels >/dev/null 2>&1; then
+        release=$(readlink /opt/raftkv)
+    elif [ -d "$release/wheels" ] && ! works "$release"; then # the system has another Python; the node may still run
+        release=$release-$("$python" -V | tr -cd 0-9.)
+    fi
+    [ ! -d "$release/wheels" ] || ! works "$release" || return 0
+    "$python" -m venv --clear "$release" ||
         fail "this needs Python 3.10 or newer with venv (Debian: python3-venv); PYTHON chooses another"
     own=$(echo "$work"/wheels/raftkv-*.whl)
     "$release/bin/python" -c 'import sys, zipfile
 pins = zipfile.Path(sys.argv[1], "raftkv_ops/constraints/py%d.%d.txt" % sys.version_info[:2])
 print(pins.read_text() if pins.exists() else "")' "$own" >"$work/pins" 2>"$work/reason" ||
         fail "${own##*/} cannot be read ($(tail -n 1 "$work/reason")); copy it again from \`make dist\`"
-    "$release/bin/pip" install --quiet --constraint "$work/pins" "${own}[jwt,schema,backup]"
+    mkdir "$release/dependencies" # kept, for a later change of the plugins
+    for each in "${wheel:+$(dirname "$wheel")/dependencies}" /opt/raftkv/dependencies; do
+        [ ! -d "$each" ] || [ "$each" -ef "$release/dependencies" ] || { cp -RT "$each" "$release/dependencies" && break; }
+    done
+    pip_install "${own}[jwt,schema,backup]"
     if [ "$(echo "$work"/wheels/*)" != "$own" ]; then
         "$release/bin/pip" list --format freeze >"$work/pins"
-        find "$work/wheels" -type f ! -path "$own" -exec "$release/bin/pip" install --quiet --constraint "$work/pins" {} +
+        set --
+        for each in "$work"/wheels/*; do [ "$each" = "$own" ] || set -- "$@" "$each"; done
+        pip_install "$@"
     fi
     plugins_of "$release" >"$release/plugins"
     sync -f "$release"
@@ -133,6 +158,7 @@ reads_format() {
 }
 
 check_release() {
+    works "$release" || fail "this host's Python cannot run the installed release; give the wheel, to build it again"
     [ "$release" != /opt/raftkv ] || return 0
     reads_format "$release" || fail "this release cannot read the store, which has format ${FORMAT:-0}; give a newer one"
     for each in $(plugins_of /opt/raftkv); do
@@ -294,6 +320,7 @@ answers() {
 
 undo() {
     [ -e $previous ] || fail "$node has no earlier installation to go back to"
+    works $releases/previous || fail "$node keeps this release, as this host's Python cannot run the previous one"
     reads_format $releases/previous || fail "$node keeps this release, as the previous one cannot read the store"
     stop
     names $record | while read -r name; do rm -f "$(place "$name")"; done
@@ -367,6 +394,7 @@ if [ "$is_installed,$keeps_files" = yes, ] && [ "${OVERWRITE:-}" != yes ]; then
 $edited
 \`raftkv deploy\` keeps such edits. Or copy them into the cluster's folder, and run this with OVERWRITE=yes"
 fi
+works /opt/raftkv || ln -sfn "$release" $releases/checked # so that `raftkv deploy` can ask the node
 [ "$mode" != check ] || exit 0
 
 ! needs_restore || restore

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.host import Host
 from raftkv_ops.deploy.machines import deploy_machines
 from raftkv_ops.deploy.ssh import Ssh
@@ -78,3 +79,10 @@ def test_a_file_that_no_option_names_stays(plan: Plan, tmp_path: Path) -> None:
     (tmp_path / "node1/rules.json").write_text("new")
     said = plan(3, DEPLOYED | {"rules.json": b"old"})
     assert (said.count("\n  rules.json\n"), said.count("\n  no rules.json\n")) == (1, 2)
+
+
+def test_a_dry_run_finds_a_misspelt_option(plan: Plan, tmp_path: Path) -> None:
+    """Also before anything is installed."""
+    (tmp_path / "raftkv.toml").write_text('[security]\naudit_prefixs = ["a"]\n')
+    with pytest.raises(ConfigError, match=r"node1 would refuse.*Did you mean 'audit_prefixes'"):
+        plan(0, {})

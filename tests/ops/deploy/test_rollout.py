@@ -6,6 +6,7 @@ import json
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -110,3 +111,12 @@ def test_a_node_that_returned_since_the_plan_is_not_taken_for_dead() -> None:
     nodes[1].is_up, nodes[2].is_up = False, True
     plan.carry_out()
     assert events == ["node2", "node3", "node1"]
+
+
+def test_ctrl_c_says_how_far_each_node_is() -> None:
+    """Here it comes during the change of the second node."""
+    plan, nodes, _events = planned("+++")
+    nodes[2].apply = mock.Mock(side_effect=KeyboardInterrupt)
+    states = "node1: not changed\n.*node2: has its changes\n.*node3: its change was under way"
+    with pytest.raises(rollout.Interrupted, match=states), plan.reporting_interruption():
+        plan.carry_out()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -20,6 +19,7 @@ from plugins.backup.tests.test_real_nodes import s3_port  # noqa: F401 - a fixtu
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_http_port
 from tests.ops.init.test_restore import init
+from tests.support.admin_env import read_admin_env
 from tests.support.commands import run_here
 from tests.support.machines import PATIENT
 
@@ -31,7 +31,7 @@ ADDRESS = "s3://bucket/prod"
 @contextmanager
 def serving(folder: Path) -> Iterator[Callable[..., bytes]]:
     """Run a trial's node, and yield a function that runs commands as its admin."""
-    admin = dict(re.findall(r"export (\w+)=(.*)", (folder / "admin.env").read_text()))
+    admin = read_admin_env(folder)
     command = [sys.executable, "-m", "raftkv_server.cli", "serve", str(folder / "node1/raftkv.toml")]
     with subprocess.Popen(command, env=os.environ | PATIENT | admin) as node:
         try:

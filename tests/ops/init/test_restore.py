@@ -16,6 +16,7 @@ from raftkv_testing.ports import free_http_port
 from tests.ops.init.test_init import configuration, contents
 from tests.ops.init.test_kubernetes import objects
 from tests.server.fsm.harness import Node, Storages
+from tests.support.admin_env import read_admin_env
 from tests.support.commands import run_here, said_here
 from tools.docs.check import ROOT
 
@@ -32,9 +33,7 @@ def init(*words: str | Path) -> subprocess.CompletedProcess[str]:
 
 
 def variable(folder: Path, name: str) -> str:
-    return subprocess.check_output(
-        ["sh", "-ec", f'. "$1"; printf %s "${name}"', "sh", folder / "admin.env"], text=True
-    )
+    return read_admin_env(folder).get(name, "")
 
 
 @pytest.mark.long

@@ -119,6 +119,7 @@ def test_git_gets_no_secret(tmp_path: Path) -> None:
     assert listed.decode().split() == [
         *(
             ".gitignore",
+            "admin.env",
             "ca.pem",
             "cluster.toml",
             "hosts/node1",

@@ -1,0 +1,43 @@
+"""Adapts the doctor's remedies to a cluster from `raftkv init`, whose folder must know of every change."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+__all__ = ["use_folder"]
+
+_OF_OPTIONS: Final = re.compile(
+    r"clear_text|configuration|open_listener|shared_options|sign_ins|unenforced_rules|write_checks|(?!spare)\w+_members"
+)
+"""The checks whose remedy is a change of the nodes' options or plugins."""
+
+
+def use_folder(report: dict[str, Any]) -> None:
+    """Rewrite the findings, if the variables of admin.env lead to this cluster's folder."""
+    folder, choices = Path(os.environ.get("RAFTKV_CA_FILE", "")).parent, ""
+    with suppress(OSError):  # there is no such folder
+        hosts = {path.name: path.read_text("utf-8", "replace").strip() for path in folder.glob("hosts/node*[0-9]")}
+        choices = (folder / "cluster.toml").read_text("utf-8", "replace")
+    if f'"{report["cluster_id"]}"' not in choices:
+        return
+    name = shlex.quote(str(folder.absolute()))
+    is_trial = any(re.fullmatch(r"127\.[\d.]+|localhost|::1", host) for host in hosts.values())
+    deploy = f"raftkv deploy {name}"
+    install = deploy if "\nnamespace = " in choices else f"{deploy} --wheel dist/"
+    for finding in report["findings"]:
+        command, then = finding["command"].replace("raftkv init FOLDER", f"raftkv init {name}"), deploy
+        if change := re.match(r"raftkv members (?:add|replace) (\S+)", command):
+            command, then = f"raftkv init {name} --add {shlex.quote(hosts.get(change[1]) or 'HOST')}", install
+        if command.startswith("raftkv init ") and not is_trial:  # for a trial, `init` prints the next steps
+            command += f" && {then}"
+        elif not command and _OF_OPTIONS.fullmatch(finding["check"]):
+            finding["remedy"] += f". Make the change in {folder / 'raftkv.toml'} or in a node's own file, and run"
+            command = f"raftkv init {name} --update" if is_trial else deploy
+        elif not (command or is_trial) and finding["check"] == "releases":
+            command = install
+        finding["command"] = command

@@ -1,0 +1,45 @@
+"""Checks the nodes' options on this machine, for `deploy --dry-run`, which installs nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Final
+
+from raftkv_core.config import load_config
+from raftkv_core.errors import ConfigError
+from raftkv_ops.deploy.rollout import say
+from raftkv_ops.init.options import PLUGIN_FILES, dump, parse
+from raftkv_server.cli.lazy import installed_plugins
+
+__all__ = ["check_options"]
+
+_KINDS: Final = ("storage", "consensus", "transport", "sign_in", "write_check", "service")
+
+
+def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
+    """Raise ConfigError for a wrong option in the raftkv.toml of a node. If the nodes may have plugins that this
+    machine lacks, those are left out, and named."""
+    registry, skipped = installed_plugins(), set()
+    for node_id, text in texts.items():
+        options = parse(text, node_id)
+        options.pop(PLUGIN_FILES, None)
+        for kind in _KINDS if has_plugins else ():
+            used = options.get((kind, "use"), [])
+            names = used if isinstance(used, list) else [used]
+            tables = [key[1] for key in options if key[0] == kind and len(key) > 2]
+            if foreign := {(kind, str(name)) for name in (*names, *tables) if registry.find(kind, str(name)) is None}:
+                skipped |= foreign
+                options = {key: value for key, value in options.items() if key[:2] not in {*foreign, (kind, "use")}}
+                if own := [name for name in names if (kind, str(name)) not in foreign]:
+                    options[kind, "use"] = own if isinstance(used, list) else used
+        with NamedTemporaryFile(suffix=".toml") as file:
+            Path(file.name).write_bytes(dump(options))
+            try:
+                load_config(Path(file.name), environ={}, registry=registry)
+            except ConfigError as error:
+                reason = str(error).removeprefix(file.name).lstrip("0123456789: ")
+                raise ConfigError(f"{node_id} would refuse its options: {reason}") from None
+    if skipped:
+        say(f"not checked, as this machine lacks the plugin: {', '.join(sorted(map('.'.join, skipped)))}")

@@ -1,0 +1,128 @@
+"""Tells an older secret file from a new one. Git carries no secrets, so a copy of the folder can have stale ones.
+
+    D/hosts/fingerprints   a line for each deployed version of a file: its number, its name, and keyed checksums
+
+The hosts keep these lines too, and the key. Without that key, a checksum cannot even confirm a guess. It is derived
+from the cluster's secret of the first deployment, so the folder alone suffices after a total loss.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.init.cluster import KEY, Files
+from raftkv_ops.init.draft import Draft
+from raftkv_server.cli.config_text import SECRET_FILE
+
+__all__ = ["SecretHistory"]
+
+_RECORD: Final = "hosts/fingerprints"
+_LINE_BYTES_MIN: Final = 8
+
+
+class _Version(NamedTuple):
+    number: int
+    name: str
+    """That of one node's file, or a bare name for the copies of all nodes. The version of "" identifies the key."""
+    checksums: tuple[str, ...]
+
+
+class SecretHistory:
+    """The versions that the folder or any host knows of."""
+
+    def __init__(self, draft: Draft, copies: Iterable[bytes]) -> None:
+        """`copies` has what `save` has returned, from each host; b"" if it has nothing. Raises ConfigError."""
+        self._draft, path = draft, draft.cluster.folder / _RECORD
+        self._versions = _decode(draft.get(_RECORD) or b"", path)
+        kept = [each.partition(b"\n") for each in copies if each]
+        derived = hmac.digest(draft.cluster.shared[SECRET_FILE].strip(), b"fingerprints", "sha256").hex().encode()
+        keys = [*(key for key, _, _lines in kept), derived]
+        self._key = next((key for key in keys if not self._versions or _identify(key) in self._versions), b"")
+        if not self._key:
+            raise ConfigError(
+                f"{path} was begun with another {SECRET_FILE}, and no host has its key; nothing was changed. Make "
+                "sure that all secret files in the folder are the newest, and then delete that file"
+            )
+        self._versions.add(_identify(self._key))
+        for key, _, lines in kept:
+            if key == self._key:
+                self._versions |= _decode(lines, f"a host's copy of {_RECORD}")
+
+    def admit(self, live: Mapping[str, Files], wanted: Mapping[str, Files], reinstated: Collection[str]) -> None:
+        """Make the `wanted` secret files of each node the newest. Raises ConfigError if one would replace a newer
+        one, unless its name is `reinstated`."""
+        for node_id, files in live.items():
+            for name, content in files.items():
+                if not (checksums := self._checksums(name, content)) <= self._known(f"{node_id}/{name}"):
+                    self._add(f"{node_id}/{name}", checksums)  # it got there in another way
+                if not self._known(name):
+                    self._add(name, checksums)
+        stale, newest = set(), defaultdict[str, set[str]](set)
+        for node_id, files in wanted.items():
+            for name, content in files.items():
+                scopes = [f"{node_id}/{name}", *[name] * (name != KEY)]
+                if name in reinstated or not any(self._is_older(each, content) for each in scopes):
+                    for each in scopes:
+                        newest[each] |= self._checksums(name, content)
+                elif content != live[node_id].get(name):
+                    stale.add(name)
+        if stale:
+            renew = f" For {KEY}, delete it and run `raftkv init --renew`." * (KEY in stale)
+            raise ConfigError(
+                f"{self._draft.cluster.folder} lacks the newest {', '.join(sorted(stale))}: yours is empty, or has "
+                "a secret that was replaced; nothing was changed. Git carries no secrets, so get the newest from the "
+                f"admin who deployed it.{renew} To go back on purpose, pass --reinstate {min(stale)}"
+            )
+        for name, checksums in newest.items():
+            self._add(name, checksums)
+
+    def save(self) -> bytes:
+        """Put the history into the draft, and return the copy for the hosts, which is secret."""
+        lines = self._draft.changes[_RECORD] = msgspec.json.Encoder().encode_lines(sorted(self._versions))
+        return self._key + b"\n" + lines
+
+    def _is_older(self, name: str, content: bytes) -> bool:
+        changed, known = self._checksums(name, content) - self._newest(name), self._known(name)
+        return bool(changed & known) or bool(changed and known and not content.strip())
+
+    def _add(self, name: str, checksums: set[str]) -> None:
+        if checksums != self._newest(name):
+            self._versions.add(_Version(self._number(name) + 1, name, tuple(sorted(checksums))))
+
+    def _number(self, name: str) -> int:
+        return max((each.number for each in self._versions if each.name == name), default=0)
+
+    def _newest(self, name: str) -> set[str]:
+        return self._known(name, self._number(name))
+
+    def _known(self, name: str, since: int = 0) -> set[str]:
+        versions = (each for each in self._versions if each.name == name and each.number >= since)
+        return {checksum for each in versions for checksum in each.checksums}
+
+    def _checksums(self, name: str, content: bytes) -> set[str]:
+        """In a file of tokens or variables, each line counts too: a stale file stays stale after an edit."""
+        lines = [line for line in map(bytes.strip, content.splitlines()) if line and not line.startswith(b"#")]
+        is_list = "token" in name or name.endswith(".env")
+        parts = [repr(lines).encode(), *(line for line in lines if is_list and len(line) >= _LINE_BYTES_MIN)]
+        return {_checksum(self._key, part) for part in parts}
+
+
+def _checksum(key: bytes, part: bytes) -> str:
+    return hmac.digest(key, part, "sha256").hex()[:16]
+
+
+def _identify(key: bytes) -> _Version:
+    return _Version(0, "", (_checksum(key, b""),))
+
+
+def _decode(lines: bytes, source: object) -> set[_Version]:
+    try:
+        return set(msgspec.json.Decoder(_Version).decode_lines(lines))
+    except msgspec.DecodeError as error:
+        raise ConfigError(f"{source} is damaged ({error}); after a conflict in git, keep both sides' lines") from None

@@ -1,0 +1,86 @@
+"""A deployment brings back no secret that an earlier one has replaced."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.deploy.secret_history import SecretHistory
+from raftkv_ops.init.cluster import Choices, Cluster
+from raftkv_ops.init.draft import Draft
+
+OLD, NEW, NAME = b"the-leaked-token\n", b"the-new-token\n", "admin.token"
+
+
+class Site:
+    def __init__(self, folder):
+        self.cluster = Cluster.new(folder, Choices(name="c", id="1", consensus="solo"), b"")
+        self.record = folder / "hosts/fingerprints"
+        self.files, self.copies = {}, {}
+
+    def deploy(self, content, nodes=("node1", "node2"), reinstated=()):
+        history = SecretHistory(draft := Draft(self.cluster), [self.copies.get(each, b"") for each in nodes])
+        wanted = {each: {NAME: content} for each in nodes}
+        history.admit({each: self.files.get(each, {}) for each in nodes}, wanted, reinstated)
+        self.files |= wanted
+        self.copies |= dict.fromkeys(nodes, history.save())
+        draft.save()
+
+    def refuses(self, *given):
+        with pytest.raises(ConfigError, match=r"lacks the newest admin\.token"):
+            self.deploy(*given)
+
+
+@pytest.fixture
+def site(tmp_path):
+    """An earlier release deployed the old token, and node3 was down while it was replaced."""
+    site = Site(tmp_path)
+    site.files = {f"node{number}": {NAME: OLD} for number in "123"}
+    site.deploy(NEW)
+    return site
+
+
+@pytest.mark.parametrize("content", [OLD, OLD.strip() + b"\r\n", OLD + b"another-token\n", NEW + OLD, b""])
+def test_a_stale_file_is_refused_even_after_an_edit(site, content):
+    """A really new file still passes."""
+    site.refuses(content)
+    site.deploy(NEW + b"another-token\n")
+
+
+def test_either_the_hosts_or_the_folder_suffice(site):
+    """The folder protects new hosts after a total loss, and the hosts protect against a folder without the record."""
+    site.refuses(OLD, ["node4"])
+    site.record.unlink()
+    site.refuses(OLD)
+
+
+def test_a_host_that_was_down_does_not_make_its_secret_new(site):
+    """Not even if a stale folder reaches only that host."""
+    site.deploy(OLD, ["node3"])
+    site.refuses(OLD, ["node4"])
+    site.deploy(NEW, ["node1", "node2", "node3"])
+
+
+def test_an_admin_can_go_back_on_purpose(site):
+    """The other secret is the older one then."""
+    site.deploy(OLD, reinstated=[NAME])
+    site.deploy(OLD, ["node4"])
+    site.refuses(NEW)
+
+
+def test_the_history_outlasts_a_new_cluster_secret(site):
+    """The hosts keep its key. Without them, the error names the way out."""
+    site.cluster.shared["cluster.secret"] = b"another"
+    site.refuses(OLD)
+    with pytest.raises(ConfigError, match="then delete that file"):
+        site.deploy(NEW, ["node4"])
+
+
+def test_the_record_confirms_no_guess_and_does_not_grow(site, tmp_path):
+    """Another cluster with the same token has no line in common with it."""
+    before, other = site.record.read_text(), Site(tmp_path / "other")
+    for content in (OLD, NEW):
+        other.deploy(content)
+    site.deploy(NEW)
+    assert site.record.read_text() == before
+    assert {*before.splitlines()}.isdisjoint(other.record.read_text().splitlines())

@@ -1,0 +1,78 @@
+"""A cluster's folder in the hands of several admins."""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+import pytest
+from raftkv_backup import api
+
+from raftkv_client.cli.cluster.folder_remedies import use_folder
+from raftkv_ops.deploy.differences import describe_changes
+from raftkv_ops.init.cluster import Cluster
+from tests.ops.init.test_init import contents
+from tests.ops.init.test_restore import init
+from tests.support.admin_env import read_admin_env
+from tests.support.commands import said_here
+
+pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.backup]
+
+
+@pytest.fixture
+def folder(tmp_path):
+    init(tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
+    return tmp_path / "c"
+
+
+def test_the_admins_environment_moves_with_its_folder(folder):
+    """A copy that lacks the file gets it again."""
+    (folder / "admin.env").unlink()
+    init(folder, "--update")
+    moved = folder.rename(folder.with_name("other's copy"))
+    assert {read_admin_env(moved, each)["RAFTKV_CA_FILE"] for each in ("sh", "bash")} == {str(moved / "ca.pem")}
+
+
+def test_a_stale_or_missing_backup_key_changes_nothing(folder):
+    """It neither allows a rotation nor becomes the recipient again. A lost key can still be replaced."""
+    stale = (key := folder / "backup.key").read_bytes()
+    init(folder, "--rotate-backup-key")
+    key.unlink()
+    assert "lacks the present key" in said_here("init", folder, "--rotate-backup-key").stderr
+    key.write_bytes(stale)
+    before = contents(folder)
+    assert "lacks the present key" in said_here("init", folder, "--rotate-backup-key").stderr
+    assert "before a rotation" in said_here("init", folder, "--backup", "/mnt/backups").stderr
+    assert contents(folder) == before
+    private, public = api.make_key()
+    key.write_bytes(stale + private.encode())
+    init(folder, "--backup", "/mnt/backups")
+    assert public in (folder / "node1/raftkv.toml").read_text()
+
+
+@pytest.mark.parametrize("table", ["[sign_in.jwt]", "[[sign_in.jwt.issuers]]"])
+def test_nodes_get_names_in_the_shared_order(folder, table):
+    """Another order alone is a change to deploy."""
+    for order in ("b", "ab", "ba", "cab"):
+        before, names = contents(folder / "node1"), ", ".join(f'{each} = "user"' for each in order)
+        (folder / "raftkv.toml").write_text(f"{table}\nnames = {{ {names} }}\n")
+        init(folder, "--update")
+        after = contents(folder / "node1")
+        assert re.findall(r"'(\w)': 'user'", str(msgspec.toml.decode(after["raftkv.toml"]))) == [*order]
+        assert [*describe_changes(before, after)]
+
+
+def test_the_doctor_gives_the_folders_remedy(folder, monkeypatch):
+    """Only for the cluster that the folder describes."""
+
+    def command(cluster_id, check, given):
+        finding = {"check": check, "remedy": "Do it", "command": given}
+        use_folder({"cluster_id": cluster_id, "findings": [finding]})
+        return finding["command"].replace(str(folder), "c")
+
+    monkeypatch.setenv("RAFTKV_CA_FILE", str(folder / "ca.pem"))
+    own, replace = Cluster.read(folder).choices.id, "raftkv members replace node1 NEW_ID"
+    assert command(own, "member_away", replace) == "raftkv init c --add kv1 && raftkv deploy c --wheel dist/"
+    assert command(own, "write_checks", "") == "raftkv deploy c"
+    assert command(own, "spare_members", "") == ""
+    assert command(32 * "0", "member_away", replace) == replace
