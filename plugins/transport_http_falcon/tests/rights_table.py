@@ -107,7 +107,7 @@ ROWS = {
     "management GET /v1/cluster": Row("metrics", "/v1/cluster"),
     "management POST /v1/scrub": Row("admin", "/v1/scrub"),
     "management PATCH /v1/limits/{caller}": Row("admin", "/v1/limits/nobody", {"reads": 5}),
-    "management DELETE /v1/tokens": Row("admin", "/v1/tokens?person=nobody", statuses=(404,)),
+    "management DELETE /v1/tokens": Row("admin", "/v1/tokens?person=nobody", statuses=(409,)),
     "management GET /v1/can": Row("admin", "/v1/can?name=TEAM&right=admin"),
     "management GET /openapi.json": Row("token", "/openapi.json"),
     "management GET /status": Row("token", "/status"),

@@ -77,7 +77,6 @@ class TokensResource(Resource):
         document(schemas.TokensRevoked),
         "issuer",
         "person",
-        errors={404},
         right="admin",
     )
     async def on_delete(self, req: Request, resp: Response) -> None:
