@@ -463,6 +463,11 @@ class Consensus(ABC):
         """
         raise Unavailable(f"{type(self).__name__} cannot ask {node_id}")
 
+    def connected_peers(self) -> Sequence[str]:
+        """Optional. Return the ids of the nodes that this one has a connection to, members or not. An engine that
+        keeps its members in `engine_state` loses them with a damaged store, and the repair then asks these nodes."""
+        return ()
+
     async def try_connections(self, context: ConsensusContext, settings: Any) -> Mapping[str, str] | None:  # noqa: ARG002
         """Optional. Open and close a connection to each other member, as an engine with this context and these
         settings would after a restart; while no members are known, to those of `context.members`. Leave the

@@ -443,6 +443,9 @@ class PySyncObjConsensus(RaftNode, Consensus):
     def member_statuses(self) -> Sequence[MemberStatus]:
         return self.statuses.here()
 
+    def connected_peers(self) -> Sequence[str]:
+        return [node_id for node_id, link in self.wire.links.items() if link.connected]
+
     async def ask_member_statuses(self, timeout_s: float) -> Sequence[MemberStatus]:
         return await self.statuses.of_leader(timeout_s)
 

@@ -210,9 +210,10 @@ class Repair:
     # ---------------------------------------------------------------- with either
 
     async def _survey(self) -> dict[str, Status]:
-        """An engine that kept its members in the damaged store may know only the configured ones, and the leader."""
+        """An engine that kept its members in the damaged store knows none, but the members still call it."""
         members = [member.node_id for member in self.engine.members()]
-        known = members or [*self.config.cluster.members, *filter(None, [self.engine.status().leader])]
+        leader = filter(None, [self.engine.status().leader])
+        known = members or [*self.config.cluster.members, *leader, *self.engine.connected_peers()]
         return await ask_others(self.engine, sorted({*known} - {self.config.node.id}))
 
     def _describe_damage(self) -> str:
