@@ -7,7 +7,6 @@ the state of its view, and the increment may be cut there.
 
 from __future__ import annotations
 
-from collections import deque
 from itertools import islice
 from typing import Final
 
@@ -19,7 +18,6 @@ from raftkv_core.commands.records import (
     KEY_PREFIX,
     change_key,
     changed_key,
-    decode_change,
     row_hash,
 )
 from raftkv_core.errors import StorageDamaged, Unavailable
@@ -27,7 +25,17 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
 from raftkv_server.fsm.snapshots.increments import End, Rows, TableRow, encode_frame
 from raftkv_server.fsm.snapshots.unversioned import add_ids, is_own, position_of, read_unversioned, row_id
-from raftkv_server.fsm.storage.meta import DIGEST_MASK, ENGINE_KEY, STATE_KEY, TIMES_END, TIMES_START, Meta, read_meta
+from raftkv_server.fsm.storage.change_scan import scan_changes
+from raftkv_server.fsm.storage.meta import (
+    DIGEST_MASK,
+    ENGINE_KEY,
+    STATE_KEY,
+    TIMES_END,
+    TIMES_START,
+    Meta,
+    State,
+    read_meta,
+)
 
 __all__ = ["LEASE_OF_RECORD", "NO_LEASE", "Page", "PageRequest", "contents_of", "decode_request", "read_page"]
 
@@ -103,7 +111,7 @@ def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
         page.end = End(position_of(meta, add_ids(map(row_id, read_unversioned(txn)))), [])
     elif page.epoch == request.epoch and CHANGE_KEY.unpack(request.cursor)[0] > page.compacted:
         rows = Rows()
-        rest = _add_keys(txn, request.cursor, rows)
+        rest = _add_keys(txn, meta.state, request.cursor, rows)
         page.has_more = rest is not None
         page.cursor = rest or max(request.cursor, change_key(meta.state.revision + 1, 0))
         if request.cut and not page.has_more:
@@ -117,14 +125,14 @@ def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
 def _keys_digest_at(txn: ReadTransaction, meta: Meta, revision: int) -> str:
     """The digest is a sum, so later changes can be taken out of it."""
     digest = meta.state.kv_digest
-    for _at, row in txn.scan("changes", change_key(revision + 1, 0)):
-        if (change := decode_change(row)).prev[0] <= revision:  # the key's first change since then
+    for _revision, _sub, change in scan_changes(txn, meta.state, revision + 1):
+        if change.prev[0] <= revision:  # the key's first change since then
             for sign, record in ((1, change.preimage), (-1, txn.get("kv", KEY_PREFIX + change.key))):
                 digest += sign * row_hash(change.key, record) if record else 0
     return f"{digest & DIGEST_MASK:016x}"
 
 
-def _add_keys(txn: ReadTransaction, cursor: bytes, rows: Rows) -> bytes | None:
+def _add_keys(txn: ReadTransaction, state: State, cursor: bytes, rows: Rows) -> bytes | None:
     """Add the keys that changed from `cursor` on. Returns the first change that did not fit; None if all did."""
     changes = txn.scan_heads("changes", cursor, _CHANGES_END, CHANGE_HEAD.size + LONG_KEY_BYTES_MAX)
     changed = [(KEY_PREFIX + changed_key(head), at) for at, head in islice(changes, PAGE_CHANGES)]
@@ -138,7 +146,9 @@ def _add_keys(txn: ReadTransaction, cursor: bytes, rows: Rows) -> bytes | None:
         found = txn.get_many("kv", keys[first : first + ROWS_AT_ONCE])
         rows.records.update(found)
         size += sum(map(len, found.values()))
-    deque(txn.scan("changes", cursor, rest), maxlen=0)  # verifies the checksums, which `scan_heads` does not
+    for revision, sub, _change in scan_changes(txn, state, *CHANGE_KEY.unpack(cursor)):  # `scan_heads` checks nothing
+        if change_key(revision, sub) == rest:
+            break
     if len(rows.records) < len(keys):
         rows.deleted = [key for key in keys if key not in rows.records]
         if len(txn.get_many("tombstones", rows.deleted)) < len(rows.deleted):

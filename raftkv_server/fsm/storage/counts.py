@@ -14,8 +14,9 @@ from __future__ import annotations
 from math import inf
 from typing import Final, NamedTuple
 
-from raftkv_core.commands.records import CHANGE_DELETE, KEY_PREFIX, KEYS_END, change_key, decode_change
+from raftkv_core.commands.records import CHANGE_DELETE, KEY_PREFIX, KEYS_END
 from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.storage.change_scan import scan_changes
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import State, read_state
 
@@ -85,10 +86,9 @@ def keys_added(txn: ReadTransaction, after: int, start: bytes, end: bytes, *, ch
     if state.history_total - total_before(txn.get, state, after + 1) > changes_max * CHANGE_COST_BYTES:
         return None
     added = 0
-    for examined, (_ckey, row) in enumerate(txn.scan("changes", change_key(after + 1, 0))):
+    for examined, (_revision, _sub, change) in enumerate(scan_changes(txn, state, after + 1)):
         if examined == changes_max:
             return None
-        change = decode_change(row)
         if start <= KEY_PREFIX + change.key < end:
             added += -1 if change.op == CHANGE_DELETE else change.preimage is None
     return added

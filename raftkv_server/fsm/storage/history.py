@@ -9,7 +9,6 @@ from raftkv_core.commands.records import (
     NO_CHANGE,
     RECORD_HEAD,
     change_key,
-    changed_key,
     decode_change,
     decode_pointer,
     decode_record,
@@ -19,6 +18,7 @@ from raftkv_core.errors import Compacted, Refused, StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.values import History, Version
 from raftkv_server.fsm.sizes import cannot_exist
+from raftkv_server.fsm.storage.change_scan import scan_changes
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import read_meta, read_state
 from raftkv_server.fsm.times import TIMES_FORM, last_revision_until, time_of
@@ -56,13 +56,11 @@ def _first_step(
 ) -> tuple[bytes | None, tuple[int, int]]:
     """Return a row of the key (None: deleted) and the change that left it: the newest one, unless the key changed at
     `before` or soon after. So a page of a busy key does not step over all later versions."""
-    if before is not None and (first := max(before, compacted + 1)) <= read_state(txn).revision:
-        later = change_key(first + 1, 0)
-        for searched, (at, encoded) in enumerate(txn.scan("changes", change_key(first, 0))):
-            if searched >= _SEARCHED_MAX and at >= later:
+    if before is not None and (first := max(before, compacted + 1)) <= (state := read_state(txn)).revision:
+        for searched, (revision, _sub, change) in enumerate(scan_changes(txn, state, first)):
+            if searched >= _SEARCHED_MAX and revision > first:
                 break
-            if changed_key(encoded) == key:
-                change = decode_change(encoded)
+            if change.key == key:
                 return change.preimage, change.prev
     row = txn.get("kv", table_key(key))
     if row is not None:

@@ -38,6 +38,7 @@ from raftkv_core.limits import COMMAND_KEYS_MAX, FORMAT, KEY_BYTES_MAX
 from raftkv_core.values import Change, ChangesPage, Lease, Record, new
 from raftkv_server.fsm.leases import ID_BYTES, decode_lease, lease_key
 from raftkv_server.fsm.sizes import cannot_exist
+from raftkv_server.fsm.storage.change_scan import history_gap, scan_changes
 from raftkv_server.fsm.storage.columns import Columns
 from raftkv_server.fsm.storage.compaction import Get
 from raftkv_server.fsm.storage.counts import RangeCounter, keys_added
@@ -192,7 +193,7 @@ def changes(
 
     A page has about `limit` changes at most. It has fewer if they are large or far apart, so that its cost is
     limited. The page's revision says how far it got. Raises Compacted if changes after `after` have been removed;
-    `Store.changes` explains `from_compacted`.
+    `Store.changes` explains `from_compacted`. Raises StorageDamaged if a change is missing.
     """
     state = read_state(txn)
     if from_compacted and after == state.compacted - 1:
@@ -203,13 +204,11 @@ def changes(
     covered = after
     examined_max = max(limit, _EXAMINED_MAX)
     size = 0
-    for examined, (ckey, row) in enumerate(txn.scan("changes", change_key(after + 1, 0))):
-        revision, sub = CHANGE_KEY.unpack(ckey)
+    for examined, (revision, sub, change) in enumerate(scan_changes(txn, state, after + 1)):
         is_full = len(found) >= limit or examined >= examined_max or size >= _PAGE_BYTES
         if is_full and revision != covered:
             return ChangesPage(found, covered)
         covered = revision
-        change = decode_change(row)
         if change.key >= start and (end is None or change.key < end):
             found.append(whole := change_of(txn.get, revision, sub, change))
             size += sum(len(record.value) for record in (whole.record, whole.previous) if record is not None)
@@ -237,11 +236,13 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
 
     A store that was filled from a snapshot lacks these rows, and older releases removed them. They began with the
     first, so that one proves that all are there. The base revision of an epoch has no changes."""
-    if txn.get("changes", change_key(compacted, 0)) is None and compacted != read_meta(txn).identity.base_revision:
+    has_first = txn.get("changes", change_key(compacted, 0)) is not None
+    if not has_first and compacted != read_meta(txn).identity.base_revision:
         raise _compacted(compacted - 1, compacted)
-    found = []
+    found, seen, sub = [], 0, -1
     for ckey, row in txn.scan("changes", change_key(compacted, 0), change_key(compacted + 1, 0)):
         (_revision, sub), change = CHANGE_KEY.unpack(ckey), decode_change(row)
+        seen += 1
         if change.key < start or (end is not None and change.key >= end):
             continue
         if change.op == CHANGE_DELETE:
@@ -251,6 +252,8 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
         made = _row_at(txn, tkey, txn.get("kv", tkey), compacted, compacted)
         if made is not None and change_that_made(made) == (compacted, sub):
             found.append(Change(compacted, sub, change.key, decode_record(made), None))
+    if has_first and (seen != sub + 1 or txn.get("changes", change_key(compacted, seen)) is not None):
+        raise history_gap(compacted)
     return found
 
 

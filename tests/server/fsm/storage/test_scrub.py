@@ -8,11 +8,15 @@ from contextlib import contextmanager
 import pytest
 
 from raftkv_core import commands as c
+from raftkv_core.commands.records import change_key
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.interfaces.storage import TABLES
+from raftkv_server.fsm.snapshots.increment_pages import PageRequest, read_page
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.storage import reads, scrub
 from raftkv_server.fsm.storage.checksums import CheckedStorage, has_checksum
+from raftkv_server.fsm.storage.counts import keys_added
+from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.scrub import Scrub, find_damage
 from tests.server.fsm.harness import Node
 
@@ -140,3 +144,37 @@ def test_a_bad_old_value_of_the_compacted_revision_does_not_stop_the_commit(stor
         node.commit()
         with node.storage.read() as txn:
             assert find_damage(txn) == ""
+
+
+@pytest.mark.parametrize("raising", [c.format_6, c.format_7])
+def test_no_reader_of_the_history_skips_a_missing_change(storages, raising):
+    """Watches, counts, versions and backups fail, wherever in a revision or in the history the gap is."""
+    with filled(storages, raising) as node:
+        keys, epoch = [b"x", b"y", b"z"], node.machine.history_id.hex()
+        node.do(*[c.txn([], c.op_puts(keys, keys))] * 2)
+        node.commit()
+        for read in (
+            lambda txn: reads.changes(txn, 0, b"unwritten", b"v"),
+            lambda txn: keys_added(txn, 0, b"k", b"l", changes_max=99),
+            lambda txn: read_history(txn, b"unwritten", 1, 9),
+            lambda txn: read_page(txn, PageRequest(epoch, change_key(1, 0))),
+            lambda txn: read_page(txn, PageRequest(epoch, None, digest_at=0)),
+        ):
+            with node.storage.read() as txn:
+                read(txn)
+            for table, key, _row in stored_rows(node, ["changes"]):
+                with replaced(node, table, key, b"", b"") as txn, pytest.raises(StorageDamaged):
+                    read(txn)
+        node.do(c.compact(last := node.machine.revision))
+        node.commit()
+        with replaced(node, "changes", change_key(last, 1), b"", b"") as txn, pytest.raises(StorageDamaged):
+            reads.changes(txn, last - 1, from_compacted=True)
+
+
+def test_revisions_that_an_import_skips_are_no_gap(storages):
+    """A watch from the new base gets the changes after it."""
+    with filled(storages, c.format_7) as node:
+        node.do(c.delete(b"a"), c.delete(b"leased"), c.skip_revisions(500), c.put(b"a", b""))
+        node.commit()
+        with node.storage.read() as txn:
+            assert [change.revision for change in reads.changes(txn, 500).changes] == [501]

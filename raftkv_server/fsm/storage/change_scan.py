@@ -1,0 +1,43 @@
+"""Scans the history and proves that no change is missing. A checksum cannot: damage may lead a scan past whole rows.
+
+Above the compacted revision, each revision has changes, and each change states the bytes of all before it. A restore
+or an import that skips revisions also compacts them, so a whole store has no gap there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftkv_core.commands.records import CHANGE_KEY, CHANGE_OVERHEAD, ChangeRow, change_key, decode_change
+from raftkv_core.errors import StorageDamaged
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.storage.meta import State
+
+__all__ = ["history_gap", "scan_changes"]
+
+
+def scan_changes(
+    txn: ReadTransaction, state: State, revision: int, sub: int = 0
+) -> Iterator[tuple[int, int, ChangeRow]]:
+    """Yield revision, number and row of this change and all later ones. `revision` must be above the compacted one.
+    Raises StorageDamaged at a gap, so a revision is known to be complete only at the next one, or at the end."""
+    if revision > state.revision:
+        return
+    total = None
+    for key, row in txn.scan("changes", change_key(revision, sub)):
+        at, change = CHANGE_KEY.unpack(key), decode_change(row)
+        if total is None:
+            follows = at == (revision, sub)
+        else:
+            follows = change.total_before == total and at in ((revision + 1, 0), (revision, sub + 1))
+        if not follows:
+            raise history_gap(revision)
+        revision, sub = at
+        total = change.total_before + CHANGE_OVERHEAD + len(row)
+        yield revision, sub, change
+    if (revision, total) != (state.revision, state.history_total):
+        raise history_gap(revision)
+
+
+def history_gap(revision: int) -> StorageDamaged:
+    return StorageDamaged(f"the store contradicts itself: its history has a gap at revision {revision}")
