@@ -140,7 +140,9 @@ def _open(config: Config, registry: Registry) -> SharedStore | SocketStore:
         return SocketStore(config, layout)
     engine = registry.load(plugin)
     return SharedStore(
-        config, layout, lambda: CheckedReader(engine.open_reader(layout.storage, settings), _report_damage)
+        config,
+        layout,
+        lambda: CheckedReader(engine.open_reader(layout.storage, settings), _report_damage, layout.read_hiding()),
     )
 
 

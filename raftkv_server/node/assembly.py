@@ -38,12 +38,13 @@ from raftkv_core.interfaces.consensus import (
     Snapshot,
     SurvivingLog,
 )
-from raftkv_core.interfaces.storage import ReadTransaction, Storage
+from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.registry import Registry
 from raftkv_core.values import LeaderState, Standing
 from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.fsm.leases import LEASE_RULES_FORM
 from raftkv_server.fsm.state import StateMachine
+from raftkv_server.fsm.storage.checksums import CheckedReader, CheckedStorage
 from raftkv_server.ipc.calls import Calls
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.catch_up import CatchUpMonitor
@@ -174,7 +175,7 @@ class Assembly:
         self._leader_timer = LeaderTimer(self._publish_leader_state)
         self.maintenance_due = False
         """A reader process ended, and may have left stale readers in storage."""
-        self.storage: Storage
+        self.storage: CheckedStorage
         config, registry, logger = env.config, env.registry, env.logger
         if triage is None:
             env.data.require_store()
@@ -193,6 +194,7 @@ class Assembly:
 
     def _open_storage(self) -> SnapshotFile | None:
         config, registry, data = self.env.config, self.env.registry, self.env.data
+        data.hiding_file.unlink(missing_ok=True)  # it may be of another store
         storage, snapshot_file = make_storage(config, registry, data, self.env.logger)
         storage.on_damage = self.triage.note
         try:
@@ -205,6 +207,10 @@ class Assembly:
             storage.close()
             raise
         self.storage = storage
+        self._reader = CheckedReader(storage.engine, self.triage.note)
+        """For clients' requests. Unlike apply, they fail where a row may be hidden."""
+        self._reopenings = 0
+        """Added to the generation that workers are told, so that they open the store again."""
         self.storage_durable = snapshot_file is None
         return snapshot_file
 
@@ -397,6 +403,8 @@ class Assembly:
         self.scrubber = Scrubber(
             self.storage, snapshot_file, self.committer, triage, clock=env.clock, now_s=env.now_s, logger=env.logger
         )
+        self.scrubber.on_census = self._publish_hiding
+        self.node_machine.on_applied.append(self.scrubber.note_store)
         self.member_service = MemberService(self._begin_copy, self.scrubber.request)
         self.repair = Repair(
             config=env.config,
@@ -501,7 +509,7 @@ class Assembly:
         self.sealing = Sealing(machine, self.proposer.propose, partial(self.env.random_bytes, 16))
         self.pause_detector = PauseDetector(self.env.clock.boottime)
         self.store = LocalStore(
-            storage=self.storage,
+            storage=self._reader,
             barrier=self.barrier,
             notifier=self.notifier,
             watched=self.watched,
@@ -694,8 +702,21 @@ class Assembly:
         self.expirer.is_store_damaged = bool(self.scrubber.damage)
         self.admission.check_rows = self._check_rows if self.scrubber.damage else None
 
+    def _publish_hiding(self) -> None:
+        """Tell the readers of all processes which tables hide rows."""
+        hiding, data = self.scrubber.census.hiding, self.env.data
+        if hiding == {*self._reader.hiding}:
+            return
+        if hiding:
+            data.write_running(data.hiding_file, " ".join(hiding).encode())
+        else:
+            data.hiding_file.unlink(missing_ok=True)
+        self._reader.hiding = hiding
+        self._reopenings += 1
+        self._on_visible()
+
     def _check_rows(self, command: Sequence[Any]) -> None:
-        refuse_bad_rows(self.storage, self.machine.leases, command, may_scan=not self.triage.scans_crash)
+        refuse_bad_rows(self._reader, self.machine.leases, command, may_scan=not self.triage.scans_crash)
 
     def _users_confirmed_at(self) -> float | None:
         """A node that has not applied its own log, or whose data is faulty, cannot vouch for its users."""
@@ -720,7 +741,7 @@ class Assembly:
 
     def _on_visible(self) -> None:
         self._publish_standing()
-        is_other_store = self.server.show(*self.machine.visible, self.storage.generation)
+        is_other_store = self.server.show(*self.machine.visible, self.storage.generation + self._reopenings)
         self.notifier.announce(self.machine.visible_revision)
         self.watched.shown(
             self.machine.visible_revision, self.machine.visible_compacted, is_other_store=is_other_store

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from raftkv_core.commands import Outcome, check_key
 from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberStatus, Snapshot
-from raftkv_core.interfaces.storage import ReadTransaction, Storage
+from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.interfaces.transport import Finding, ReadInfo, Standing
 from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.fsm.storage import reads
@@ -44,7 +44,7 @@ ROWS_BYTES: Final = 1 << 20
 class StorageViews:
     """Opens read transactions on the node's own storage, which always shows the newest store."""
 
-    def __init__(self, storage: Storage) -> None:
+    def __init__(self, storage: StorageReader) -> None:
         self._storage = storage
 
     def read(self) -> ReadTransaction:
@@ -64,7 +64,7 @@ class LocalStore(ReadingStore):
     def __init__(
         self,
         *,
-        storage: Storage,
+        storage: StorageReader,
         barrier: ReadBarrier,
         notifier: RevisionNotifier,
         watched: WatchRegistry,

@@ -9,7 +9,7 @@
     DATA/recovering       exists while `raftkv recover` changes the directory
     DATA/migrating        exists while `raftkv migrate` changes the directory; holds the target (`Migration`)
     DATA/log/  DATA/storage/  DATA/consensus/  DATA/streams/
-    DATA/run/             resolved.json, socket (path of the node socket), node.pid, crashes
+    DATA/run/             resolved.json, socket (path of the node socket), node.pid, crashes, hiding
 
 A process that only needs paths uses `Layout`. One that opens the data must hold the lock:
 
@@ -101,6 +101,7 @@ class Layout:
         self.resolved_file = self.run / "resolved.json"
         self.socket_file = self.run / "socket"
         self.crashes_file = self.run / "crashes"
+        self.hiding_file = self.run / "hiding"
         self.pid_file = self.run / "node.pid"
         self.transfer_file = self.run / "transferred"
 
@@ -112,6 +113,12 @@ class Layout:
             raise Unavailable(
                 f"no node runs on {self.path}; unless it is starting, run: raftkv serve CONFIG", code="node_away"
             ) from None
+
+    def read_hiding(self) -> list[str]:
+        """Return the tables in which the node has found that damage hides rows."""
+        with suppress(FileNotFoundError):
+            return self.hiding_file.read_text("utf-8", "replace").split()
+        return []
 
     def require_store(self) -> None:
         """Raise DataDirectoryError if the store is set aside for a repair."""

@@ -87,6 +87,15 @@ def zero(node, text=GOOD):
             os.pwrite(file.fileno(), bytes(PAGE_BYTES), found.start() // PAGE_BYTES * PAGE_BYTES)
 
 
+def rename(node, old, new):
+    """Overwrite the beginning of each copy of `old` in the store's file."""
+    with store_file(node).open("r+b") as file:
+        places = [found.start() for found in re.finditer(re.escape(old), file.read())]
+        assert places
+        for place in places:
+            os.pwrite(file.fileno(), new, place)
+
+
 def cut(node):
     os.truncate(store_file(node), min(2 * PAGE_BYTES, store_file(node).stat().st_size // 2))
 
@@ -99,6 +108,12 @@ def scrub_of(node):
 
 def wait_for_state(node, state):
     wait_for(lambda: scrub_of(node).get("repair") == state, f"the state {state}", PATIENCE_S)
+
+
+def scrub_now(node):
+    wait_for(lambda: scrub_of(node)["state"] == "idle", "the end of the last scrub", PATIENCE_S)
+    assert node.request("POST", "/v1/scrub").status == 204
+    wait_for(lambda: scrub_of(node)["state"] == "idle", "the end of the scrub", PATIENCE_S)
 
 
 def wait_repaired(node, value=GOOD):
@@ -331,3 +346,23 @@ def test_a_lone_node_outlives_the_lease_of_a_bad_key(tmp_path):
         db.put("later", b"", ttl=12)
         wait_for(lambda: db.get("later") is None, "the end of a later lease")
         assert node.request("GET", "/v1/kv/limit").status == 503
+
+
+@pytest.mark.long
+def test_a_lone_node_that_knows_of_hidden_rows_gives_no_short_list(tmp_path):
+    """Nor does it call a key missing. It serves the keys that it finds, and all again once a scrub passes."""
+    with Deployment(tmp_path, storage="lmdb").started() as node:
+        wait_for(lambda: node.status()["format"] == 7, "format 7")
+        for number in range(20):
+            assert node.request("PUT", f"/v1/kv/app/{number:02}", b"whole").status == 204
+        paths = ["/v1/kv?prefix=app/", "/v1/kv?prefix=app/&level=stale", "/v1/kv/app/15"]
+        assert [node.request("GET", path).status for path in paths] == [200] * 3
+        rename(node, b"kapp/15", b"kcpp")
+        scrub_now(node)
+        assert [node.request("GET", path).status for path in paths] == [503] * 3
+        assert node.request("PUT", "/v1/kv/app/15", b"again").json()["code"] == "faulty"
+        assert node.request("PUT", "/v1/kv/app/01", b"new").status == 204
+        assert node.request("GET", "/v1/kv/app/01").body == b"new"
+        rename(node, b"kcpp/15", b"kapp")
+        scrub_now(node)
+        assert [node.request("GET", path).status for path in paths] == [200] * 3

@@ -10,14 +10,14 @@ snapshots and sizes are the same with and without them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, Final
 
 from xxhash import xxh3_64_digest
 
 from raftkv_core.commands.operations import Op, format_of
-from raftkv_core.commands.records import CHECKSUM_BYTES, CHECKSUM_MARK
+from raftkv_core.commands.records import CHECKSUM_BYTES, CHECKSUM_MARK, table_key
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, Space, Storage, StorageReader, WriteTransaction
 from raftkv_server.fsm.storage.meta import STATE_KEY, TIMES_START
@@ -28,6 +28,8 @@ CHECKSUMS_FORMAT: Final = format_of(Op.FORMAT_7)
 _MARK: Final = bytes((CHECKSUM_MARK,))
 _FORMATS: Final = range(1, 0x70)
 """The first bytes of rows without a checksum. No single flipped bit turns the mark into one of them."""
+_PROBE: Final = table_key(b"\0etcd")
+"""The etcd transport reads this key only to learn the revision, or whether the node answers."""
 
 _Rows = Iterator[tuple[bytes, bytes]]
 OnDamage = Callable[[StorageDamaged], None]
@@ -123,6 +125,31 @@ class CheckedRead(ReadTransaction):
             self._on_damage(error)
 
 
+class _PartialRead(ReadTransaction):
+    """A view of a store in which some tables hide rows. It raises StorageDamaged where it would have to say that
+    such a table lacks a row: for a missing key, and for any range."""
+
+    def __init__(self, txn: ReadTransaction, hiding: Collection[str]) -> None:
+        self._txn = txn
+        self._hiding = hiding
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        if (stored := self._txn.get(table, key)) is None and key != _PROBE:
+            self._require_complete(table)
+        return stored
+
+    def scan(self, table: str, start: bytes = b"", end: bytes | None = None, **options: Any) -> _Rows:
+        self._require_complete(table)
+        return self._txn.scan(table, start, end, **options)
+
+    def _require_complete(self, table: str) -> None:
+        if table in self._hiding:
+            raise StorageDamaged(f"damage hides rows of table {table}")
+
+    def close(self) -> None:
+        self._txn.close()
+
+
 class _CheckedWrite(CheckedRead, WriteTransaction):
     """Adds checksums once the store's state row has format 7. So write that row first."""
 
@@ -164,11 +191,15 @@ def _wants_checksums(state: bytes | None) -> bool:
 class CheckedReader(StorageReader):
     """An engine's reader, whose views are `CheckedRead`."""
 
-    def __init__(self, engine: StorageReader, on_damage: OnDamage = _ignore) -> None:
+    def __init__(self, engine: StorageReader, on_damage: OnDamage = _ignore, hiding: Collection[str] = ()) -> None:
         self.engine = engine
         self.on_damage = on_damage
+        self.hiding = hiding
+        """The tables that are known to hide rows (`census.py`). Views do not report their rows as missing."""
 
     def read(self) -> ReadTransaction:
+        if self.hiding:
+            return CheckedRead(_PartialRead(self.engine.read(), self.hiding), self.on_damage)
         return CheckedRead(self.engine.read(), self.on_damage)
 
     def close(self) -> None:

@@ -35,7 +35,7 @@ from raftkv_server.fsm.storage.meta import State, read_meta, read_state
 from raftkv_server.fsm.storage.reads import change_that_made
 from raftkv_server.fsm.storage.recount import COUNTED_TABLES, Recount
 
-__all__ = ["UNREADABLE", "Scrub", "find_damage"]
+__all__ = ["UNREADABLE", "Scrub", "find_damage", "read_step"]
 
 STEP_ROWS: Final = 64
 STEP_BYTES: Final = 256 << 10
@@ -53,6 +53,21 @@ def find_damage(txn: ReadTransaction) -> str:
     while not scrub.is_done:
         scrub.step(txn)
     return scrub.damage
+
+
+def read_step(txn: ReadTransaction, table: str, start: bytes, end: bytes | None = None) -> list[tuple[bytes, bytes]]:
+    """Return the next few rows. Raises StorageDamaged unless they are in order and found by their keys."""
+    rows, size, lowest = [], 0, start
+    for key, row in txn.scan(table, start, end, limit=STEP_ROWS):
+        if key < lowest:
+            raise StorageDamaged(f"the keys of table {table} are out of order")
+        rows.append((key, row))
+        lowest, size = key + b"\0", size + len(row)
+        if size >= STEP_BYTES:
+            break
+    if len(txn.get_many(table, [key for key, _row in rows])) != len(rows):
+        raise StorageDamaged(f"a row of table {table} cannot be found by its key")
+    return rows
 
 
 class Scrub:
@@ -97,17 +112,8 @@ class Scrub:
 
     def _read(self, txn: ReadTransaction, table: str, state: State) -> list[tuple[bytes, bytes]]:
         self._history_end = self._history_end or change_key(state.revision + 1, 0)
-        rows, size = [], 0
-        end = self._history_end if table in ("changes", "next") else None
-        for key, row in txn.scan(table, self._cursor, end, limit=STEP_ROWS):
-            if key < self._cursor:
-                raise StorageDamaged(f"the keys of table {table} are out of order")
-            rows.append((key, row))
-            self._cursor, size = key + b"\0", size + len(row)
-            if size >= STEP_BYTES:
-                break
-        if len(txn.get_many(table, [key for key, _row in rows])) != len(rows):
-            raise StorageDamaged(f"a row of table {table} cannot be found by its key")
+        if rows := read_step(txn, table, self._cursor, self._history_end if table in ("changes", "next") else None):
+            self._cursor = rows[-1][0] + b"\0"
         return rows
 
     def _finish(self, txn: ReadTransaction) -> None:

@@ -101,22 +101,26 @@ class Repair:
             await self._found.wait()
             self._found.clear()
             while self.damage:
-                if await self._decide():
+                others, miscount = await self._survey(), self.scrubber.miscount
+                is_bug = bool(miscount) and miscount in (
+                    each.get("scrub", {}).get("miscount") for each in others.values()
+                )
+                if await self._decide(others, is_bug=is_bug):
                     return partial(self._files.set_aside, self.damage)
+                self.scrubber.keep_store(is_bug=is_bug)
                 await self.clock.sleep(POLL_INTERVAL_S)
             self._announce("", "", is_faulty=False)
 
     # ---------------------------------------------------------------- with the damaged store
 
-    async def _decide(self) -> bool:
+    async def _decide(self, others: Mapping[str, Status], *, is_bug: bool) -> bool:
         """Return whether to begin the repair. Otherwise refuse requests, but only while another member serves."""
+        if not self.damage:
+            return False
         if not self.config.node.self_repair:
             self._announce("blocked", f"node.self_repair is off: turn it on, or {REPLACE}", is_faulty=False)
             return False
-        others, miscount = await self._survey(), self.scrubber.miscount
-        if not self.damage:
-            return False
-        if miscount and any(each.get("scrub", {}).get("miscount") == miscount for each in others.values()):
+        if is_bug:
             plan = (
                 "another member recomputes the same digests, which points to a bug: report it. Nothing is overwritten"
             )

@@ -8,13 +8,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from raftkv_core.errors import RaftkvError, StreamInvalid
 from raftkv_core.interfaces.consensus import Clock
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.values import Finding
 from raftkv_server.fsm.storage.buffer import Layer
+from raftkv_server.fsm.storage.census import Census
+from raftkv_server.fsm.storage.checksums import CheckedStorage
 from raftkv_server.fsm.storage.scrub import Scrub
 from raftkv_server.node.damage.triage import CRASHED, Triage
 from raftkv_server.node.storage.committer import Committer
@@ -34,13 +36,15 @@ PAUSE_S_MAX: Final = 0.5
 REST_FACTOR: Final = 10
 """After a suspicion proved wrong, the next one waits this many times as long as that scrub took."""
 
+PassT = TypeVar("PassT", Scrub, Census)
+
 
 class Scrubber:
     """Call `poll` about once a second while `run` is running."""
 
     def __init__(
         self,
-        storage: Storage,
+        storage: CheckedStorage,
         snapshot_file: SnapshotFile | None,
         committer: Committer,
         triage: Triage,
@@ -61,6 +65,14 @@ class Scrubber:
         self.miscount = ""
         """See `Scrub.miscount`."""
         self.on_damage: Callable[[], None] = lambda: None
+        self.census = Census()
+        """Of a damaged store that stays in use; otherwise it is empty."""
+        self.on_census: Callable[[], None] = lambda: None
+        """Called when `census` was replaced. May raise OSError or RaftkvError."""
+        self._is_kept = asyncio.Event()
+        self._is_bug = False
+        self._generation = storage.generation
+        """The store that the last pass has read."""
         self._passes = 0
         self._ended_s: int | None = None
         self._ended_at = self._due_at = self._rested_at = clock.monotonic()
@@ -78,6 +90,19 @@ class Scrubber:
     def suspect(self) -> None:
         """Scrub soon and quickly, because something has happened that damage could explain."""
         self._is_suspected = True
+
+    def keep_store(self, *, is_bug: bool) -> None:
+        """Note that no repair begins now, so a census is due. If a bug has spoiled the counts, no row is hidden."""
+        self._is_kept.set()
+        self._is_bug = is_bug
+        if is_bug:
+            self._set_census(Census())
+
+    def note_store(self) -> None:
+        """Forget the damage of a store that a snapshot has replaced."""
+        if self.damage and self._generation != self._storage.generation:
+            self.damage = self.miscount = ""
+            self._set_census(Census())
 
     def poll(self) -> None:
         now = self._clock.monotonic()
@@ -131,37 +156,54 @@ class Scrubber:
         if self.damage:
             self._logger.error("the store is damaged", folder=str(self._triage.files.store), damage=scrub.damage)
             self.on_damage()
-        elif self._snapshot_file is not None:
+        await self._take_census()
+        if not self.damage and self._snapshot_file is not None:
             await self._mend_file(self._snapshot_file)
         now = self._ended_at = self._clock.monotonic()
         self._passes, self._ended_s, self._failure = self._passes + 1, int(self._now_s()), ""
         self._due_at, self._rested_at = began + DAY_S, now + REST_FACTOR * (now - began) * is_urgent
 
+    async def _take_census(self) -> None:
+        census = Census()
+        if self.damage and not self._triage.scans_crash:
+            await self._is_kept.wait()  # a census may crash the process, and must not hold up a repair
+            census = await self._make_pass(Census, self._storage.engine, is_urgent=True)
+        self._set_census(Census() if self._is_bug else census)
+
+    def _set_census(self, census: Census) -> None:
+        self.census = census
+        self.on_census()
+
     async def _read_store(self, *, is_urgent: bool) -> Scrub:
+        if not self._triage.scans_crash:
+            return await self._make_pass(Scrub, self._storage, is_urgent=is_urgent)
+        scrub = Scrub()
+        scrub.damage = CRASHED
+        return scrub
+
+    async def _make_pass(self, kind: type[PassT], storage: Storage, *, is_urgent: bool) -> PassT:
         """Make one pass. It begins anew if a snapshot replaces the store."""
         try:
             while True:
-                generation, scrub = self._storage.generation, Scrub()
-                if self._triage.scans_crash:
-                    scrub.damage = CRASHED
-                    return scrub
-                self._committer.before_commit = partial(self._follow_commit, scrub)
+                generation, scrub = storage.generation, kind()
+                self._committer.before_commit = partial(self._follow_commit, scrub, storage)
                 while not scrub.is_done:
-                    worked_s = await self._committer.run_in_writer(partial(self._work, scrub))
+                    worked_s = await self._committer.run_in_writer(partial(self._work, scrub, storage))
                     await self._pause(worked_s, is_urgent=is_urgent or self._is_suspected)
-                if generation == self._storage.generation:
+                if generation == storage.generation:
+                    self._generation = generation
                     return scrub
         finally:
             self._committer.before_commit = None
 
-    def _follow_commit(self, scrub: Scrub, layer: Layer) -> None:
-        with self._storage.read() as txn:
+    def _follow_commit(self, scrub: Scrub | Census, storage: Storage, layer: Layer) -> None:
+        with storage.read() as txn:
             scrub.follow_commit(txn, layer.tables)
 
-    def _work(self, scrub: Scrub) -> float:
+    def _work(self, scrub: Scrub | Census, storage: Storage) -> float:
         """Take steps for `WORK_S`. Returns the seconds that they took."""
         began, worked_s = self._clock.monotonic(), 0.0
-        with self._storage.read() as txn:
+        with storage.read() as txn:
             while not scrub.is_done and worked_s < WORK_S:
                 scrub.step(txn)
                 worked_s = self._clock.monotonic() - began

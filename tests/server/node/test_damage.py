@@ -15,6 +15,7 @@ from structlog.testing import CapturingLogger
 from raftkv_core.config import Config, Selected
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Member, Position, SurvivingLog
+from raftkv_server.fsm.storage.census import Census
 from raftkv_server.fsm.storage.scrub import Scrub
 from raftkv_server.node.damage.files import RepairFiles
 from raftkv_server.node.damage.repair import Repair
@@ -52,7 +53,10 @@ async def running(folder, passes, others=(), *, lacking=0, is_repairing=False):
         scrub.is_done = True
         scrub.damage = scrub.miscount = passes.pop(0)
 
-    with mock.patch.object(Scrub, "step", step):
+    def count(census, _txn):
+        census._end_table(is_hiding=True)
+
+    with mock.patch.object(Scrub, "step", step), mock.patch.object(Census, "step", count):
         tasks = [asyncio.ensure_future(each.run()) for each in (repair, scrubber)]
         await asyncio.sleep(60)
         yield repair, tasks[0]
@@ -145,3 +149,25 @@ def test_a_restore_is_advised_only_if_no_member_may_be_whole(virtual, tmp_path, 
     remedy = virtual(work())
     assert advice in remedy
     assert ("restore" in remedy) == (advice == "restore")
+
+
+@pytest.mark.parametrize("cause", ["bug", "snapshot", "scrub"])
+def test_rows_count_as_hidden_only_while_the_store_is_damaged(virtual, tmp_path, cause):
+    """Not if another member has the same wrong counts, a snapshot has replaced the store, or a later scrub passes."""
+
+    async def work():
+        others = [peer(damage="too")]
+        async with running(tmp_path, ["same", "same", ""], others) as (repair, _restart):
+            scrubber = repair.scrubber
+            assert "kv" in scrubber.census.hiding
+            if cause == "bug":
+                others[0] = peer(damage="too", miscount="same")
+            elif cause == "snapshot":
+                scrubber._storage.generation = 2
+            else:
+                scrubber.request()
+            scrubber.note_store()
+            await asyncio.sleep(60)
+            assert not scrubber.census.hiding
+
+    virtual(work())

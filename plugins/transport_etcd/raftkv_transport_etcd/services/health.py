@@ -8,7 +8,7 @@ from typing import Final
 
 from raftkv_core.errors import InvalidRequest, Overloaded, RaftkvError
 from raftkv_transport_etcd.generated.etcd_pb2 import HealthCheckRequest, HealthCheckResponse
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.node import FIRST_KEY, Node
 
 __all__ = ["LIVE_CHECKS", "READY_CHECKS", "Health"]
 
@@ -35,7 +35,7 @@ class Health:
                     if (await store.status())["role"] == "learner":
                         return "this node is a learner"
                 case _:
-                    await store.get(b"health", level="linearizable" if check == "linearizable_read" else "stale")
+                    await store.get(FIRST_KEY, level="linearizable" if check == "linearizable_read" else "stale")
         except RaftkvError as error:
             is_waiting = check == "serializable_read" and getattr(error, "code", "") == "no_data"
             return "" if is_waiting else str(error)  # a restart would not help a node that waits to be added

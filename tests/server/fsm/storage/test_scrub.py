@@ -14,6 +14,7 @@ from raftkv_core.interfaces.storage import TABLES
 from raftkv_server.fsm.snapshots.increment_pages import PageRequest, read_page
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.storage import reads, scrub
+from raftkv_server.fsm.storage.census import Census
 from raftkv_server.fsm.storage.checksums import CheckedStorage, has_checksum
 from raftkv_server.fsm.storage.counts import keys_added
 from raftkv_server.fsm.storage.history import read_history
@@ -107,13 +108,14 @@ def test_a_plugin_can_decode_the_records_that_it_stores(storages):
         assert [c.decode_record(row).value for _table, _key, row in stored_rows(node, ["kv"])] == [b"2", b"4"]
 
 
-def test_writes_between_the_steps_of_a_scrub_are_no_damage(storages, monkeypatch):
+@pytest.mark.parametrize("kind", [Scrub, Census])
+def test_writes_between_the_steps_of_a_scrub_are_no_damage(storages, monkeypatch, kind):
     """Puts, deletes, leases and compactions land before and behind its cursor."""
     monkeypatch.setattr(scrub, "STEP_ROWS", 5)
     choice = random.Random(1)
     with filled(storages, c.format_7) as node:
         for _ in range(6):
-            running = Scrub()
+            running, storage = kind(), node.storage if kind is Scrub else node.storage.engine
             while not running.is_done:
                 key, lease = b"%d" % choice.randrange(30), choice.randrange(1, 5)
                 writes = [c.put(key, choice.randbytes(3)), c.delete(key), c.put(key, b"", lease=lease)]
@@ -121,13 +123,13 @@ def test_writes_between_the_steps_of_a_scrub_are_no_damage(storages, monkeypatch
                 writes += [c.compact(max(1, node.machine.revision - 9)), c.put(key, b"", idempotency_key=key)]
                 node.do(*choice.sample(writes, 3))
                 layer = node.machine.begin_commit()
-                with node.storage.read() as txn:
+                with storage.read() as txn:
                     running.follow_commit(txn, layer.tables)
                 node.machine.write_commit(layer, sync=False)
                 node.machine.end_commit(layer, synced=False)
-                with node.storage.read() as txn:
+                with storage.read() as txn:
                     running.step(txn)
-            assert running.damage == ""
+            assert running.damage == "" if kind is Scrub else (running.hiding, running.bad_keys) == (set(), [])
 
 
 @pytest.mark.parametrize("sub", range(3))
@@ -178,3 +180,22 @@ def test_revisions_that_an_import_skips_are_no_gap(storages):
         node.commit()
         with node.storage.read() as txn:
             assert [change.revision for change in reads.changes(txn, 500).changes] == [501]
+
+
+def test_the_census_tells_a_hidden_row_from_a_bad_one(storages):
+    """A flipped bit in a key hides its row, as a loss does. One in the value does not."""
+
+    def census_with(*change):
+        census = Census()
+        with replaced(node, "kv", key, *change) as txn:
+            while not census.is_done:
+                census.step(txn._txn)
+        return census.hiding, census.bad_keys
+
+    with filled(storages, c.format_7) as node:
+        _table, key, row = stored_rows(node, ["kv"])[1]
+        assert census_with(b"", b"") == ({"kv"}, [])
+        for at in range(len(key)):
+            assert census_with(flipped(key, at), row) == ({"kv"}, [key])
+        for at in range(len(row)):
+            assert census_with(key, flipped(row, at)) == (set(), [key])

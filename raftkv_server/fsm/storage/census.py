@@ -1,0 +1,91 @@
+"""Finds out how far a damaged store can be trusted. The scrub stops at the first damage; this pass goes on.
+
+A *bad* row fails each read that meets it. A *hidden* row is not met at all, so a reader would take it for missing.
+Use a `Census` like a `Scrub`, but on the engine's own views, in which rows still have their checksums.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.errors import StorageDamaged
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.storage.buffer import Rows
+from raftkv_server.fsm.storage.checksums import CheckedRead, verify_row
+from raftkv_server.fsm.storage.meta import read_state
+from raftkv_server.fsm.storage.scrub import read_step
+
+__all__ = ["Census"]
+
+_TABLES: Final = ("kv", "tombstones", "lease", "lease_keys")
+"""Those that clients list. The history shows its own gaps (`change_scan.py`)."""
+BAD_KEYS_MAX: Final = 256
+HASHED_BYTES_MAX: Final = 64 << 20
+"""Limit on the search for a flipped bit in one key."""
+
+
+class Census:
+    """One pass over one store."""
+
+    def __init__(self) -> None:
+        self.hiding: set[str] = set()
+        """The tables that hide rows, or that cannot be read to their end."""
+        self.bad_keys: list[bytes] = []
+        """The table keys of the first bad records and tombstones."""
+        self._tables = [*_TABLES]
+        self._cursor, self._count = b"", 0
+
+    @property
+    def is_done(self) -> bool:
+        return not self._tables
+
+    def step(self, txn: ReadTransaction) -> None:
+        """Check the next few rows."""
+        table = self._tables[0]
+        try:
+            if not (rows := read_step(txn, table, self._cursor)):
+                state = read_state(CheckedRead(txn))
+                self._end_table(is_hiding=self._count < {"kv": state.keys, "lease": state.leases}.get(table, 0))
+        except StorageDamaged:
+            self._end_table(is_hiding=True)
+            return
+        for key, stored in rows:
+            self._cursor, self._count = key + b"\0", self._count + 1
+            if not _matches(table, key, stored):
+                self._note_bad_row(table, key, stored)
+                return  # that may have taken a step's time
+
+    def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
+        """Correct the count for rows that are about to replace those of the newest view."""
+        if self.is_done:
+            return
+        table = self._tables[0]
+        passed = {key: row is not None for key, row in written[table].items() if key < self._cursor}
+        try:
+            self._count += sum(passed.values()) - len(txn.get_many(table, [*passed]))
+        except StorageDamaged:
+            self._end_table(is_hiding=True)
+
+    def _note_bad_row(self, table: str, key: bytes, stored: bytes) -> None:
+        """A key with a flipped bit may still be in order. The checksum then fits the key that the row should have."""
+        size, number = len(key), int.from_bytes(key, "big")
+        if 8 * size * (size + len(stored)) <= HASHED_BYTES_MAX:
+            similar = ((number ^ 1 << bit).to_bytes(size, "big") for bit in range(8 * size))
+            if true_key := next((each for each in similar if _matches(table, each, stored)), b""):
+                self.hiding.add(table)
+                key = true_key
+        if table in ("kv", "tombstones") and len(self.bad_keys) < BAD_KEYS_MAX:
+            self.bad_keys.append(key)
+
+    def _end_table(self, *, is_hiding: bool) -> None:
+        table, self._cursor, self._count = self._tables.pop(0), b"", 0
+        if is_hiding:
+            self.hiding.add(table)
+
+
+def _matches(table: str, key: bytes, stored: bytes) -> bool:
+    try:
+        verify_row(table, key, stored)
+    except StorageDamaged:
+        return False
+    return True
