@@ -264,15 +264,13 @@ class Leases:
                 return
             start = page[-1] + b"\0"
 
-    def is_readable(self, lease: int, *, with_keys: bool = True) -> bool:
-        """Return whether apply would meet no bad row in the lease. Apply itself must not depend on this."""
+    def is_readable(self, lease: int) -> bool:
+        """Return whether apply would meet no bad or hidden row in the lease. Apply itself must not depend on this."""
         try:
             self._row(lease)
-            for key in self.keys(lease) if with_keys else ():
-                self._buffer.get("kv", table_key(key))
+            return all(self._buffer.get("kv", table_key(key)) for key in self.keys(lease))
         except StorageDamaged:
             return False
-        return True
 
     def weight(self, lease: int) -> int:
         """Return the weight of a command that ends the lease, like `entries.command_weight`: one for each key, up to

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftkv_core._util.files import free_bytes, used_bytes
+from raftkv_core.commands.decode import decode_command
 from raftkv_core.config import Config
 from raftkv_core.config.checks import capabilities, config_warnings, insecure_listeners
 from raftkv_core.config.cluster_secret import read_secret
@@ -40,7 +41,7 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.registry import Registry
-from raftkv_core.values import LeaderState, Standing
+from raftkv_core.values import LeaderState, Outcome, Standing
 from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.fsm.leases import LEASE_RULES_FORM
 from raftkv_server.fsm.state import StateMachine
@@ -48,11 +49,12 @@ from raftkv_server.fsm.storage.checksums import CheckedReader, CheckedStorage
 from raftkv_server.ipc.calls import Calls
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.catch_up import CatchUpMonitor
-from raftkv_server.node.damage.bad_rows import refuse_bad_rows
-from raftkv_server.node.damage.copies import MemberService
+from raftkv_server.node.damage.bad_rows import NamedRows, can_read
+from raftkv_server.node.damage.copies import MemberService, ask_rows
 from raftkv_server.node.damage.repair import Repair
 from raftkv_server.node.damage.scrubber import Scrubber
 from raftkv_server.node.damage.triage import Triage
+from raftkv_server.node.damage.write_gate import WriteGate
 from raftkv_server.node.environment import SystemClock, SystemNetwork, one_thread
 from raftkv_server.node.faults import Blame, Fatal
 from raftkv_server.node.history_reach import HistoryReach
@@ -88,6 +90,7 @@ from raftkv_server.node.survey import describe
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
+from raftkv_server.node.writes.batches import Batch, FutureSink
 from raftkv_server.node.writes.formats import can_raise_format, check_format
 from raftkv_server.node.writes.leader_tasks import Genesis, LeaseExpirer, Ticker
 from raftkv_server.node.writes.proposer import Proposer
@@ -107,6 +110,8 @@ from raftkv_server.wal import Disk, DurableLog, RealDisk, SyncExecutor, ThreadEx
 __all__ = ["Assembly", "NodeEnvironment"]
 
 LOG_RESERVE_BYTES: Final = 16 << 20
+QUESTIONS_FORMAT: Final = 7
+"""Members that read this format know `Consensus.ask_member`."""
 
 SpoolSnapshot = Callable[[Callable[[], ReadTransaction], SenderLimits], Awaitable[Snapshot]]
 """Like `SnapshotSender.begin`."""
@@ -189,12 +194,19 @@ class Assembly:
         except BaseException:
             self._close_opened()
             raise
+        if triage is not None:
+            self._guard_writes()
 
     # ---------------------------------------------------------------- from the bottom up
 
     def _open_storage(self) -> SnapshotFile | None:
         config, registry, data = self.env.config, self.env.registry, self.env.data
-        data.hiding_file.unlink(missing_ok=True)  # it may be of another store
+        if self.triage.is_repairing:
+            data.hiding_file.unlink(missing_ok=True)
+        self._was_damaged = data.hiding_file.exists()
+        """Whether the last census, also that of an earlier process, was of a damaged store."""
+        if self._was_damaged:
+            os.truncate(data.hiding_file, 0)  # the store may be another one by now
         storage, snapshot_file = make_storage(config, registry, data, self.env.logger)
         storage.on_damage = self.triage.note
         try:
@@ -338,7 +350,7 @@ class Assembly:
             now_s=self.env.now_s,
             can_raise_format=partial(can_raise_format, machine, self._member_ids),
         )
-        self.expirer = LeaseExpirer(machine, self.proposer.propose, self._can_raise_format)
+        self.expirer = LeaseExpirer(machine, self._propose_expiry, self._can_raise_format)
         self.token_expirer = TokenExpirer(
             machine, self.proposer.propose, now_s=self.env.now_s, audit=self.audit.write
         )
@@ -403,9 +415,15 @@ class Assembly:
         self.scrubber = Scrubber(
             self.storage, snapshot_file, self.committer, triage, clock=env.clock, now_s=env.now_s, logger=env.logger
         )
-        self.scrubber.on_census = self._publish_hiding
+        self.scrubber.on_census = self._on_census
         self.node_machine.on_applied.append(self.scrubber.note_store)
-        self.member_service = MemberService(self._begin_copy, self.scrubber.request)
+        self.member_service = MemberService(
+            self._begin_copy,
+            self.scrubber.request,
+            can_read=self._can_read,
+            bad_keys=lambda: self.scrubber.census.bad_keys,
+        )
+        self._write_gate: WriteGate | None = None
         self.repair = Repair(
             config=env.config,
             engine=self.engine,
@@ -699,24 +717,47 @@ class Assembly:
 
     def _on_damage_state(self, why_faulty: str) -> None:
         self.digest_check.set_damaged(why_faulty)
-        self.expirer.is_store_damaged = bool(self.scrubber.damage)
-        self.admission.check_rows = self._check_rows if self.scrubber.damage else None
+        self._guard_writes()
 
-    def _publish_hiding(self) -> None:
-        """Tell the readers of all processes which tables hide rows."""
-        hiding, data = self.scrubber.census.hiding, self.env.data
-        if hiding == {*self._reader.hiding}:
-            return
-        if hiding:
+    def _on_census(self) -> None:
+        """Tell the readers of all processes which tables hide rows, and the next start that the store is damaged."""
+        hiding, is_damaged, data = self.scrubber.census.hiding, bool(self.scrubber.damage), self.env.data
+        is_new = hiding != {*self._reader.hiding}
+        if is_damaged and (is_new or not self._was_damaged):
             data.write_running(data.hiding_file, " ".join(hiding).encode())
-        else:
+        elif self._was_damaged and not is_damaged:
             data.hiding_file.unlink(missing_ok=True)
-        self._reader.hiding = hiding
-        self._reopenings += 1
-        self._on_visible()
+        self._reader.hiding, self._was_damaged = hiding, is_damaged
+        self._guard_writes()
+        if is_new:
+            self._reopenings += 1
+            self._on_visible()
 
-    def _check_rows(self, command: Sequence[Any]) -> None:
-        refuse_bad_rows(self._reader, self.machine.leases, command, may_scan=not self.triage.scans_crash)
+    def _guard_writes(self) -> None:
+        """Lead writes through the gate while the store is damaged. A node that is always whole never builds one."""
+        is_damaged = self.expirer.is_store_damaged = self._was_damaged or bool(self.scrubber.damage)
+        if is_damaged and self._write_gate is None:
+            self._write_gate = WriteGate(
+                self.machine,
+                self._can_read,
+                others=lambda: self._askable_ids() if self.admission.write_gate else [],
+                ask=partial(ask_rows, self.engine),
+                clock=self.env.clock,
+            )
+            self._spawn(self._write_gate.pass_commands(), "writes to a damaged store")
+            self._spawn(self._write_gate.poll_members(), "bad keys of members")
+        self.admission.write_gate = self._write_gate if is_damaged else None
+
+    def _can_read(self, rows: NamedRows) -> bool:
+        return can_read(self._reader, self.machine.leases, rows, may_scan=not self.triage.scans_crash)
+
+    def _propose_expiry(self, command: bytes, timeout_s: float, weight: int) -> asyncio.Future[Outcome]:
+        if (gate := self.admission.write_gate) is None:
+            return self.proposer.propose(command, timeout_s, weight)
+        sink = FutureSink(asyncio.get_running_loop())
+        batch = Batch(sink, 0, [command], self.env.clock.boottime() + timeout_s, [weight])
+        gate.add(batch, decode_command(command), partial(self.proposer.add, batch, always=True))
+        return sink.future
 
     def _users_confirmed_at(self) -> float | None:
         """A node that has not applied its own log, or whose data is faulty, cannot vouch for its users."""
@@ -850,6 +891,12 @@ class Assembly:
 
     def _member_ids(self) -> list[str]:
         return [member.node_id for member in self.engine.members()]
+
+    def _askable_ids(self) -> list[str]:
+        """Return the other members that may get a request of `damage/copies.py`."""
+        reports, members = self.machine.members, [] if self.stopping else self._member_ids()
+        others = (each for each in members if each in reports and each != self.env.config.node.id)
+        return [each for each in others if QUESTIONS_FORMAT in reports[each].formats]
 
     def _can_raise_format(self) -> bool:
         return can_raise_format(self.machine, self._member_ids, LEASE_RULES_FORM)

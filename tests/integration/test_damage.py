@@ -366,3 +366,46 @@ def test_a_lone_node_that_knows_of_hidden_rows_gives_no_short_list(tmp_path):
         rename(node, b"kcpp/15", b"kapp")
         scrub_now(node)
         assert [node.request("GET", path).status for path in paths] == [200] * 3
+
+
+@pytest.mark.long
+@on_both_engines
+def test_no_write_stops_members_that_each_have_another_bad_row(nodes):
+    """All refuse the bad keys, also for a member that is down, and keep a lease with one. They serve other keys."""
+    members = start(nodes)
+    for node in members:
+        node.put(f"bad/{node.node_id}", f"value of {node.node_id}".encode())
+    for node in members:
+        assert node.get("other") == b"whole"
+    for node in members:
+        node.stop()
+        rename(node, f"value of {node.node_id}".encode(), b"V")
+    for node in members:
+        node.start(wait=False)
+    for node in members:
+        wait_for_state(node, "blocked")
+        node.wait_ready(PATIENCE_S)
+        scrub_now(node)
+
+    def check(*running):
+        for node in running:
+            node.put("other", node.node_id.encode())
+            for owner in members:
+                assert node.request("PUT", f"/v1/kv/bad/{owner.node_id}", b"new").json()["code"] == "faulty"
+            assert [each.get("other") for each in running] == [node.node_id.encode()] * len(running)
+
+    check(*members)
+    members[2].stop()
+    check(*members[:2])
+    members[2].start()
+    check(*members[::-1])
+    follower = next(node for node in members if node.node_id != node.leader())
+    lease = follower.served("POST", "/v1/leases?ttl_s=10").json()["lease"]
+    assert follower.served("PUT", f"/v1/kv/leased?lease={lease}", b"leased value").status == 204
+    assert follower.get("leased") == b"leased value"
+    rename(follower, b"leased value", b"L")
+    with Client(url(*members)) as db:
+        db.put("later", b"", ttl=12)
+        wait_for(lambda: db.get("later") is None, "the end of a later lease", PATIENCE_S)
+        assert db.get("leased").value == b"leased value"
+    check(*members)

@@ -1,45 +1,93 @@
-"""Keeps commands that name a bad row out of the log. Apply could not pass them, so one would stop a node that has no
-other member to repair it."""
+"""Tells whether a command names a bad row. Apply could not pass it, so it would stop a node that has no other member
+to repair it. `write_gate.py` keeps such commands out of the log."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
-from raftkv_core.commands.operations import Op
-from raftkv_core.commands.records import KEYS_END, table_key
-from raftkv_core.errors import StorageError, damaged_store
-from raftkv_core.interfaces.storage import Storage
-from raftkv_server.auth.required_rights import ranges_of
-from raftkv_server.fsm.leases import Leases
+import msgspec
 
-__all__ = ["refuse_bad_rows"]
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.records import KEYS_END, RECORD_HEAD, table_key
+from raftkv_core.errors import StorageError
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.auth.required_rights import ranges_of
+from raftkv_server.fsm.leases import Leases, lease_key
+from raftkv_server.fsm.parts import operations_of
+from raftkv_server.fsm.storage.checksums import CheckedReader
+from raftkv_server.fsm.storage.scrub import UNREADABLE
+
+__all__ = ["NamedRows", "can_read", "rows_of"]
 
 READ_BYTES_MAX: Final = 32 << 20
 ROW_COST_BYTES: Final = 2 << 10
 """The event loop reads the rows, so a command with more is refused unread."""
 
 
-def refuse_bad_rows(storage: Storage, leases: Leases, command: Sequence[Any], *, may_scan: bool) -> None:
-    """Raise Unavailable unless all keys and leases that a decoded command names can be read. Without `may_scan`,
-    that includes each command with a range."""
-    op = command[0]
-    named = command[2] if op == Op.LEASE_KEEPALIVE else command[2:] if op == Op.LEASE_REVOKE else ()
-    if not all(leases.is_readable(lease, with_keys=op == Op.LEASE_REVOKE) for lease in named):
-        raise damaged_store()
+class NamedRows(msgspec.Struct, array_like=True):
+    """What apply may read for a command, in any of its branches. Members send this to each other."""
+
+    keys: list[bytes] = []
+    ranges: list[tuple[bytes, bytes]] = []
+    """Both hold table keys."""
+    leases: list[int] = []
+    ended_lease: int = 0
+
+    def include(self, keys: Collection[bytes], leases: Leases) -> bool:
+        """Return whether one of these table keys is named. Call it only after `can_read` has passed."""
+        leased = map(table_key, leases.keys(self.ended_lease)) if self.ended_lease else ()
+        return any(key in keys for key in (*self.keys, *leased)) or any(
+            start <= key < end for start, end in self.ranges for key in keys
+        )
+
+
+def rows_of(command: Sequence[Any]) -> NamedRows:
+    """Return the rows that a decoded command names."""
+    op, rows = command[0], NamedRows()
+    for start, end in ranges_of(command):
+        if end == start + b"\0":  # a scan would also touch the next page
+            rows.keys.append(table_key(start))
+        else:
+            rows.ranges.append((table_key(start), KEYS_END if end is None else table_key(end)))
+    if op == Op.QUOTA_SET:  # it counts the keys of its prefix
+        stem = table_key(command[2]).rstrip(b"\xff")
+        rows.ranges.append((table_key(command[2]), stem[:-1] + bytes((stem[-1] + 1,))))
+    elif op == Op.LEASE_KEEPALIVE:
+        rows.leases += command[2]
+    elif op in (Op.LEASE_GRANT, Op.LEASE_REVOKE, Op.EXPIRE):
+        rows.leases.append(command[2])
+        rows.ended_lease = 0 if op == Op.LEASE_GRANT else command[2]
+    else:
+        puts = (each for each in operations_of(command) if each[0] in (Op.PUT_LEASED, Op.PUT_KEEPING))
+        rows.leases += {each[3] for each in puts if each[3]}
+    return rows
+
+
+def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan: bool) -> bool:
+    """Return whether this member can read all the rows. Without `may_scan`, it can read no range."""
+    if (rows.ranges and not may_scan) or (rows.ended_lease and "lease_keys" in reader.hiding):
+        return False
     left_bytes = READ_BYTES_MAX
     try:
-        with storage.read() as txn:
-            for start, end in ranges_of(command):
-                rows: Iterable[tuple[bytes, bytes]]
-                if end == start + b"\0":  # a scan would also touch the next page
-                    rows = txn.get_many("kv", [table_key(start)]).items()
-                elif may_scan:
-                    rows = txn.scan("kv", table_key(start), KEYS_END if end is None else table_key(end))
-                else:
-                    raise damaged_store()
-                for _key, row in rows:
-                    if (left_bytes := left_bytes - ROW_COST_BYTES - len(row)) < 0:
-                        raise damaged_store()
-    except StorageError as error:
-        raise damaged_store() from error
+        with reader.read() as txn:
+            txn.get_many("lease", [*map(lease_key, rows.leases)])
+            for key, record in _read_records(txn, rows):
+                if lease := RECORD_HEAD.unpack_from(record)[5]:  # a write takes the key out of its lease
+                    txn.get("lease", lease_key(lease))
+                    txn.get("lease_keys", lease_key(lease) + key[1:])
+                if (left_bytes := left_bytes - ROW_COST_BYTES - len(record)) < 0:
+                    return False
+        return not rows.ended_lease or leases.is_readable(rows.ended_lease)
+    except (StorageError, *UNREADABLE):
+        return False
+
+
+def _read_records(txn: ReadTransaction, rows: NamedRows) -> Iterator[tuple[bytes, bytes]]:
+    for key in rows.keys:
+        if (record := txn.get("kv", key)) is None:
+            txn.get("tombstones", key)  # a put removes it
+        else:
+            yield key, record
+    for start, end in rows.ranges:
+        yield from txn.scan("kv", start, end)

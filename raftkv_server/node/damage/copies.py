@@ -1,6 +1,7 @@
-"""What members ask of each other through `Consensus.ask_member`: a scrub, and the chunks of a copy of the store.
+"""What members ask of each other through `Consensus.ask_member`: a scrub, the chunks of a copy of the store, and
+whether they can read some rows.
 
-Only ask members whose status has the field `scrub`. Release 0.1.4 does not know these requests.
+Never ask a member of release 0.1.4, which knows no such message. Release 0.1.5 refuses all but the first two.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ import msgspec
 
 from raftkv_core.errors import RaftkvError, Unavailable
 from raftkv_core.interfaces.consensus import Consensus, Snapshot
+from raftkv_server.node.damage.bad_rows import NamedRows
 
-__all__ = ["MemberService", "pull_copy", "request_scrub"]
+__all__ = ["TIMEOUT_S", "MemberService", "Readability", "ask_rows", "pull_copy", "request_scrub"]
 
 CHUNK_TIMEOUT_S: Final = 60.0
 """Before the first chunk, the source makes its store durable. A source drops a copy that nobody pulls for as long."""
@@ -34,13 +36,25 @@ class _Pull(msgspec.Struct, tag="pull", array_like=True):
     is_first: bool
 
 
+class _Rows(msgspec.Struct, tag="rows", array_like=True):
+    commands: list[NamedRows]
+
+
+class Readability(msgspec.Struct, array_like=True):
+    """Whether a member can read the rows of each command, and its `Census.bad_keys`."""
+
+    readable: list[bool]
+    bad_keys: list[bytes]
+
+
 class _Answer(msgspec.Struct, array_like=True):
     chunk: bytes = b""
-    """Empty at the end of a copy."""
+    """The encoded answer, or a part of a copy; empty at its end."""
     refusal: str = ""
 
 
-_REQUESTS: Final[msgspec.msgpack.Decoder[_Scrub | _Pull]] = msgspec.msgpack.Decoder(_Scrub | _Pull)
+_Request = _Scrub | _Pull | _Rows
+_REQUESTS: Final[msgspec.msgpack.Decoder[_Request]] = msgspec.msgpack.Decoder(_Request)
 
 
 async def request_scrub(engine: Consensus, node_id: str) -> None:
@@ -56,7 +70,12 @@ async def pull_copy(engine: Consensus, node_id: str) -> AsyncGenerator[bytes, No
         yield chunk
 
 
-async def _ask(engine: Consensus, node_id: str, request: _Scrub | _Pull, timeout_s: float) -> bytes:
+async def ask_rows(engine: Consensus, node_id: str, commands: list[NamedRows]) -> Readability:
+    """Raises Unavailable."""
+    return msgspec.msgpack.decode(await _ask(engine, node_id, _Rows(commands), TIMEOUT_S), type=Readability)
+
+
+async def _ask(engine: Consensus, node_id: str, request: _Request, timeout_s: float) -> bytes:
     encoded = await engine.ask_member(node_id, msgspec.msgpack.encode(request), timeout_s)
     answer = _Answer(refusal="it runs an older release")
     with suppress(msgspec.DecodeError):
@@ -69,7 +88,16 @@ async def _ask(engine: Consensus, node_id: str, request: _Scrub | _Pull, timeout
 class MemberService:
     """Answers the other members. It sends one copy at a time."""
 
-    def __init__(self, snapshot: Callable[[], Awaitable[Snapshot]], scrub: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        snapshot: Callable[[], Awaitable[Snapshot]],
+        scrub: Callable[[], None],
+        *,
+        can_read: Callable[[NamedRows], bool],
+        bad_keys: Callable[[], list[bytes]],
+    ) -> None:
+        self._can_read = can_read
+        self._bad_keys = bad_keys
         self._snapshot = snapshot
         self._scrub = scrub
         self._copy: tuple[bytes, Snapshot, AsyncIterator[bytes]] | None = None
@@ -83,6 +111,8 @@ class MemberService:
         try:
             if isinstance(asked := _REQUESTS.decode(request), _Scrub):
                 self._scrub()
+            elif isinstance(asked, _Rows):
+                answer.chunk = msgspec.msgpack.encode(await self._try_rows(asked))
             else:
                 async with self._lock:
                     answer.chunk = await self._next_chunk(asked)
@@ -98,6 +128,13 @@ class MemberService:
         copy, self._copy = self._copy, None
         if copy is not None:
             await copy[1].close()
+
+    async def _try_rows(self, asked: _Rows) -> Readability:
+        readable = []
+        for rows in asked.commands:
+            readable.append(self._can_read(rows))
+            await asyncio.sleep(0)
+        return Readability(readable, self._bad_keys())
 
     async def _next_chunk(self, asked: _Pull) -> bytes:
         if asked.is_first:

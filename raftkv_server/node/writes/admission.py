@@ -34,6 +34,7 @@ from raftkv_server.fsm.parts import PUTS, leaves_nothing, operations_of
 from raftkv_server.fsm.sizes import LONG_KEYS, needed_by
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.locks.layout import is_claim
+from raftkv_server.node.damage.write_gate import WriteGate
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.batches import Batch, Sink
@@ -109,8 +110,8 @@ class Admission:
         self.recall = partial(recall, machine)
         self.on_unlabelled: Callable[[bytes, str], None] = lambda _command, _person: None
         """Called with each command whose label or person was taken off, because the store's format has none."""
-        self.check_rows: Callable[[Sequence[Any]], None] | None = None
-        """Set while the store is damaged. Raises Unavailable for a decoded command that names a bad row."""
+        self.write_gate: WriteGate | None = None
+        """Set while the store is damaged."""
         self._proposer = proposer
         self._machine = machine
         self._space = space
@@ -144,7 +145,7 @@ class Admission:
             puts = operations.count(Op.PUT) == len(commands) and self._are_within_limits(commands)
         except IndexError:
             puts = False
-        puts = puts and self.check_rows is None
+        puts = puts and self.write_gate is None
         if puts and not self._machine.is_sealed and not (self._space.may_refuse and self._space.growth_refused()):
             self._proposer.add(Batch(sink, token, commands, deadline))
         else:
@@ -211,7 +212,7 @@ class Admission:
                 continue
             weight, cost = command_weight(decoded), cost_of(decoded, self._machine.state)
             is_revoke = decoded[0] == Op.LEASE_REVOKE
-            if not (cost or is_revoke or lacking):
+            if not (cost or is_revoke or lacking or self.write_gate):
                 if renews != (decoded[0] == Op.LEASE_KEEPALIVE):
                     end_run(number)
                     renews = not renews
@@ -221,13 +222,20 @@ class Admission:
             end_run(number)
             alone = Batch(sink, number, [command], deadline, [weight])
             alone.cost = cost and max(cost, cost_of_bytes(len(command)))
-            if is_revoke:
-                self._revokes.add(alone, decoded[2], principal_id)
-            elif lacking:
-                self._size_gate.add(alone, lacking, principal_id)
+            alone.renews = decoded[0] == Op.LEASE_KEEPALIVE and not cost
+            if self.write_gate is None:
+                self._queue_alone(alone, decoded, principal_id, lacking)
             else:
-                self._proposer.add(alone)
+                self.write_gate.add(alone, decoded, partial(self._queue_alone, alone, decoded, principal_id, lacking))
         end_run(token + len(commands))
+
+    def _queue_alone(self, batch: Batch, decoded: Sequence[Any], principal_id: bytes, lacking: int) -> None:
+        if decoded[0] == Op.LEASE_REVOKE:
+            self._revokes.add(batch, decoded[2], principal_id)
+        elif lacking:
+            self._size_gate.add(batch, lacking, principal_id)
+        else:
+            self._proposer.add(batch)
 
     def _defer(self, check: Callable[[], None]) -> None:
         """Let the event loop run before more commands are checked. Batches that wait then take turns."""
@@ -270,8 +278,6 @@ class Admission:
         self._check_format(max(_USERS_FORMAT, form) if principal_id else form, is_finishing=is_finishing)
         if decoded[1] is None:  # a command with an idempotency key may have been applied before the seal
             self.refuse_if_sealed()
-        if self.check_rows is not None:
-            self.check_rows(decoded)
         puts = _puts(decoded)
         largest = max((len(value) for _key, value, _lease in puts), default=0)
         if largest > self._value_bytes:

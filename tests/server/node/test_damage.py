@@ -12,15 +12,20 @@ import msgspec
 import pytest
 from structlog.testing import CapturingLogger
 
+from raftkv_core import commands
+from raftkv_core.commands.decode import decode_command
 from raftkv_core.config import Config, Selected
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Member, Position, SurvivingLog
 from raftkv_server.fsm.storage.census import Census
 from raftkv_server.fsm.storage.scrub import Scrub
+from raftkv_server.node.damage.copies import TIMEOUT_S, Readability
 from raftkv_server.node.damage.files import RepairFiles
 from raftkv_server.node.damage.repair import Repair
 from raftkv_server.node.damage.scrubber import DAY_S, Scrubber
 from raftkv_server.node.damage.stand_in import StandInMachine
+from raftkv_server.node.damage.write_gate import WriteGate
+from raftkv_server.node.writes.batches import Batch, FutureSink
 from raftkv_server.process.datadir import Layout
 
 
@@ -169,5 +174,39 @@ def test_rows_count_as_hidden_only_while_the_store_is_damaged(virtual, tmp_path,
             scrubber.note_store()
             await asyncio.sleep(60)
             assert not scrubber.census.hiding
+
+    virtual(work())
+
+
+def test_writes_wait_only_once_for_a_damaged_member_that_hangs(virtual):
+    """Its bad key stays refused meanwhile, and passes once the member can read it."""
+
+    async def work():
+        loop, answers, waits = asyncio.get_running_loop(), [Readability([], [b"kbad"])], []
+
+        async def ask(_member, rows):
+            if answers:
+                return answers[0]
+            waits.extend(rows)
+            await asyncio.sleep(TIMEOUT_S)
+            raise Unavailable("no answer")
+
+        async def passes(key):
+            sink, put = FutureSink(loop), commands.put(key, b"")
+            gate.add(Batch(sink, 0, [put], 0), decode_command(put), lambda: sink.future.set_result(None))
+            return await asyncio.gather(sink.future, return_exceptions=True) == [None]
+
+        clock = SimpleNamespace(monotonic=loop.time, sleep=asyncio.sleep)
+        gate = WriteGate(mock.Mock(), lambda _rows: True, lambda: ["node2"], ask, clock)
+        tasks = [asyncio.ensure_future(each) for each in (gate.pass_commands(), gate.poll_members())]
+        await asyncio.sleep(10)
+        answers.clear()
+        assert [await passes(key) for key in (b"a", b"bad", b"b")] == [True, False, True]
+        assert len(waits) == 1
+        answers.append(Readability([True], []))
+        await asyncio.sleep(10)
+        assert await passes(b"bad")
+        for task in tasks:
+            task.cancel()
 
     virtual(work())

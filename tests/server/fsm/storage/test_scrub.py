@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import pytest
 
 from raftkv_core import commands as c
+from raftkv_core.commands.decode import decode_command
 from raftkv_core.commands.records import change_key
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.interfaces.storage import TABLES
@@ -19,6 +20,7 @@ from raftkv_server.fsm.storage.checksums import CheckedStorage, has_checksum
 from raftkv_server.fsm.storage.counts import keys_added
 from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.scrub import Scrub, find_damage
+from raftkv_server.node.damage.bad_rows import can_read, rows_of
 from tests.server.fsm.harness import Node
 
 
@@ -199,3 +201,28 @@ def test_the_census_tells_a_hidden_row_from_a_bad_one(storages):
             assert census_with(flipped(key, at), row) == ({"kv"}, [key])
         for at in range(len(row)):
             assert census_with(key, flipped(row, at)) == (set(), [key])
+
+
+@pytest.mark.parametrize(
+    ("table", "command"),
+    [
+        ("kv", c.quota_set(b"l", keys_max=9)),
+        ("tombstones", c.put(b"gone", b"")),
+        ("lease", c.put(b"new", b"", lease=7)),
+        ("lease", c.delete(b"leased")),
+        ("lease_keys", c.put(b"leased", b"")),
+    ],
+    ids=range(5),
+)
+def test_a_write_is_refused_for_bad_rows_beside_its_key(storages, table, command):
+    """It passes while the store is whole, and a write of another key passes afterwards."""
+
+    def passes(data):
+        return can_read(node.storage, node.machine.leases, rows_of(decode_command(data)), may_scan=True)
+
+    with filled(storages, c.format_7) as node:
+        assert passes(command)
+        _table, key, row = stored_rows(node, [table])[-1]
+        with replaced(node, table, key, key, flipped(row, len(row) - 1)) as txn:
+            txn.commit()
+        assert (passes(command), passes(c.put(b"a", b""))) == (False, True)
