@@ -25,7 +25,7 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
     check that could not be made is a warning."""
     findings = [*more]
     if survey.statuses:
-        survey = add_findings(survey)
+        survey = cluster_checks.without_settled_alarms(add_findings(survey))
         made = [each for part in (cluster_checks, node_checks, shared_options) for each in part.findings(survey)]
         findings[:0] = [*made, *reported.findings(survey, made)]
     if needs_all:

@@ -6,9 +6,9 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from raftkv_client.health.survey import Finding, Survey, listed
+from raftkv_client.health.survey import Finding, Survey, figure, listed
 
-__all__ = ["findings"]
+__all__ = ["findings", "without_settled_alarms"]
 
 LAG_ENTRIES_MAX: Final = 10_000
 BEHIND_S_MAX: Final = 60.0
@@ -116,13 +116,13 @@ def _lag(survey: Survey) -> Iterator[Finding]:
 
 
 def _digests(survey: Survey) -> Iterator[Finding]:
-    """Nodes compare digests only at every 1,024th entry, which an idle cluster never reaches. But then its members
-    stand at the same entry, so their current digests must be equal."""
+    """Releases up to 0.1.5 compare digests only at every 1,024th entry, which an idle cluster never reaches. But then
+    its members stand at the same entry, so their current digests must be equal."""
     told = (each for status in survey.answers.values() for each in status["findings"])
     found = [(each["summary"], each["member"]) for each in told if each["check"] == "digests"]
     at_index: dict[tuple[str, int], dict[str, str]] = defaultdict(dict)
     for node_id, status in survey.answers.items():
-        if status.get("digest"):
+        if status.get("digest") and not status.get("scrub", {}).get("damage"):
             at_index[status["history_id"], status["applied_index"]][node_id] = status["digest"]
     for (_history, index), digests in at_index.items():
         [(commonest, count)] = Counter(digests.values()).most_common(1)
@@ -143,6 +143,22 @@ def _digests(survey: Survey) -> Iterator[Finding]:
             )
             yield Finding("digests", "critical", None, summary, remedy)
             return
+
+
+def without_settled_alarms(survey: Survey) -> Survey:
+    """Drop alarms about the digests of a member that knows its damage, as its own finding has the remedy, or that has
+    repaired itself. If it differed after that, it would be faulty."""
+    settled = [
+        ("digests", node_id)
+        for node_id, status in survey.answers.items()
+        if (scrub := status.get("scrub", {})).get("damage")
+        or (scrub.get("repaired_s") and not figure(status, "digests", "faulty"))
+    ]
+    statuses = dict(survey.statuses)
+    for node_id, status in survey.answers.items():
+        kept = [each for each in status["findings"] if (each["check"], each.get("member")) not in settled]
+        statuses[node_id] = {**status, "findings": kept}
+    return survey._replace(statuses=statuses)
 
 
 def _releases(survey: Survey) -> Iterator[Finding]:

@@ -171,8 +171,8 @@ class Quotas:
         """Write the row `usage`. Call this between entries, before a commit or a look at the second digest. It is
         written late because nearly every put would replace it."""
         if self._used != self._written:
-            self._written = self._used[:]
             self._aux.put("meta", USAGE_KEY, _HEAD + _big_endian(self._used).tobytes() if self._used else None)
+            self._written = self._used[:]
 
     # ---------------------------------------------------------------- commands
 

@@ -211,6 +211,12 @@ class StateMachine(Applier):
         """Return both digests after each of the last 64 multiples of 1,024 indexes that this process applied."""
         return self._digests
 
+    def digests_at(self, history_id: bytes, position: Position) -> tuple[int, int] | None:
+        """Return both digests if the store stands exactly there, with no part of a later entry; otherwise None."""
+        if self.steps or self._is_aborted or (history_id, position) != (self.history_id, self.applied):
+            return None
+        return (self.digest, self.digest_local) if history_id else None  # before genesis, some may await a restore
+
     def take_checks(self) -> Sequence[Check]:
         """Return the members' digest reports in entries applied since the last call."""
         checks = self.checks

@@ -50,7 +50,7 @@ from raftkv_server.ipc.calls import Calls
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.catch_up import CatchUpMonitor
 from raftkv_server.node.damage.bad_rows import NamedRows, can_read
-from raftkv_server.node.damage.copies import MemberService, ask_rows
+from raftkv_server.node.damage.copies import MemberService, ask_digests, ask_rows
 from raftkv_server.node.damage.repair import Repair
 from raftkv_server.node.damage.scrubber import Scrubber
 from raftkv_server.node.damage.triage import Triage
@@ -110,8 +110,8 @@ from raftkv_server.wal import Disk, DurableLog, RealDisk, SyncExecutor, ThreadEx
 __all__ = ["Assembly", "NodeEnvironment"]
 
 LOG_RESERVE_BYTES: Final = 16 << 20
-QUESTIONS_FORMAT: Final = 7
-"""Members that read this format know `Consensus.ask_member`."""
+QUESTIONS_FORMAT: Final = 8
+"""Members that can read this format answer questions about rows and digests, whatever format the store has."""
 
 SpoolSnapshot = Callable[[Callable[[], ReadTransaction], SenderLimits], Awaitable[Snapshot]]
 """Like `SnapshotSender.begin`."""
@@ -422,6 +422,7 @@ class Assembly:
             self.scrubber.request,
             can_read=self._can_read,
             bad_keys=lambda: self.scrubber.census.bad_keys,
+            digests_at=self.machine.digests_at,
         )
         self._write_gate: WriteGate | None = None
         self.repair = Repair(
@@ -828,6 +829,12 @@ class Assembly:
 
     # ---------------------------------------------------------------- maintenance
 
+    async def compare_digests(self) -> None:
+        if self._replicated:
+            await self.digest_check.compare_newest(
+                self._askable_ids, partial(ask_digests, self.engine), self.env.clock
+            )
+
     async def maintain(self) -> None:
         """Clean up after reader processes that died."""
         self.maintenance_due = False
@@ -893,7 +900,7 @@ class Assembly:
         return [member.node_id for member in self.engine.members()]
 
     def _askable_ids(self) -> list[str]:
-        """Return the other members that may get a request of `damage/copies.py`."""
+        """Return the other members that know all requests of `damage/copies.py`."""
         reports, members = self.machine.members, [] if self.stopping else self._member_ids()
         others = (each for each in members if each in reports and each != self.env.config.node.id)
         return [each for each in others if QUESTIONS_FORMAT in reports[each].formats]

@@ -168,6 +168,7 @@ class NodeRuntime:
             self._spawn(self.parts.catch_up.run(), "members that are behind")
             self._spawn(self.parts.scrubber.run(), "scrub")
             self._spawn(self._repair(), "repair")
+            self._spawn(self.parts.compare_digests(), "comparing digests")
             self._spawn(self.parts.status.preferred_leader.run(self.parts.status), "preferred leader")
             await self._start_transports()
             await self._settle()

@@ -409,3 +409,21 @@ def test_no_write_stops_members_that_each_have_another_bad_row(nodes):
         wait_for(lambda: db.get("later") is None, "the end of a later lease", PATIENCE_S)
         assert db.get("leased").value == b"leased value"
     check(*members)
+
+
+@pytest.mark.long
+@on_both_engines
+def test_quiet_members_find_a_difference_and_agree_after_the_repair(nodes):
+    """One write over a hidden row is enough. Afterwards no member raises an alarm, and doctor advises no new one."""
+    members = leader, _other, sick = start(nodes)
+    scrub_now(sick)
+    rename(sick, b"klimit", b"km")
+    leader.put("limit", b"new")
+    index = leader.status()["applied_index"]
+    wait_repaired(sick, b"new")
+    assert "members hold different data" in sick.output()
+    wait_for(
+        lambda: all(node.status()["figures"]["digests"]["agreed_index"] >= index for node in members), "agreement"
+    )
+    assert [node.status()["alarms"] for node in members] == [[]] * 3
+    assert "members replace" not in said_here("doctor", "--config", leader.config).stdout

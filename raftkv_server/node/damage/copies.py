@@ -1,5 +1,5 @@
-"""What members ask of each other through `Consensus.ask_member`: a scrub, the chunks of a copy of the store, and
-whether they can read some rows.
+"""What members ask of each other through `Consensus.ask_member`: a scrub, the chunks of a copy of the store,
+whether they can read some rows, and their digests.
 
 Never ask a member of release 0.1.4, which knows no such message. Release 0.1.5 refuses all but the first two.
 """
@@ -15,10 +15,11 @@ from typing import Final
 import msgspec
 
 from raftkv_core.errors import RaftkvError, Unavailable
-from raftkv_core.interfaces.consensus import Consensus, Snapshot
+from raftkv_core.interfaces.consensus import Consensus, Position, Snapshot
 from raftkv_server.node.damage.bad_rows import NamedRows
+from raftkv_server.node.storage.digest_check import Digests
 
-__all__ = ["TIMEOUT_S", "MemberService", "Readability", "ask_rows", "pull_copy", "request_scrub"]
+__all__ = ["TIMEOUT_S", "MemberService", "Readability", "ask_digests", "ask_rows", "pull_copy", "request_scrub"]
 
 CHUNK_TIMEOUT_S: Final = 60.0
 """Before the first chunk, the source makes its store durable. A source drops a copy that nobody pulls for as long."""
@@ -40,6 +41,11 @@ class _Rows(msgspec.Struct, tag="rows", array_like=True):
     commands: list[NamedRows]
 
 
+class _Digests(msgspec.Struct, tag="digests", array_like=True):
+    history_id: bytes
+    position: Position
+
+
 class Readability(msgspec.Struct, array_like=True):
     """Whether a member can read the rows of each command, and its `Census.bad_keys`."""
 
@@ -53,7 +59,7 @@ class _Answer(msgspec.Struct, array_like=True):
     refusal: str = ""
 
 
-_Request = _Scrub | _Pull | _Rows
+_Request = _Scrub | _Pull | _Rows | _Digests
 _REQUESTS: Final[msgspec.msgpack.Decoder[_Request]] = msgspec.msgpack.Decoder(_Request)
 
 
@@ -73,6 +79,13 @@ async def pull_copy(engine: Consensus, node_id: str) -> AsyncGenerator[bytes, No
 async def ask_rows(engine: Consensus, node_id: str, commands: list[NamedRows]) -> Readability:
     """Raises Unavailable."""
     return msgspec.msgpack.decode(await _ask(engine, node_id, _Rows(commands), TIMEOUT_S), type=Readability)
+
+
+async def ask_digests(engine: Consensus, node_id: str, history_id: bytes, position: Position) -> Digests | None:
+    """Return a member's `StateMachine.digests_at`. Raises Unavailable."""
+    answer = await _ask(engine, node_id, _Digests(history_id, position), TIMEOUT_S)
+    digests: Digests | None = msgspec.msgpack.decode(answer, type=Digests | None)
+    return digests
 
 
 async def _ask(engine: Consensus, node_id: str, request: _Request, timeout_s: float) -> bytes:
@@ -95,7 +108,9 @@ class MemberService:
         *,
         can_read: Callable[[NamedRows], bool],
         bad_keys: Callable[[], list[bytes]],
+        digests_at: Callable[[bytes, Position], Digests | None],
     ) -> None:
+        self._digests_at = digests_at
         self._can_read = can_read
         self._bad_keys = bad_keys
         self._snapshot = snapshot
@@ -113,6 +128,8 @@ class MemberService:
                 self._scrub()
             elif isinstance(asked, _Rows):
                 answer.chunk = msgspec.msgpack.encode(await self._try_rows(asked))
+            elif isinstance(asked, _Digests):
+                answer.chunk = msgspec.msgpack.encode(self._digests_at(asked.history_id, asked.position))
             else:
                 async with self._lock:
                     answer.chunk = await self._next_chunk(asked)

@@ -7,26 +7,32 @@ entries, so a difference means damaged data or a bug:
 - A node that differs from a majority of the members marks itself faulty. The mark is kept in the
   data directory. A faulty node is not ready, refuses writes and all reads except stale ones, and never leads. Its
   data is left unchanged, unless its scrub finds damage. It still votes and keeps its log, which is sound.
-- All other members raise an alarm until all members agree again. Without a majority, every member does.
+- All other members raise an alarm until it agrees with a majority again. Without a majority, every member does.
+
+A quiet cluster may not reach the next such index for days. So members also ask each other for the digests after their
+last entry, past the log (`compare_newest`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftkv_core import commands
 from raftkv_core.commands import Outcome
 from raftkv_core.errors import Unavailable
-from raftkv_core.values import Finding
+from raftkv_core.interfaces.consensus import Clock
+from raftkv_core.values import Finding, Position
 from raftkv_server.fsm.apply import Check
 from raftkv_server.fsm.state import StateMachine
 
-__all__ = ["DigestCheck"]
+__all__ = ["DigestCheck", "Digests"]
 
 TIMEOUT_S: Final = 10.0
+ASK_INTERVAL_S: Final = 2.0
 INDEXES_KEPT: Final = 64
 """Number of indexes for which the members' digests are kept, newest last."""
 
@@ -113,7 +119,7 @@ class DigestCheck:
 
     @property
     def _differing(self) -> list[str]:
-        """Members that differ, until all have agreed again."""
+        """Members that differ, until they or all have agreed again."""
         return self._found.differing if self._found.index > self.agreed_index else []
 
     def metrics(self) -> dict[str, int]:
@@ -132,6 +138,35 @@ class DigestCheck:
             self._proposed_index = index
             if len(self._members()) > 1 and self._machine.accepts_commands:
                 self._propose_check(index, self._machine.digests()[index])
+
+    async def compare_newest(
+        self,
+        others: Callable[[], Sequence[str]],
+        ask: Callable[[str, bytes, Position], Awaitable[Digests | None]],
+        clock: Clock,
+    ) -> None:
+        """Keep comparing with those of `others` that stand at the same entry. One that agrees is not asked again
+        before the next entry. `ask` returns a member's `StateMachine.digests_at`, or raises Unavailable."""
+        machine, position = self._machine, Position(0, 0)
+        reported: dict[str, Digests] = {}
+
+        async def hear(member: str) -> None:
+            with suppress(Unavailable):
+                if (digests := await ask(member, machine.history_id, position)) is not None:
+                    reported[member] = digests
+
+        while True:
+            await clock.sleep(ASK_INTERVAL_S)
+            if not (asked := others()) or (own := machine.digests_at(machine.history_id, machine.applied)) is None:
+                continue
+            agreeing = [each for each in reported if reported[each] == own and position == machine.applied]
+            position, reported = machine.applied, dict.fromkeys([self._node_id, *agreeing], own)
+            await asyncio.gather(*(hear(each) for each in asked if each not in reported))
+            members = self._members()
+            heard = {each: reported[each] for each in members if each in reported}
+            # Of two that differ, neither is blamed before a third is heard. An alarm that names one says more.
+            if len(heard) == len(members) or max(Counter(heard.values()).values(), default=0) > len(members) // 2:
+                self._compare(position.index, heard, len(members))
 
     def _propose_check(self, index: int, digests: Digests) -> None:
         self._is_proposing = True
@@ -158,8 +193,8 @@ class DigestCheck:
     def _compare(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
         counted = Counter(reported.values())
         if len(counted) <= 1:
-            if len(reported) == members and index > max(self.agreed_index, self._found.index):
-                self.agreed_index = index
+            if len(reported) > members // 2 and index >= self._found.index:
+                self._note_agreement(index, reported, members)
             return
         [(commonest, count)] = counted.most_common(1)
         majority = count > members // 2
@@ -167,7 +202,9 @@ class DigestCheck:
         found = _Difference(index, majority, differing)
         if index <= self.agreed_index or index < self._found.index or found == self._found:
             return
-        self._found = found
+        is_known, self._found = differing == self._differing and majority == self._found.majority, found
+        if is_known:
+            return
         self._logger.error(
             "members hold different data after the same entries",
             index=index,
@@ -178,6 +215,13 @@ class DigestCheck:
         )
         if majority and self._node_id in differing and not self._differs:
             self._become_faulty(index)
+
+    def _note_agreement(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
+        """End the alarm about members of a majority that agrees, even while another is away."""
+        if len(reported) == members:
+            self.agreed_index = max(self.agreed_index, index)
+        if (left := [each for each in self._differing if each not in reported]) != self._differing:
+            self._found = _Difference(self._found.index if left else index, self._found.majority, left)
 
     def _become_faulty(self, index: int) -> None:
         self.faulty = self._differs = (

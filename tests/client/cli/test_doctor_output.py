@@ -203,3 +203,15 @@ def test_a_zone_with_a_majority(served: Any, zones: str, count: int) -> None:
     for status, zone in zip(cluster.statuses.values(), zones, strict=True):
         status["zone"] = zone
     assert cluster.findings() == [("zones", "warning", None)] * count
+
+
+def test_doctor_does_not_advise_to_replace_a_member_that_has_repaired_itself(served: Any) -> None:
+    """An older member's alarm about it counts again only if it is faulty, and has no damage to repair."""
+    cluster = Cluster(served)
+    cluster.statuses["node1"]["alarms"] = ["the data of node2 differs at index 1024"]
+    cluster.statuses["node2"]["scrub"] = {"repaired_s": 1}
+    assert cluster.findings() == []
+    cluster.statuses["node2"]["figures"] = {"digests": {"faulty": 1}}
+    assert cluster.findings() == [("digests", "critical", "node2")]
+    cluster.statuses["node2"]["scrub"]["damage"] = "a bad row"
+    assert cluster.findings() == []

@@ -226,3 +226,16 @@ def test_a_write_is_refused_for_bad_rows_beside_its_key(storages, table, command
         with replaced(node, table, key, key, flipped(row, len(row) - 1)) as txn:
             txn.commit()
         assert (passes(command), passes(c.put(b"a", b""))) == (False, True)
+
+
+def test_half_an_entry_has_no_digests_to_compare(storages):
+    """Otherwise two members that stop at the same bad row would outvote the whole one."""
+    with filled(storages, c.format_7) as node:
+        machine, (table, key, row) = node.machine, stored_rows(node, ["kv"])[0]
+        with replaced(node, table, key, key, flipped(row, len(row) - 1)) as txn:
+            txn.commit()
+        machine.settle()
+        assert machine.digests_at(machine.history_id, machine.applied) == (machine.digest, machine.digest_local)
+        with pytest.raises(StorageDamaged):
+            node.do(c.delete(b"leased"), c.delete(b"a"))
+        assert machine.digests_at(machine.history_id, machine.applied) is None

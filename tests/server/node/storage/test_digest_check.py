@@ -12,6 +12,7 @@ import pytest
 from raftkv_core import commands
 from raftkv_core.commands import Op, Outcome
 from raftkv_core.errors import Unavailable
+from raftkv_core.values import Position
 from raftkv_server.fsm.apply import Check
 from raftkv_server.node.findings import summaries
 from raftkv_server.node.storage.digest_check import DigestCheck
@@ -28,6 +29,10 @@ class Machine:
         self.checks: list[Check] = []
         self.taken: dict[int, tuple[int, int]] = {}
         self.accepts_commands = True
+        self.history_id, self.applied = b"epoch", Position(7, 1)
+
+    def digests_at(self, _history_id: bytes, _position: Position) -> tuple[int, int]:
+        return SOUND
 
     def take_checks(self) -> list[Check]:
         checks, self.checks = self.checks, []
@@ -249,3 +254,32 @@ def test_what_was_heard_is_bounded(bench: Bench) -> None:
 def test_a_check_is_a_command_that_nodes_propose(bench: Bench) -> None:
     """The command's bytes are part of the format."""
     assert msgpack.unpackb(commands.check("node1", 1, SOUND)) == [10, None, "node1", 1, [1, 2]]
+
+
+def test_idle_members_compare_without_a_write(virtual: Virtual, bench: Bench) -> None:
+    """The alarm ends when the member agrees, also while another is away. Members that agree are left alone."""
+    said: dict[str, tuple[int, int] | None] = {"node2": SOUND, "node3": OTHER}
+    asked = []
+
+    async def ask(member: str, *_where: object) -> tuple[int, int] | None:
+        asked.append(member)
+        return said[member]
+
+    async def alarms() -> list[str]:
+        await asyncio.sleep(5)
+        return summaries(bench.check.findings(), "alarms")
+
+    async def work() -> None:
+        clock: Any = asyncio
+        comparing = asyncio.ensure_future(bench.check.compare_newest(lambda: [*said], ask, clock))
+        assert await alarms() == ["the data of node3 differs at index 7"]
+        said["node3"] = SOUND
+        assert (await alarms(), bench.check.agreed_index) == ([], 7)
+        asked.clear()
+        assert (await alarms(), asked) == ([], [])
+        bench.hear(1_024, SOUND, SOUND, OTHER)
+        bench.machine.applied, said["node2"] = Position(1_030, 1), None
+        assert (await alarms(), bench.said, bench.check.faulty) == ([], [], "")
+        comparing.cancel()
+
+    virtual(work())
