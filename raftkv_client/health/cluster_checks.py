@@ -174,6 +174,8 @@ def _releases(survey: Survey) -> Iterator[Finding]:
         summary = "; ".join(f"{release} on {listed(nodes)}" for release, nodes in sorted(running.items()))
         remedy = "Upgrade the older nodes, one at a time; new features are refused until then"
         yield Finding("releases", "warning", None, f"members run different releases: {summary}", remedy)
+    elif survey.own.get("history_id") == "":
+        return  # a node without a store does not know the format
     elif survey.leader and not (older or survey.away) and survey.own.get("format", NEWEST_FORMAT) < NEWEST_FORMAT:
         form = survey.own["format"]
         summary = f"the store still has format {form} of an older release" + ", so changes get no time" * (form < 5)

@@ -881,6 +881,7 @@ class Assembly:
         elif self._log is not None:
             log = describe_log(self._log)
         self.timekeeper.replay_index = 0 if log is None else log.last.index
+        self.triage.has_old_entries = self.timekeeper.replay_index > 1
         return log
 
     async def bootstrap_if_configured(self) -> None:

@@ -409,7 +409,7 @@ class NodeRuntime:
 
     def _fatal(self, reason: str, error: BaseException | None = None) -> None:
         if self._failure is None:
-            if isinstance(error, StreamNeeded):
+            if isinstance(error, StreamNeeded) and not self._triage.repairs_loss(error):
                 with suppress(OSError):  # on an error, an operator must move the directory away first
                     self._env.data.mark_unrestored()
                 reason += f". {RESTORE_HERE}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 from contextlib import closing, suppress
 
 import pytest
@@ -199,6 +200,11 @@ def test_a_member_without_a_store_votes_and_serves_nothing(nodes):
     other.put("limit", b"newer")
     for path in ("/v1/kv/other?level=stale", "/v1/kv/other", "/v1/kv?level=stale", "/readyz"):
         assert sick.request("GET", path).status == 503, path
+    assert [node.request("GET", "/v1/settings", port=node.management_port).status for node in (sick, other)] == [
+        503,
+        200,
+    ]
+    assert "finish-upgrade" not in said_here("doctor", "--config", sick.config).stdout
     sick.stop()
     assert "waits for its repair" in said_here("recover", "--force-new-cluster", "--yes", "-c", sick.config).stderr
     assert "waits for its repair" in said_here("shrink", "-c", sick.config).stderr
@@ -352,7 +358,7 @@ def test_a_lone_node_outlives_the_lease_of_a_bad_key(tmp_path):
 def test_a_lone_node_that_knows_of_hidden_rows_gives_no_short_list(tmp_path):
     """Nor does it call a key missing. It serves the keys that it finds, and all again once a scrub passes."""
     with Deployment(tmp_path, storage="lmdb").started() as node:
-        wait_for(lambda: node.status()["format"] == 7, "format 7")
+        wait_for(lambda: node.status()["format"] == 8, "format 8")
         for number in range(20):
             assert node.request("PUT", f"/v1/kv/app/{number:02}", b"whole").status == 204
         paths = ["/v1/kv?prefix=app/", "/v1/kv?prefix=app/&level=stale", "/v1/kv/app/15"]
@@ -427,3 +433,56 @@ def test_quiet_members_find_a_difference_and_agree_after_the_repair(nodes):
     )
     assert [node.status()["alarms"] for node in members] == [[]] * 3
     assert "members replace" not in said_here("doctor", "--config", leader.config).stdout
+
+
+@pytest.mark.long
+@on_both_engines
+def test_a_member_that_lost_its_storage_folder_repairs_itself_without_a_leader(nodes):
+    """No file lists the members, and its log is trimmed. A folder that the operator puts back meanwhile is used."""
+    short_log = "[log]\nkeep_entries = 0\nkeep_bytes = 0"
+    sick, other, away = start(nodes, more=short_log)
+    for _ in range(80):
+        sick.put("large", bytes(1 << 20))
+        sick.get("other")
+    away.stop()
+    sick.put("other", b"last")
+    other.stop()
+    sick.request("PUT", "/v1/kv/unanswered?timeout_s=1", b"makes this log the longest")
+    sick.stop()
+    sick.configure(bootstrap=True, more=short_log)
+    folder = sick.data / "storage"
+    kept = folder.rename(sick.folder / "kept")
+    sick.start(wait=False)
+    wait_for_state(sick, "waiting")
+    sick.stop()
+    shutil.rmtree(folder)
+    kept.rename(folder)
+    sick.start(wait=False)
+    wait_for(lambda: scrub_of(sick).get("passes"), "a scrub of the old store", PATIENCE_S)
+    assert sick.request("GET", "/v1/kv/limit?level=stale").body == GOOD
+    sick.stop()
+    shutil.rmtree(folder)
+    for node in (sick, other):
+        node.start(wait=False)
+    wait_repaired(sick)
+    assert sick.get("other") == b"last"
+
+
+@pytest.mark.long
+@on_both_engines
+def test_a_member_of_a_restored_cluster_repairs_a_lost_storage_folder(nodes, tmp_path):
+    """Its log is complete, but lacks the backup's data. The folder is removed while the member runs."""
+    with Deployment(tmp_path / "old", storage="lmdb").started() as old:
+        assert old.request("PUT", "/v1/kv/limit", GOOD).status == 204
+        assert said_here("backup", tmp_path / "backup", "--config", old.config).returncode == 0
+    members = nodes.make("node1", "node2", "node3", storage="lmdb")
+    for node in members:
+        node.configure(nodes.addresses(), bootstrap=node is members[0])
+        assert said_here("restore", tmp_path / "backup", "--config", node.config).returncode == 0
+        node.start(wait=False)
+    sick = members[2]
+    sick.wait_ready(PATIENCE_S)
+    assert sick.get("limit") == GOOD
+    (sick.data / "storage").rename(tmp_path / "lost")
+    wait_repaired(sick)
+    assert not (sick.data / "unrestored").exists()

@@ -1,7 +1,7 @@
 """The steps of a repair on disk. One rename decides each of them, so a crash leaves the step done or not done.
 
     DATA/damage       what was found
-    DATA/damaged/     the damaged store, while an empty one takes its place and is filled
+    DATA/damaged/     the damaged store, while an empty one takes its place and is filled; empty if it was lost
     DATA/discarded/   the same, once the copy is whole
     DATA/repaired     what the last repair mended; its time of change is the time of the repair
 
@@ -13,11 +13,15 @@ from __future__ import annotations
 import shutil
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from raftkv_core._util.files import sync
 from raftkv_server.process.datadir import Layout
 
-__all__ = ["RepairFiles"]
+__all__ = ["LOST", "RepairFiles"]
+
+LOST: Final = "the store was lost, and the log alone cannot rebuild it"
+"""The one damage for which the store's folder is neither moved nor cleared: the operator may put the store back."""
 
 
 class RepairFiles:
@@ -37,6 +41,10 @@ class RepairFiles:
         return self.damaged.exists()
 
     @property
+    def is_lost(self) -> bool:
+        return self.is_set_aside and self.read_damage() == LOST
+
+    @property
     def has_unrecorded_repair(self) -> bool:
         return self._discarded.exists()
 
@@ -53,19 +61,28 @@ class RepairFiles:
 
     def set_aside(self, damage: str) -> None:
         self._layout.write_running(self._damage_file, f"{damage}\n".encode())
-        self._rename(self.store, self.damaged)
+        if damage == LOST:
+            self.damaged.mkdir(mode=0o700)
+        else:
+            self._rename(self.store, self.damaged)
         self.clear_store()
 
     def clear_store(self) -> None:
         """Remove a copy that may be incomplete."""
         assert self.is_set_aside
+        if self.is_lost:
+            return
         with suppress(FileNotFoundError):
             shutil.rmtree(self.store)
         self.store.mkdir(mode=0o700)
 
     def put_back(self) -> None:
-        self.clear_store()
-        self._rename(self.damaged, self.store)
+        if self.is_lost:
+            self.damaged.rmdir()
+            sync(self._layout.path)
+        else:
+            self.clear_store()
+            self._rename(self.damaged, self.store)
         self._damage_file.unlink(missing_ok=True)
 
     def accept_copy(self) -> None:

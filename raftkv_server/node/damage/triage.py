@@ -7,14 +7,15 @@ from typing import Any, Final
 
 from raftkv_core.config import Config
 from raftkv_core.config.checks import capabilities
-from raftkv_core.errors import MachineFault, RaftkvError, StorageDamaged, StorageError, StorageFull
+from raftkv_core.errors import MachineFault, RaftkvError, StorageDamaged, StorageError, StorageFull, StreamNeeded
 from raftkv_core.generations import OtherEngine
 from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.storage.scrub import UNREADABLE, find_damage
 from raftkv_server.node.damage.crashes import read_crashes
-from raftkv_server.node.damage.files import RepairFiles
+from raftkv_server.node.damage.files import LOST, RepairFiles
 from raftkv_server.node.faults import Blame
+from raftkv_server.node.storage.checks import StoreLost
 from raftkv_server.node.storage.snapshot_file import make_storage
 from raftkv_server.process.datadir import DataDirectory
 
@@ -50,6 +51,8 @@ class Triage:
         """The node cannot run on the store that is set aside, so putting it back is of no use."""
         self.scans_crash = False
         """Reading the whole store would end this process."""
+        self.has_old_entries = False
+        """An earlier process has logged more than the first entry, which a bootstrap writes."""
         self._failures = 0
 
     def note(self, error: StorageDamaged) -> None:
@@ -60,6 +63,8 @@ class Triage:
         if self.files.has_unrecorded_repair:
             self.files.record_repair()
             self.scans_crash, self._failures = False, 0
+        if self.files.is_lost and not self.is_repairing:  # a new process looks whether the store is back
+            self.files.put_back()
         self.met, self.is_repairing = "", self.files.is_set_aside
         package = Blame.of(self._registry.storage(self._config.storage.name), self._registry, self._logger).package
         if self.is_repairing:
@@ -79,6 +84,9 @@ class Triage:
             if isinstance(error, StorageDamaged) and self.files.is_set_aside:
                 self.files.put_back()
             return False
+        if self.repairs_loss(error):
+            self._give_up_store(LOST)
+            return True
         if not (damage := self._find_cause(error)):
             return False
         self._failures += 1
@@ -88,15 +96,27 @@ class Triage:
             self._give_up_store(damage)
         return True
 
+    def repairs_loss(self, error: BaseException | None) -> bool:
+        """Return whether the error shows a lost store that a repair can replace. Even a complete log lacks the data
+        that a cluster was restored from; but a new member that never had them must get them from the backup."""
+        data = self._data
+        had_store = self.has_old_entries and bool(data.identity.cluster_id) and not data.unrestored_file.exists()
+        return (
+            isinstance(error, StoreLost) or (isinstance(error, StreamNeeded) and had_store)
+        ) and self._can_repair()
+
     def refusal(self, damage: str) -> StorageDamaged:
         """Make the error of a node that cannot repair itself."""
         remedy = f"If other members are whole, {REPLACE}. Otherwise" if "replicated" in self._offered else "To go on,"
         return StorageDamaged(f"the store in {self.files.store} is damaged: {damage}. {remedy} {RESTORE}")
 
-    def _give_up_store(self, damage: str) -> None:
+    def _can_repair(self) -> bool:
         engine = self._registry.load(self._registry.consensus(self._config.consensus.name))
         can_ask = getattr(engine, "ask_member", Consensus.ask_member) is not Consensus.ask_member
-        if not (can_ask and self._config.node.self_repair):
+        return can_ask and self._config.node.self_repair
+
+    def _give_up_store(self, damage: str) -> None:
+        if not self._can_repair():
             raise self.refusal(damage)
         self.files.set_aside(damage)
         self._failures, self.is_repairing, self.is_unusable = 0, True, True

@@ -29,9 +29,21 @@ from raftkv_core.values import Entry, Position
 from raftkv_server.wal.disk import Disk
 from raftkv_server.wal.pointer import POINTER_NAME, REPLACE
 
-__all__ = ["check_core_log", "check_engine", "check_limits", "check_log", "check_log_exists", "describe_log"]
+__all__ = [
+    "StoreLost",
+    "check_core_log",
+    "check_engine",
+    "check_limits",
+    "check_log",
+    "check_log_exists",
+    "describe_log",
+]
 
 READ_BYTES: Final = 1 << 20
+
+
+class StoreLost(DataDirectoryError):
+    """The store is empty, and the log cannot fill it. A member can repair that (`damage/triage.py`)."""
 
 
 def check_log_exists(disk: Disk, directory: Path, store: Position) -> None:
@@ -81,7 +93,7 @@ def check_log(log: SurvivingLog, name: str, store: Position, store_history: byte
             f"{name} is of history {log.history_id.hex()}, the store of {store_history.hex()}; {REPLACE}"
         )
     if store.index + 1 < log.first_index:
-        raise DataDirectoryError(
+        raise (DataDirectoryError if store.index else StoreLost)(
             f"the store holds data up to index {store.index}, but {name} begins after {log.first_index - 1}: the "
             f"store was lost or put back from an older copy; {REPLACE}"
         )

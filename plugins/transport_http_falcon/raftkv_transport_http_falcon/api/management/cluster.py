@@ -130,7 +130,7 @@ class SettingsResource(Resource):
 
     @reports("[the replicated settings](#settings)", document(schemas.Settings), right="admin")
     async def on_get(self, req: Request, resp: Response) -> None:
-        respond(req, resp, {"settings": (await req.store.status())["settings"]})
+        respond(req, resp, {"settings": await req.read_settings()})
 
     on_head = on_get
 

@@ -15,7 +15,7 @@ from urllib.parse import unquote_to_bytes
 import falcon.asgi
 
 from raftkv_core.commands import LeaseIdGenerator
-from raftkv_core.errors import OutcomeUnknown, RequestError
+from raftkv_core.errors import OutcomeUnknown, RequestError, Unavailable
 from raftkv_core.values import Outcome, raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_transport_http_falcon.api.messages.parameters import Limits
@@ -84,9 +84,17 @@ class Request(falcon.asgi.Request):
         """
         problem = from_error(error)
         with suppress(RequestError):  # without it, the client treats the outcome as unknown
-            settings = (await self.store.status())["settings"]
+            settings = await self.read_settings()
             problem.members["remembered_s"] = settings["dedupe_ttl_ms"] // 1_000
         return problem
+
+    async def read_settings(self) -> dict[str, int]:
+        """Return the replicated settings. Raises Unavailable on a node without a store, which has only defaults."""
+        status = await self.store.status()
+        if status.get("history_id") == "" and not status["revision"]:
+            raise Unavailable("this node does not have the cluster's data yet; ask another node", code="no_data")
+        settings: dict[str, int] = status["settings"]
+        return settings
 
     def check_encoding(self) -> None:
         """Raise Problem 415 if the body is compressed."""
