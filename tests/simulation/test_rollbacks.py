@@ -211,6 +211,7 @@ async def test_an_old_clone_points_to_the_member(leader: Host, member: Host, oth
     """While the member restarts, its clone looks rolled back. The member needs no replacement."""
     clone = clone_of(member, advertises_itself=True)
     await write(member)
+    await asyncio.sleep(SETTLE_S)  # the others learn that the member has synced the write
     member.kill()
     await start(clone)
     assert "newer data directory elsewhere" in failure(clone)
