@@ -169,6 +169,7 @@ class NodeRuntime:
             self._spawn(self.parts.catch_up.run(), "members that are behind")
             self._spawn(self.parts.scrubber.run(), "scrub")
             self._spawn(self._repair(), "repair")
+            self._spawn(self.parts.compare_digests(), "comparing digests")
             self._spawn(self.parts.status.preferred_leader.run(self.parts.status), "preferred leader")
             await self._start_transports()
             await self._settle()
@@ -409,7 +410,7 @@ class NodeRuntime:
 
     def _fatal(self, reason: str, error: BaseException | None = None) -> None:
         if self._failure is None:
-            if isinstance(error, StreamNeeded):
+            if isinstance(error, StreamNeeded) and not self._triage.repairs_loss(error):
                 with suppress(OSError):  # on an error, an operator must move the directory away first
                     self._env.data.mark_unrestored()
                 reason += f". {RESTORE_HERE}"

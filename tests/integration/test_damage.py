@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 from contextlib import closing, suppress
 
 import pytest
@@ -87,6 +88,15 @@ def zero(node, text=GOOD):
             os.pwrite(file.fileno(), bytes(PAGE_BYTES), found.start() // PAGE_BYTES * PAGE_BYTES)
 
 
+def rename(node, old, new):
+    """Overwrite the beginning of each copy of `old` in the store's file."""
+    with store_file(node).open("r+b") as file:
+        places = [found.start() for found in re.finditer(re.escape(old), file.read())]
+        assert places
+        for place in places:
+            os.pwrite(file.fileno(), new, place)
+
+
 def cut(node):
     os.truncate(store_file(node), min(2 * PAGE_BYTES, store_file(node).stat().st_size // 2))
 
@@ -99,6 +109,12 @@ def scrub_of(node):
 
 def wait_for_state(node, state):
     wait_for(lambda: scrub_of(node).get("repair") == state, f"the state {state}", PATIENCE_S)
+
+
+def scrub_now(node):
+    wait_for(lambda: scrub_of(node)["state"] == "idle", "the end of the last scrub", PATIENCE_S)
+    assert node.request("POST", "/v1/scrub").status == 204
+    wait_for(lambda: scrub_of(node)["state"] == "idle", "the end of the scrub", PATIENCE_S)
 
 
 def wait_repaired(node, value=GOOD):
@@ -184,6 +200,11 @@ def test_a_member_without_a_store_votes_and_serves_nothing(nodes):
     other.put("limit", b"newer")
     for path in ("/v1/kv/other?level=stale", "/v1/kv/other", "/v1/kv?level=stale", "/readyz"):
         assert sick.request("GET", path).status == 503, path
+    assert [node.request("GET", "/v1/settings", port=node.management_port).status for node in (sick, other)] == [
+        503,
+        200,
+    ]
+    assert "finish-upgrade" not in said_here("doctor", "--config", sick.config).stdout
     sick.stop()
     assert "waits for its repair" in said_here("recover", "--force-new-cluster", "--yes", "-c", sick.config).stderr
     assert "waits for its repair" in said_here("shrink", "-c", sick.config).stderr
@@ -331,3 +352,137 @@ def test_a_lone_node_outlives_the_lease_of_a_bad_key(tmp_path):
         db.put("later", b"", ttl=12)
         wait_for(lambda: db.get("later") is None, "the end of a later lease")
         assert node.request("GET", "/v1/kv/limit").status == 503
+
+
+@pytest.mark.long
+def test_a_lone_node_that_knows_of_hidden_rows_gives_no_short_list(tmp_path):
+    """Nor does it call a key missing. It serves the keys that it finds, and all again once a scrub passes."""
+    with Deployment(tmp_path, storage="lmdb").started() as node:
+        wait_for(lambda: node.status()["format"] == 8, "format 8")
+        for number in range(20):
+            assert node.request("PUT", f"/v1/kv/app/{number:02}", b"whole").status == 204
+        paths = ["/v1/kv?prefix=app/", "/v1/kv?prefix=app/&level=stale", "/v1/kv/app/15"]
+        assert [node.request("GET", path).status for path in paths] == [200] * 3
+        rename(node, b"kapp/15", b"kcpp")
+        scrub_now(node)
+        assert [node.request("GET", path).status for path in paths] == [503] * 3
+        assert node.request("PUT", "/v1/kv/app/15", b"again").json()["code"] == "faulty"
+        assert node.request("PUT", "/v1/kv/app/01", b"new").status == 204
+        assert node.request("GET", "/v1/kv/app/01").body == b"new"
+        rename(node, b"kcpp/15", b"kapp")
+        scrub_now(node)
+        assert [node.request("GET", path).status for path in paths] == [200] * 3
+
+
+@pytest.mark.long
+@on_both_engines
+def test_no_write_stops_members_that_each_have_another_bad_row(nodes):
+    """All refuse the bad keys, also for a member that is down, and keep a lease with one. They serve other keys."""
+    members = start(nodes)
+    for node in members:
+        node.put(f"bad/{node.node_id}", f"value of {node.node_id}".encode())
+    for node in members:
+        assert node.get("other") == b"whole"
+    for node in members:
+        node.stop()
+        rename(node, f"value of {node.node_id}".encode(), b"V")
+    for node in members:
+        node.start(wait=False)
+    for node in members:
+        wait_for_state(node, "blocked")
+        node.wait_ready(PATIENCE_S)
+        scrub_now(node)
+
+    def check(*running):
+        for node in running:
+            node.put("other", node.node_id.encode())
+            for owner in members:
+                assert node.request("PUT", f"/v1/kv/bad/{owner.node_id}", b"new").json()["code"] == "faulty"
+            assert [each.get("other") for each in running] == [node.node_id.encode()] * len(running)
+
+    check(*members)
+    members[2].stop()
+    check(*members[:2])
+    members[2].start()
+    check(*members[::-1])
+    follower = next(node for node in members if node.node_id != node.leader())
+    lease = follower.served("POST", "/v1/leases?ttl_s=10").json()["lease"]
+    assert follower.served("PUT", f"/v1/kv/leased?lease={lease}", b"leased value").status == 204
+    assert follower.get("leased") == b"leased value"
+    rename(follower, b"leased value", b"L")
+    with Client(url(*members)) as db:
+        db.put("later", b"", ttl=12)
+        wait_for(lambda: db.get("later") is None, "the end of a later lease", PATIENCE_S)
+        assert db.get("leased").value == b"leased value"
+    check(*members)
+
+
+@pytest.mark.long
+@on_both_engines
+def test_quiet_members_find_a_difference_and_agree_after_the_repair(nodes):
+    """One write over a hidden row is enough. Afterwards no member raises an alarm, and doctor advises no new one."""
+    members = leader, _other, sick = start(nodes)
+    scrub_now(sick)
+    rename(sick, b"klimit", b"km")
+    leader.put("limit", b"new")
+    index = leader.status()["applied_index"]
+    wait_repaired(sick, b"new")
+    assert "members hold different data" in sick.output()
+    wait_for(
+        lambda: all(node.status()["figures"]["digests"]["agreed_index"] >= index for node in members), "agreement"
+    )
+    assert [node.status()["alarms"] for node in members] == [[]] * 3
+    assert "members replace" not in said_here("doctor", "--config", leader.config).stdout
+
+
+@pytest.mark.long
+@on_both_engines
+def test_a_member_that_lost_its_storage_folder_repairs_itself_without_a_leader(nodes):
+    """No file lists the members, and its log is trimmed. A folder that the operator puts back meanwhile is used."""
+    short_log = "[log]\nkeep_entries = 0\nkeep_bytes = 0"
+    sick, other, away = start(nodes, more=short_log)
+    for _ in range(80):
+        sick.put("large", bytes(1 << 20))
+        sick.get("other")
+    away.stop()
+    sick.put("other", b"last")
+    other.stop()
+    sick.request("PUT", "/v1/kv/unanswered?timeout_s=1", b"makes this log the longest")
+    sick.stop()
+    sick.configure(bootstrap=True, more=short_log)
+    folder = sick.data / "storage"
+    kept = folder.rename(sick.folder / "kept")
+    sick.start(wait=False)
+    wait_for_state(sick, "waiting")
+    sick.stop()
+    shutil.rmtree(folder)
+    kept.rename(folder)
+    sick.start(wait=False)
+    wait_for(lambda: scrub_of(sick).get("passes"), "a scrub of the old store", PATIENCE_S)
+    assert sick.request("GET", "/v1/kv/limit?level=stale").body == GOOD
+    sick.stop()
+    shutil.rmtree(folder)
+    for node in (sick, other):
+        node.start(wait=False)
+    wait_repaired(sick)
+    assert sick.get("other") == b"last"
+
+
+@pytest.mark.long
+@on_both_engines
+def test_a_member_of_a_restored_cluster_repairs_a_lost_storage_folder(nodes, tmp_path):
+    """Its log is complete, but lacks the backup's data. The folder is removed while the member runs."""
+    with Deployment(tmp_path / "old", storage="lmdb").started() as old:
+        assert old.request("PUT", "/v1/kv/limit", GOOD).status == 204
+        assert said_here("backup", tmp_path / "backup", "--config", old.config).returncode == 0
+    members = nodes.make("node1", "node2", "node3", storage="lmdb")
+    for node in members:
+        node.configure(nodes.addresses(), bootstrap=node is members[0])
+        assert said_here("restore", tmp_path / "backup", "--config", node.config).returncode == 0
+        node.start(wait=False)
+    sick = members[2]
+    sick.wait_ready(PATIENCE_S)
+    assert sick.get("limit") == GOOD
+    (sick.data / "storage").rename(tmp_path / "lost")
+    wait_repaired(sick)
+    assert not (sick.data / "unrestored").exists()

@@ -101,22 +101,26 @@ class Repair:
             await self._found.wait()
             self._found.clear()
             while self.damage:
-                if await self._decide():
+                others, miscount = await self._survey(), self.scrubber.miscount
+                is_bug = bool(miscount) and miscount in (
+                    each.get("scrub", {}).get("miscount") for each in others.values()
+                )
+                if await self._decide(others, is_bug=is_bug):
                     return partial(self._files.set_aside, self.damage)
+                self.scrubber.keep_store(is_bug=is_bug)
                 await self.clock.sleep(POLL_INTERVAL_S)
             self._announce("", "", is_faulty=False)
 
     # ---------------------------------------------------------------- with the damaged store
 
-    async def _decide(self) -> bool:
+    async def _decide(self, others: Mapping[str, Status], *, is_bug: bool) -> bool:
         """Return whether to begin the repair. Otherwise refuse requests, but only while another member serves."""
+        if not self.damage:
+            return False
         if not self.config.node.self_repair:
             self._announce("blocked", f"node.self_repair is off: turn it on, or {REPLACE}", is_faulty=False)
             return False
-        others, miscount = await self._survey(), self.scrubber.miscount
-        if not self.damage:
-            return False
-        if miscount and any(each.get("scrub", {}).get("miscount") == miscount for each in others.values()):
+        if is_bug:
             plan = (
                 "another member recomputes the same digests, which points to a bug: report it. Nothing is overwritten"
             )
@@ -210,9 +214,10 @@ class Repair:
     # ---------------------------------------------------------------- with either
 
     async def _survey(self) -> dict[str, Status]:
-        """An engine that kept its members in the damaged store may know only the configured ones, and the leader."""
+        """An engine that kept its members in the damaged store knows none, but the members still call it."""
         members = [member.node_id for member in self.engine.members()]
-        known = members or [*self.config.cluster.members, *filter(None, [self.engine.status().leader])]
+        leader = filter(None, [self.engine.status().leader])
+        known = members or [*self.config.cluster.members, *leader, *self.engine.connected_peers()]
         return await ask_others(self.engine, sorted({*known} - {self.config.node.id}))
 
     def _describe_damage(self) -> str:

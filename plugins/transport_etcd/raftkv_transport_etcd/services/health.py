@@ -9,7 +9,7 @@ from typing import Final
 from raftkv_core.errors import InvalidRequest, Overloaded, RaftkvError
 from raftkv_server.frontend.worker import liveness_failure
 from raftkv_transport_etcd.generated.etcd_pb2 import HealthCheckRequest, HealthCheckResponse
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.node import FIRST_KEY, Node
 
 __all__ = ["LIVE_CHECKS", "READY_CHECKS", "Health"]
 
@@ -39,7 +39,7 @@ class Health:
                     if (await store.status())["role"] == "learner":
                         return "this node is a learner"
                 case _:
-                    await store.get(b"health", level="linearizable" if check == "linearizable_read" else "stale")
+                    await store.get(FIRST_KEY, level="linearizable" if check == "linearizable_read" else "stale")
         except RaftkvError as error:
             code = getattr(error, "code", "")
             is_waiting = check == "serializable_read" and code == "no_data"  # to be added; a restart would not help

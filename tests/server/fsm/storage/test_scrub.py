@@ -8,12 +8,19 @@ from contextlib import contextmanager
 import pytest
 
 from raftkv_core import commands as c
+from raftkv_core.commands.decode import decode_command
+from raftkv_core.commands.records import change_key
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.interfaces.storage import TABLES
+from raftkv_server.fsm.snapshots.increment_pages import PageRequest, read_page
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.storage import reads, scrub
+from raftkv_server.fsm.storage.census import Census
 from raftkv_server.fsm.storage.checksums import CheckedStorage, has_checksum
+from raftkv_server.fsm.storage.counts import keys_added
+from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.scrub import Scrub, find_damage
+from raftkv_server.node.damage.bad_rows import can_read, rows_of
 from tests.server.fsm.harness import Node
 
 
@@ -103,13 +110,14 @@ def test_a_plugin_can_decode_the_records_that_it_stores(storages):
         assert [c.decode_record(row).value for _table, _key, row in stored_rows(node, ["kv"])] == [b"2", b"4"]
 
 
-def test_writes_between_the_steps_of_a_scrub_are_no_damage(storages, monkeypatch):
+@pytest.mark.parametrize("kind", [Scrub, Census])
+def test_writes_between_the_steps_of_a_scrub_are_no_damage(storages, monkeypatch, kind):
     """Puts, deletes, leases and compactions land before and behind its cursor."""
     monkeypatch.setattr(scrub, "STEP_ROWS", 5)
     choice = random.Random(1)
     with filled(storages, c.format_7) as node:
         for _ in range(6):
-            running = Scrub()
+            running, storage = kind(), node.storage if kind is Scrub else node.storage.engine
             while not running.is_done:
                 key, lease = b"%d" % choice.randrange(30), choice.randrange(1, 5)
                 writes = [c.put(key, choice.randbytes(3)), c.delete(key), c.put(key, b"", lease=lease)]
@@ -117,13 +125,13 @@ def test_writes_between_the_steps_of_a_scrub_are_no_damage(storages, monkeypatch
                 writes += [c.compact(max(1, node.machine.revision - 9)), c.put(key, b"", idempotency_key=key)]
                 node.do(*choice.sample(writes, 3))
                 layer = node.machine.begin_commit()
-                with node.storage.read() as txn:
+                with storage.read() as txn:
                     running.follow_commit(txn, layer.tables)
                 node.machine.write_commit(layer, sync=False)
                 node.machine.end_commit(layer, synced=False)
-                with node.storage.read() as txn:
+                with storage.read() as txn:
                     running.step(txn)
-            assert running.damage == ""
+            assert running.damage == "" if kind is Scrub else (running.hiding, running.bad_keys) == (set(), [])
 
 
 @pytest.mark.parametrize("sub", range(3))
@@ -140,3 +148,94 @@ def test_a_bad_old_value_of_the_compacted_revision_does_not_stop_the_commit(stor
         node.commit()
         with node.storage.read() as txn:
             assert find_damage(txn) == ""
+
+
+@pytest.mark.parametrize("raising", [c.format_6, c.format_7])
+def test_no_reader_of_the_history_skips_a_missing_change(storages, raising):
+    """Watches, counts, versions and backups fail, wherever in a revision or in the history the gap is."""
+    with filled(storages, raising) as node:
+        keys, epoch = [b"x", b"y", b"z"], node.machine.history_id.hex()
+        node.do(*[c.txn([], c.op_puts(keys, keys))] * 2)
+        node.commit()
+        for read in (
+            lambda txn: reads.changes(txn, 0, b"unwritten", b"v"),
+            lambda txn: keys_added(txn, 0, b"k", b"l", changes_max=99),
+            lambda txn: read_history(txn, b"unwritten", 1, 9),
+            lambda txn: read_page(txn, PageRequest(epoch, change_key(1, 0))),
+            lambda txn: read_page(txn, PageRequest(epoch, None, digest_at=0)),
+        ):
+            with node.storage.read() as txn:
+                read(txn)
+            for table, key, _row in stored_rows(node, ["changes"]):
+                with replaced(node, table, key, b"", b"") as txn, pytest.raises(StorageDamaged):
+                    read(txn)
+        node.do(c.compact(last := node.machine.revision))
+        node.commit()
+        with replaced(node, "changes", change_key(last, 1), b"", b"") as txn, pytest.raises(StorageDamaged):
+            reads.changes(txn, last - 1, from_compacted=True)
+
+
+def test_revisions_that_an_import_skips_are_no_gap(storages):
+    """A watch from the new base gets the changes after it."""
+    with filled(storages, c.format_7) as node:
+        node.do(c.delete(b"a"), c.delete(b"leased"), c.skip_revisions(500), c.put(b"a", b""))
+        node.commit()
+        with node.storage.read() as txn:
+            assert [change.revision for change in reads.changes(txn, 500).changes] == [501]
+
+
+def test_the_census_tells_a_hidden_row_from_a_bad_one(storages):
+    """A flipped bit in a key hides its row, as a loss does. One in the value does not."""
+
+    def census_with(*change):
+        census = Census()
+        with replaced(node, "kv", key, *change) as txn:
+            while not census.is_done:
+                census.step(txn._txn)
+        return census.hiding, census.bad_keys
+
+    with filled(storages, c.format_7) as node:
+        _table, key, row = stored_rows(node, ["kv"])[1]
+        assert census_with(b"", b"") == ({"kv"}, [])
+        for at in range(len(key)):
+            assert census_with(flipped(key, at), row) == ({"kv"}, [key])
+        for at in range(len(row)):
+            assert census_with(key, flipped(row, at)) == (set(), [key])
+
+
+@pytest.mark.parametrize(
+    ("table", "command"),
+    [
+        ("kv", c.quota_set(b"l", keys_max=9)),
+        ("tombstones", c.put(b"gone", b"")),
+        ("lease", c.put(b"new", b"", lease=7)),
+        ("lease", c.delete(b"leased")),
+        ("lease_keys", c.put(b"leased", b"")),
+    ],
+    ids=range(5),
+)
+def test_a_write_is_refused_for_bad_rows_beside_its_key(storages, table, command):
+    """It passes while the store is whole, and a write of another key passes afterwards."""
+
+    def passes(data):
+        return can_read(node.storage, node.machine.leases, rows_of(decode_command(data)), may_scan=True)
+
+    with filled(storages, c.format_7) as node:
+        assert passes(command)
+        _table, key, row = stored_rows(node, [table])[-1]
+        with replaced(node, table, key, key, flipped(row, len(row) - 1)) as txn:
+            txn.commit()
+        assert (passes(command), passes(c.put(b"a", b""))) == (False, True)
+
+
+def test_half_an_entry_has_no_digests_to_compare(storages):
+    """Otherwise two members that stop at the same bad row would outvote the whole one."""
+    with filled(storages, c.format_7) as node:
+        machine, (table, key, row) = node.machine, stored_rows(node, ["kv"])[0]
+        with replaced(node, table, key, key, flipped(row, len(row) - 1)) as txn:
+            txn.commit()
+        machine.settle()
+        assert machine.digests_at(machine.history_id, machine.applied) == (machine.digest, machine.digest_local)
+        with pytest.raises(StorageDamaged):
+            node.do(c.delete(b"leased"), c.delete(b"a"))
+        assert machine.digests_at(machine.history_id, machine.applied) is None
