@@ -38,6 +38,7 @@ __all__ = [
     "MemoryNotes",
     "Notes",
     "Position",
+    "Refusal",
     "Role",
     "Snapshot",
     "SurvivingLog",
@@ -325,6 +326,16 @@ class SurvivingLog:
     """The lowest position of a store that this log can continue; it is committed. A repair needs it."""
 
 
+class Refusal(NamedTuple):
+    """Why a member refuses to start, on the word of a peer; see `Consensus.forget_witness`."""
+
+    reason: str
+    witness: str
+    """The peer's node id; "" if the release that stored the refusal did not record it."""
+    address: str
+    """Where the witness answered; "" likewise."""
+
+
 class Consensus(ABC):
     """One member's consensus engine."""
 
@@ -365,6 +376,15 @@ class Consensus(ABC):
         `engine_state` is this engine's state in the store (`Machine.engine_state`), or b"". Members with equal state
         must return equal answers. None means the members in the configuration; only engines without the capability
         `membership` may return it.
+        """
+        return None
+
+    async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:  # noqa: ARG002
+        """Optional. Durably drop the stored refusal and return it; None if there is none. Called instead of `start`.
+
+        Call `confirm` before any change, and pass on what it raises. Afterwards the member must not vote until it has
+        met the witness, or all members if that is unknown. Raises DataDirectoryError if the change cannot be stored,
+        or if the member's own records show that it has lost data.
         """
         return None
 

@@ -9,6 +9,7 @@ supervisor fast. Read it in this order:
     config, plugins, version       write and inspect a configuration and an installation
     backup, seal                   backup and restore; the first step of a migration
     recover, migrate, shrink       change the data directory of a stopped node, with offline/
+    forget-witness                 undo a refusal that a copy of a member caused
     salvage                        export the keys of a damaged store
 """
 

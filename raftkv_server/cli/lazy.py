@@ -44,7 +44,17 @@ _SYNONYMS = {"set": "put", "rm": "delete", "del": "delete", "remove": "delete", 
 _HEADINGS: Final = ("Keys", "History and files", "Locks and leases", "Nodes", "Cluster", "Backup and repair")
 """The order of groups in the help, everyday ones first. Those that plugins add come after them."""
 
-_LINUX_ONLY: Final = ("init", "deploy", "restore", "salvage", "shrink", "recover", "seal", "migrate")
+_LINUX_ONLY: Final = (
+    "init",
+    "deploy",
+    "restore",
+    "salvage",
+    "shrink",
+    "recover",
+    "forget-witness",
+    "seal",
+    "migrate",
+)
 """`serve` is refused earlier, before it handles signals."""
 
 _COMPLETION_OPTIONS = {"install_completion", "show_completion"}

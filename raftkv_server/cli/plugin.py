@@ -21,6 +21,7 @@ _BY_GROUP: Final = {
         ("salvage", "salvage:salvage", "Export what is readable from a damaged store."),
         ("shrink", "shrink:shrink", "Give a stopped node's unused disk space back."),
         ("recover", "recover:recover", "Start a new cluster from one node after losing the majority."),
+        ("forget-witness", "forget_witness:forget_witness", "Undo a refusal that a copy of a member caused."),
         ("seal", "seal:seal", "Stop all writes, before changing the consensus engine."),
         ("migrate", "migrate:migrate", "Switch a sealed node to another consensus engine."),
     ),

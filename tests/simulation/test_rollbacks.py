@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 from msgspec.structs import replace
 
+from raftkv_core.errors import DataDirectoryError
 from raftkv_core.interfaces.consensus import MemoryNotes
 from raftkv_testing.simulation.virtual import run_virtual
 from tests.simulation.clients import write_once
@@ -86,6 +87,27 @@ def clone_of(host: Host, *, advertises_itself: bool) -> Host:
     return clone
 
 
+async def forget_witness(host: Host) -> None:
+    """Let a stopped node's engine forget its witness, in place of a start."""
+    from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
+
+    async def forget(engine: PySyncObjConsensus, _machine: object) -> None:
+        raise DataDirectoryError(f"forgot {await engine.forget_witness(lambda _refusal: None)}")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(PySyncObjConsensus, "start", forget)
+        await start(host)
+
+
+async def roll_back(leader: Host, member: Host, other: Host) -> None:
+    """Make `member` lose an entry of which only `leader` knows. Both followers are down afterwards."""
+    other.kill()
+    put_back = snapshot(member)
+    await write(leader)
+    put_back(member)
+    await asyncio.sleep(SETTLE_S)
+
+
 @on_three
 async def test_a_member_that_lacks_one_entry_is_refused_for_good(leader: Host, member: Host, other: Host) -> None:
     """The leader knows of an acknowledgement at once. Later the member refuses to start, with no peer to tell it."""
@@ -145,6 +167,8 @@ async def test_a_member_misses_the_end_of_its_own_log(leader: Host, member: Host
     other.kill()
     await start(member)
     assert LOSS in failure(member)
+    await forget_witness(member)
+    assert "cannot be forgotten" in failure(member)
 
 
 @on_three
@@ -246,3 +270,50 @@ async def test_a_moved_member_yields_to_the_one_at_the_address(leader: Host, mem
     await write(member)
     assert leader_at(moved) is None
     assert findings(leader, other) == {("cloned_member", "warning")}
+
+
+@on_three
+async def test_only_the_process_at_the_address_is_a_witness(leader: Host, member: Host, other: Host) -> None:
+    """The same word stops no node if it comes from elsewhere, whichever address the caller claims."""
+    await roll_back(leader, member, other)
+    leader.kill()
+    await start(member)
+    for advertises_itself in (True, False):
+        clone = clone_of(leader, advertises_itself=advertises_itself)
+        await start(clone)
+        assert findings(member) == {("cloned_member", "warning")}
+        assert leader_at(member) is None
+        clone.kill()
+    await start(leader)
+    assert f"The witness is {leader} at {leader.member.address}" in failure(member)
+
+
+@on_three
+async def test_a_member_returns_after_a_copy_stood_in(leader: Host, member: Host, other: Host) -> None:
+    """Entries that a process at another address has acknowledged do not count against the member."""
+    member.kill()
+    clone = clone_of(member, advertises_itself=True)
+    await start(clone)
+    await write(clone)
+    await asyncio.sleep(SETTLE_S)
+    clone.kill()
+    await start(member)
+    await write(member)
+    assert not findings(leader, member, other)
+
+
+@on_three
+async def test_a_real_rollback_is_refused_again(leader: Host, member: Host, other: Host) -> None:
+    """A node that forgot a true witness elects nobody, even after a restart, so the acknowledged write survives."""
+    await roll_back(leader, member, other)
+    await start(member)
+    leader.kill()
+    await forget_witness(member)
+    await start(member, other)
+    member.kill()
+    await start(member)
+    assert leader_at(member) is leader_at(other) is None
+    assert findings(member) == {("awaits_witness", "warning")}
+    await start(leader)
+    assert LOSS in failure(member)
+    assert leader_at(other) == leader.node_id

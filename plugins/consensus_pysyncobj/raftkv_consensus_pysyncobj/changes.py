@@ -10,6 +10,7 @@ from typing import Final
 from raftkv_consensus_pysyncobj.membership import encode_members
 from raftkv_consensus_pysyncobj.messages import Answer, Change, Takeover
 from raftkv_consensus_pysyncobj.node import RaftNode
+from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
 from raftkv_consensus_pysyncobj.wire import Link
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import EntryKind
@@ -131,7 +132,7 @@ class Changes:
         engine = self._engine
         now = engine.membership.now
         if node_id == engine.me:
-            if address not in engine.addresses(node_id):
+            if address not in (now.get(node_id), *engine.addresses(node_id)):
                 raise _address_error(node_id, engine.addresses(node_id)[0])
             return
         if node_id in now:
@@ -148,6 +149,7 @@ class Changes:
         try:
             if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(REACH_TIMEOUT_S))):
                 raise Unavailable(f"{node_id} at {address} is unreachable: {link.refusal or 'no answer'}; retry")
+            await self._check_override(link)
             with self._exclusive():
                 while True:
                     began = engine.context.clock.monotonic()
@@ -169,6 +171,19 @@ class Changes:
             if node_id not in engine.membership.now:
                 engine.wire.drop(node_id)
 
+    async def _check_override(self, link: Link) -> None:
+        """Refuse a new member that is not at its address in the configuration, where it would be called."""
+        configured = self._engine.configured.get(link.node_id, link.address)
+        if configured == link.address:
+            return
+        try:
+            connection = await self._engine.wire.connect(link.node_id, configured, "ask")
+        except (*BROKEN, WireError) as error:
+            raise _override_error(link.node_id, configured) from error
+        connection.close()
+        if connection.directory_id != link.directory_id:
+            raise _override_error(link.node_id, configured)
+
     async def _wait_for_catch_up(self, link: Link, has: Callable[[], bool], deadline: float) -> bool:
         """Wait until a new member satisfies `has`; a member that disconnects gets some time to return."""
         engine = self._engine
@@ -183,7 +198,7 @@ class Changes:
         """Accept adding a node that is a member already, if it is the same node at the same address."""
         engine = self._engine
         link = engine.link(node_id)
-        is_there = address in engine.addresses(node_id)
+        is_there = address in (engine.membership.now[node_id], *engine.addresses(node_id))
         if is_there:
             await engine.until(lambda: link.connected or link.lost_disk, deadline)
             if link.connected:
@@ -281,6 +296,14 @@ class Changes:
 
 def _busy_error() -> Unavailable:
     return Unavailable("another change of the members is under way; retry when it is done")
+
+
+def _override_error(node_id: str, configured: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"the leader's cluster.members has {node_id} at {configured}, where the newcomer does not answer; give the "
+        "newcomer another id, or correct cluster.members on every node",
+        code="member_exists",
+    )
 
 
 def _address_error(node_id: str, address: str) -> InvalidRequest:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from raftkv_consensus_pysyncobj.handshake import Hello
+from raftkv_consensus_pysyncobj.marks import Marks
 from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
 from raftkv_consensus_pysyncobj.wire import Link, Wire
 from raftkv_core.interfaces.consensus import Finding
@@ -33,7 +34,8 @@ class _Refusal(NamedTuple):
 class Clones:
     """Checks callers against the process that this node's link leads to."""
 
-    def __init__(self, wire: Wire) -> None:
+    def __init__(self, wire: Wire, marks: Marks) -> None:
+        self._marks = marks
         self._wire = wire
         self._now = wire.context.clock.monotonic
         self._refusals: dict[bytes, _Refusal] = {}
@@ -41,18 +43,23 @@ class Clones:
     async def check(self, hello: Hello, challenged_at: float) -> str:
         """Return the reason to refuse a caller as a clone, or ""."""
         link = self._wire.links.get(hello.node_id)
+        if link is not None and (hello.node_id, hello.process) in self._marks.copies:  # `Marks.meet` refuses it
+            self._note_refusal(hello, link.addresses[0], challenged_at)
         if link is None or not link.leads_to_other(hello):
             return ""
         address, process = await self._locate(link)
         if link.process != process:  # the member has restarted, or is back at its address
-            link.reconnect(address)
+            link.reconnect()
         if process in (None, hello.process):
             return ""
+        self._note_refusal(hello, address, challenged_at)
+        return f"{hello.node_id} runs at {address}, and the caller is a clone of it; stop the clone"
+
+    def _note_refusal(self, hello: Hello, address: str, challenged_at: float) -> None:
         self._forget_old()
         earlier = self._refusals.get(hello.process)
         is_repeated = earlier is not None and (earlier.is_repeated or earlier.at < challenged_at)
         self._refusals[hello.process] = _Refusal(hello.node_id, address, self._now(), is_repeated)
-        return f"{hello.node_id} runs at {address}, and the caller is a clone of it; stop the clone"
 
     async def _locate(self, link: Link) -> tuple[str, bytes | None]:
         """Return the likeliest address at which the member answers, and its process; None if there is none."""
@@ -77,5 +84,5 @@ class Clones:
                 "cloned_member",
                 "warning",
                 f"refuses a second process that runs as {node_id}, on a copy of its data directory",
-                f"Stop the copy. The member is the process at {address}",
+                f"Stop the copy. The member is the process at {address}; if it has moved, correct cluster.members",
             )

@@ -130,8 +130,16 @@ class Greeting:
         secret = self.previous_secret if previous else self.secret
         return hmac.digest(secret, _encode([PROTOCOL_NAME, PROTOCOL, *parts]), hashlib.sha256)
 
-    async def greet(self, connection: PeerConnection, node_id: str, kind: Kind, *, previous: bool = False) -> str:
-        """Run the handshake as the connecting side; return the other end's data directory id. Raises WireError."""
+    async def greet(
+        self,
+        connection: PeerConnection,
+        node_id: str,
+        kind: Kind,
+        *,
+        previous: bool = False,
+        address: str | None = None,
+    ) -> str:
+        """Run the handshake as caller of `address`; return the other end's data directory id. Raises WireError."""
         me = self.context.identity
         challenge = _NONCE.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         nonce = self.context.random.randbytes(NONCE_BYTES)
@@ -154,7 +162,7 @@ class Greeting:
         if kind != "ask" and self.is_other(node_id, directory):
             raise OtherDirectory(lost_disk_message(node_id))
         if kind != "ask" and self.marks:
-            refused = self.marks.meet(node_id, directory, mark, welcome.introduction) or welcome.refused
+            refused = self.marks.meet(node_id, directory, mark, welcome.introduction, address) or welcome.refused
             if refused:
                 raise WireError(f"{node_id} and this node refused each other: {refused}")
         connection.process = welcome.introduction.process if welcome.introduction else b""
@@ -204,7 +212,7 @@ class Greeting:
         mark = marks.get(hello.node_id)
         introduction = None if refused else self._introduce(challenge, mark)
         if not refused and hello.kind != "ask" and self.marks:
-            refused = self.marks.meet(hello.node_id, hello.directory_id, mark, hello.introduction)
+            refused = self.marks.meet(hello.node_id, hello.directory_id, mark, hello.introduction, None)
         self.refusal = "" if refused == self.closed else refused
         connection.send_bytes(_encode(Welcome(refused, me.directory_id, proof, introduction)))
         if refused:

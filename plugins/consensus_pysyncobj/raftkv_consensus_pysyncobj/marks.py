@@ -3,20 +3,24 @@
 A member's *mark* is the newest committed entry that it is known to have synced. Raft never takes such an entry out of
 a log, so a member that lacks its mark has lost data. Each member keeps the marks of all, and shows a peer its mark in
 every handshake.
+
+A copy of a member has its ids and its secret, but another history. So marks are learned only from the process that
+answers at a member's address, and only that process can be the *witness* whose word stops this node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from math import inf
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
+from raftkv_consensus_pysyncobj.membership import Membership
 from raftkv_consensus_pysyncobj.messages import Mark
 from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_core.errors import DataDirectoryError
-from raftkv_core.interfaces.consensus import ConsensusContext, Finding, Position
+from raftkv_core.interfaces.consensus import ConsensusContext, Finding, Position, Refusal
 from raftkv_core.interfaces.log import Log
 
 __all__ = ["Introduction", "Marks"]
@@ -24,6 +28,7 @@ __all__ = ["Introduction", "Marks"]
 LOSS_SHOWN_S: Final = 3_600.0
 """How long a loss that `sync = false` allows stays a finding."""
 _RECOVER: Final = "stop all nodes, keep their data directories, and run `raftkv recover`"
+_FORGET: Final = "If the peer that said so was only a copy of a member, stop it, and run `raftkv forget-witness` here"
 
 
 class Introduction(msgspec.Struct, array_like=True, frozen=True):
@@ -41,12 +46,25 @@ class Introduction(msgspec.Struct, array_like=True, frozen=True):
 class _Saved(msgspec.Struct):
     marks: dict[str, Mark] = msgspec.field(default_factory=dict)
     refusal: str = ""
+    witness: str = ""
+    address: str = ""
+    forgotten: list[str] = msgspec.field(default_factory=list)
+
+
+class Peers(Protocol):
+    """What the marks need of `RaftNode`."""
+
+    membership: Membership
+
+    def member_address(self, node_id: str) -> str: ...
+    def hang_up(self, node_id: str) -> None: ...
 
 
 class Marks:
     """The marks that this node knows, its own included."""
 
-    def __init__(self, context: ConsensusContext, log: Log) -> None:
+    def __init__(self, context: ConsensusContext, log: Log, peers: Peers) -> None:
+        self._peers = peers
         self._context = context
         self._log = log
         self._me = context.identity.node_id
@@ -55,8 +73,18 @@ class Marks:
         self._marks: dict[str, Mark] = {}
         self._met = {self._me: (context.identity.directory_id, context.syncs)}
         """The data directory of each member's process, and whether it syncs its log."""
-        self._refusal = ""
-        """Why this node never takes part again."""
+        self._processes: dict[str, bytes] = {}
+        """The process of each peer that was admitted last."""
+        self._addresses: dict[str, str] = {}
+        """Where that process has answered. What a caller says about its address proves nothing."""
+        self.copies: set[tuple[str, bytes]] = set()
+        """Processes, with their node ids, that contradicted this log and have not answered at a member's address."""
+        self._refusal = Refusal("", "", "")
+        """Why this node takes part no more."""
+        self._forgotten: list[str] = []
+        """Witnesses whose real members must be met before this node votes; "" stands for all members."""
+        self._cleared_by = {self._me}
+        """Members that were met at their addresses since the start."""
         self._saved = b""
         self._save_failed = False
         self._refused: dict[str, Finding] = {}
@@ -64,25 +92,66 @@ class Marks:
 
     def start(self, raft: Raft, stop_node: Callable[[str], None]) -> None:
         """Load the marks. Raises DataDirectoryError if this node must not take part."""
+        self._load()
+        if self._refusal.reason:
+            raise DataDirectoryError(f"{self._refusal.reason}. {_FORGET}")
+        if (own := self._marks.get(self._me)) and own.is_synced:
+            raft.earlier_commit = own.index
+        self._raft, self._stop_node = raft, stop_node
+
+    def _load(self) -> None:
         try:
             self._saved = self._context.notes.load()
         except OSError as error:
             self._context.logger.warning("the members' marks cannot be read, and are learned anew", reason=str(error))
         saved = msgspec.msgpack.decode(self._saved, type=_Saved) if self._saved else _Saved()
-        self._marks = saved.marks
-        if refusal := saved.refusal or self._check_own(self._marks.get(self._me)):
-            raise DataDirectoryError(refusal)
-        if (own := self._marks.get(self._me)) and own.is_synced:
-            raft.earlier_commit = own.index
-        self._raft, self._stop_node = raft, stop_node
+        self._marks, self._forgotten = saved.marks, saved.forgotten
+        self._refusal = Refusal(saved.refusal, saved.witness, saved.address)
+        if loss := self._check_own(self._marks.get(self._me)):
+            raise DataDirectoryError(f"{loss}. The node's own records show this, and they cannot be forgotten")
+
+    async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:
+        """See `Consensus.forget_witness`."""
+        self._load()
+        if not self._refusal.reason:
+            return None
+        confirm(self._refusal)
+        saved = _Saved(self._marks, forgotten=[*self._forgotten, self._refusal.witness])
+        try:
+            await self._context.notes.save(msgspec.msgpack.encode(saved))
+        except OSError as error:
+            raise DataDirectoryError(f"the change cannot be saved: {error}; correct that, and retry") from error
+        return self._refusal
+
+    def awaited(self) -> list[str]:
+        """Return the members that this node must meet before it votes."""
+        if not self._forgotten:
+            return []
+        if not (members := self._peers.membership.now):  # they were lost with the store
+            return ["the other members"]
+        unmet = members.keys() - self._cleared_by
+        return sorted(unmet if "" in self._forgotten else unmet.intersection(self._forgotten))
 
     # ---------------------------------------------------------------- learning
+
+    def note_link(self, node_id: str, address: str, process: bytes) -> None:
+        """Record where a peer has answered. From now on, all of its messages come from that process."""
+        assert self._raft is not None
+        self._raft.synced.pop(node_id, None)
+        self._processes[node_id], self._addresses[node_id] = process, address
+        if self._is_witness(node_id):
+            self._cleared_by.add(node_id)
+
+    def _is_witness(self, node_id: str) -> bool:
+        return node_id == self._me or self._addresses.get(node_id) == self._peers.member_address(node_id)
 
     def collect(self) -> dict[str, Mark]:
         """Bring the marks up to date, and return a copy."""
         if (raft := self._raft) is not None:
             raft.synced[self._me] = raft.term, self._log.synced_index
             for node_id, (term, synced) in raft.synced.items():
+                if not self._is_witness(node_id):
+                    continue
                 index = min(synced, raft.commit)
                 directory_id, syncs = self._met.get(node_id, ("", False))
                 # After that term, another leader may have replaced the entries before they were committed.
@@ -90,8 +159,10 @@ class Marks:
                     self._advance(node_id, Mark(directory_id, index, entry_term, syncs))
         return dict(self._marks)
 
-    def merge(self, marks: Mapping[str, Mark]) -> None:
+    def merge(self, leader: str, marks: Mapping[str, Mark]) -> None:
         """Adopt the leader's marks. Unsynced ones stay with it: here they could outlive the entries."""
+        if not self._is_witness(leader):
+            return
         for node_id, mark in marks.items():
             if mark.is_synced and node_id != self._me:
                 self._advance(node_id, mark)
@@ -105,7 +176,9 @@ class Marks:
         """Make the marks durable. A failure only weakens the check, so the node goes on."""
         if self._raft is None:
             return
-        data = msgspec.msgpack.encode(_Saved(self.collect(), self._refusal))
+        if not self.awaited():
+            self._forgotten = []
+        data = msgspec.msgpack.encode(_Saved(self.collect(), *self._refusal, self._forgotten))
         if data == self._saved:
             return
         try:
@@ -122,16 +195,37 @@ class Marks:
     def introduce(self, process: bytes, mark: Mark | None) -> Introduction:
         return Introduction(process, self._context.syncs, self._log.last, mark)
 
-    def meet(self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None) -> str:
-        """Check both ends of a handshake in which this node shows `mark`. Return the reason for a refusal, or ""."""
+    def meet(
+        self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None, address: str | None
+    ) -> str:
+        """Check both ends of a handshake in which this node shows `mark`. Return the reason for a refusal, or "".
+
+        `address` is where this node has called; None if the peer has."""
         assert self._raft is not None
         self.collect()
         self._raft.synced.pop(node_id, None)  # an earlier process may have reported it, with other settings
+        process = peer.process if peer else b""
+        loss = self._check_own(peer.mark) if peer else ""
+        if address == self._peers.member_address(node_id):
+            self.copies.discard((node_id, process))
+            if loss:
+                self._refuse(node_id, loss)
+        elif loss or (node_id, process) in self.copies:
+            self._doubt(node_id, process)
+            return (
+                f"{node_id} contradicts the log of {self._me}, and has not answered at that member's address; stop "
+                "it if it is a copy, else set its address in cluster.members of every node"
+            )
+        refusal = self._check_peer(node_id, directory_id, mark, peer) or loss
+        if not refusal and self._processes.get(node_id) != process:
+            self._processes[node_id] = process
+            self._addresses.pop(node_id, None)
+        return refusal
+
+    def _check_peer(self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None) -> str:
         if peer is None:  # earlier releases do not say whether they sync
             self._met.pop(node_id, None)
             return ""
-        if refusal := self._check_own(peer.mark):
-            self._refuse(refusal)
         if (
             mark
             and mark.directory_id == directory_id
@@ -143,7 +237,7 @@ class Marks:
             self._marks.pop(node_id, None)
         self._met[node_id] = directory_id, peer.syncs
         self._refused.pop(node_id, None)
-        return refusal
+        return ""
 
     def _check_own(self, mark: Mark | None) -> str:
         """Return the reason to stop, if this node lacks its mark."""
@@ -164,22 +258,49 @@ class Marks:
         self._marks.pop(self._me, None)
         return ""
 
-    def refuse_divergence(self, index: int) -> None:
+    def dismiss_copy(self, leader: str) -> bool:
+        """Hang up on a leader that contradicts this node, unless it can be a witness. Return whether it did."""
+        if self._is_witness(leader):
+            return False
+        self._doubt(leader, self._processes[leader])
+        return True
+
+    def _doubt(self, node_id: str, process: bytes) -> None:
+        """Refuse a process, and call the member's address at once: if it answers there, its word counts."""
+        if (node_id, process) not in self.copies:
+            self.copies.add((node_id, process))
+            self._context.logger.warning("a peer contradicts this log; only the member's word counts", peer=node_id)
+            self._peers.hang_up(node_id)
+
+    def refuse_divergence(self, leader: str, index: int) -> None:
         """Stop, because the leader has another entry than the one that was committed here."""
+        if self.dismiss_copy(leader):
+            return
         self._refuse(
+            leader,
             f"entry {index} of the leader is not the one that was committed here: logs have diverged. Other members "
             f"have lost data, and {self._me} may have the only copy of acknowledged writes, so keep its data "
-            f"directory. To go on from its data, {_RECOVER} here"
+            f"directory. To go on from its data, {_RECOVER} here",
         )
 
-    def _refuse(self, reason: str) -> None:
+    def _refuse(self, witness: str, reason: str) -> None:
         """Stop the node; for good, unless its settings allow the loss of writes."""
-        if self._context.syncs:
-            self._refusal = self._refusal or reason
-        self._stop_node(reason)
+        address = self._peers.member_address(witness)
+        reason = f"{reason}. The witness is {witness} at {address}"
+        if self._context.syncs and not self._refusal.reason:
+            self._refusal = Refusal(reason, witness, address)
+        self._stop_node(f"{reason}. {_FORGET}" if self._context.syncs else reason)
 
-    def findings(self, members: Collection[str]) -> Iterator[Finding]:
-        yield from (finding for node_id, finding in self._refused.items() if node_id in members)
+    def findings(self) -> Iterator[Finding]:
+        yield from (finding for node_id, finding in self._refused.items() if node_id in self._peers.membership.now)
+        if awaited := self.awaited():
+            yield Finding(
+                "awaits_witness",
+                "warning",
+                f"does not vote until it has met {', '.join(awaited)}",
+                "Start each at the address that this node has for it. Remove a member that is gone for good; if no "
+                f"leader is left for that, {_RECOVER} on the newest",
+            )
         if self._context.clock.monotonic() < self._lost_at + LOSS_SHOWN_S:
             yield Finding(
                 "rolled_back",
@@ -201,6 +322,7 @@ def _refusal_finding(node_id: str, mark: Mark) -> Finding:
         "rolled_back",
         "critical",
         f"refuses a member: {_describe_loss(node_id, mark)}",
+        f"If that was a copy of {node_id}, stop it and start the member. "
         f"If no majority is left, {_RECOVER} on the newest. Otherwise replace {node_id} with a new node",
         f"raftkv members replace {node_id} NEW_ID ADDRESS",
     )

@@ -65,7 +65,7 @@ class RaftNode(ABC):
         tell."""
         self._role: Role = "starting"
         self._alone = False
-        self._configured = {member.node_id: member.address for member in context.members}
+        self.configured = {member.node_id: member.address for member in context.members}
         self._advertised: dict[str, str] = {}
         """Addresses that peers gave for themselves when they connected."""
         self._ids = itertools.count(int(context.clock.boottime() * 1e6))
@@ -211,12 +211,22 @@ class RaftNode(ABC):
         """Return the link to a member, or to another node that has called."""
         return self.wire.link(node_id, *self.addresses(node_id))
 
+    def hang_up(self, node_id: str) -> None:
+        self.wire.hang_up(node_id)
+
+    def member_address(self, node_id: str) -> str:
+        """Return a member's address in the configuration, else the stored one; "" for another node."""
+        members = self.membership.now
+        if members and node_id not in members:
+            return ""
+        return self.configured.get(node_id) or members.get(node_id, "")
+
     def addresses(self, node_id: str) -> list[str]:
-        """Return the addresses where a node may be reached, the likeliest first. The configuration comes first
-        because ports move with it. But it may be out of date for a member that was removed and added again, and so
-        may the log.
+        """Return where to call a node: at its configured or else its stored address, then at the one that it gives
+        for itself. An overridden address is never among them: if this node is a copy, the original runs there.
         """
-        known = self._configured.get(node_id), self.membership.now.get(node_id), self._advertised.get(node_id)
+        stored, advertised = self.membership.now.get(node_id), self._advertised.get(node_id)
+        known = self.configured.get(node_id, stored), None if advertised == stored else advertised
         found = list(dict.fromkeys(address for address in known if address is not None))
         return [address for address in found if _is_dialable(address)] or found
 

@@ -39,6 +39,7 @@ from raftkv_core.interfaces.consensus import (
     Member,
     MemberStatus,
     Position,
+    Refusal,
     Role,
 )
 from raftkv_core.limits import ENTRY_BYTES_MAX
@@ -73,8 +74,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.changes = Changes(self)
         self.statuses = Statuses(self)
         self.bootstrap_check = BootstrapCheck(self)
-        self.marks = self.wire.greeting.marks = Marks(context, self.log)
-        self.clones = Clones(self.wire)
+        self.marks = self.wire.greeting.marks = Marks(context, self.log, self)
+        self.clones = Clones(self.wire, self.marks)
         self.wire.greeting.check_clone = self.clones.check
         self.wire.greeting.directory_of = lambda peer: self.membership.directories.get(peer, "")
         self.wire.greeting.is_alone = lambda: list(self.membership.now) == [self.me]
@@ -108,6 +109,9 @@ class PySyncObjConsensus(RaftNode, Consensus):
     async def surviving_members(self, engine_state: bytes) -> Sequence[Member]:
         addresses, directories = decode_members(engine_state)
         return [Member(node_id, addresses[node_id], directories.get(node_id, "")) for node_id in addresses]
+
+    async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:
+        return await self.marks.forget_witness(confirm)
 
     async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
         log = self.log
@@ -412,6 +416,9 @@ class PySyncObjConsensus(RaftNode, Consensus):
         if self._role == "stopped":
             return
         self.raft.set_connected(peer, connected)
+        if connected:
+            link = self.wire.links[peer]
+            self.marks.note_link(peer, link.address, link.process)
         if not connected and peer == self.raft.election.leader:
             self._hurry_election(peer)
         if not connected:
@@ -461,7 +468,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     async def try_connections(self, context: ConsensusContext, settings: PySyncObjSettings) -> Mapping[str, str]:
         configured = {member.node_id: [member.address] for member in context.members}
-        members = {each: [*configured.get(each, ()), *self.addresses(each)] for each in self.membership.now}
+        members = {each: configured.get(each) or self.addresses(each) for each in self.membership.now}
         others = {node_id: places for node_id, places in (members or configured).items() if node_id != self.me}
         return await try_members(context, settings, others)
 
@@ -498,7 +505,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         metrics = {**self.log.figures(), **self.statuses.metrics()}
         leader = None if role == "stopped" else raft.election.leader
         reason = "" if leader is not None else self._explain_no_leader()
-        findings = (*self.marks.findings(self.membership.now), *self.clones.findings())
+        findings = (*self.marks.findings(), *self.clones.findings())
         return ConsensusStatus(role, raft.term, leader, raft.commit, self.log.last_index, metrics, reason, findings)
 
     def _explain_no_leader(self) -> str:
@@ -508,6 +515,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
                 f"it was removed: the leader's members are {', '.join(self.statuses.removed_from)}; stop it for "
                 "good, or let it join as a new node, with another node.id and an empty data directory"
             )
+        if awaited := self.marks.awaited():
+            return f"it does not vote until it has met {', '.join(awaited)}"
         links = sorted(self.wire.links.values(), key=lambda link: "refused" not in link.refusal)
         if not links and not self.membership.now:
             if refusal := self.wire.greeting.refusal:

@@ -63,7 +63,7 @@ class Replicator(Votes):
         changed: Callable[[], None],
         fatal: Callable[[str], None],
     ) -> None:
-        super().__init__(context, log, raft, settings, send)
+        super().__init__(context, log, raft, settings, send, marks=marks)
         self._election.on_elected = self._on_elected
         self._heartbeat_s = settings.heartbeat_ms / 1_000
         self._queued_bytes = queued_bytes
@@ -71,7 +71,6 @@ class Replicator(Votes):
         self._needs_snapshot = needs_snapshot
         self._changed = changed
         self._fatal = fatal
-        self._marks = marks
         self.marks_due = False
         """Whether the next round carries the marks."""
         self._election_max_s = settings.election_max_ms / 1_000
@@ -141,7 +140,7 @@ class Replicator(Votes):
         log, raft, entries = self._log, self.raft, append.entries
         raft.synced[peer] = append.term, append.commit  # a leader commits only what it has synced
         if append.marks:
-            self._marks.merge(append.marks)
+            self._marks.merge(peer, append.marks)
         if self.installing:
             self._send(peer, Ack(append.term, append.round, False, 0))
             return
@@ -172,7 +171,7 @@ class Replicator(Votes):
         committed = max(raft.commit, raft.earlier_commit)
         if prev > log.last_index or (prev >= log.base.index and log.term_at(prev) != append.prev_term):
             if prev <= committed:
-                self._marks.refuse_divergence(prev)
+                self._marks.refuse_divergence(peer, prev)
             else:
                 self._send(peer, Ack(append.term, append.round, False, self._conflict_index(prev)))
             return None
@@ -182,7 +181,7 @@ class Replicator(Votes):
             known += 1
         new = append.entries[known:]
         if new and new[0].index <= committed:
-            self._marks.refuse_divergence(new[0].index)
+            self._marks.refuse_divergence(peer, new[0].index)
             return None
         if new and new[0].index <= log.last_index:
             raft.cut(new[0].index)
@@ -222,7 +221,8 @@ class Replicator(Votes):
                 self._send(peer, Newer(raft.term))
                 return False
             if raft.leads and term == raft.term:
-                self._fatal(f"{peer} also leads in term {term}")
+                if not self._marks.dismiss_copy(peer):
+                    self._fatal(f"{peer} also leads in term {term}")
                 return False
             self._takeover = False
             self._election.follow(peer, term)

@@ -4,6 +4,7 @@
 - Each vote counts once, and only from a member.
 - A node stands for election only after a majority has granted it a pre-vote.
 - A member that hears from a leader votes for nobody else.
+- A member that has forgotten a witness neither votes nor stands until it has met the real one.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from raftkv_consensus_pysyncobj.marks import Marks
 from raftkv_consensus_pysyncobj.messages import Message, Newer, PreVote, PreVoted, Takeover, Vote, VoteRequest
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
@@ -34,7 +36,10 @@ class Votes(ABC):
         raft: Raft,
         settings: PySyncObjSettings,
         send: Callable[[str, Message], bool],
+        *,
+        marks: Marks,
     ) -> None:
+        self._marks = marks
         self.raft = raft
         self._election = raft.election
         self._election.send = self._send_synced
@@ -80,7 +85,7 @@ class Votes(ABC):
 
     def ask_for_election(self) -> None:
         """No leader for an election timeout: send pre-vote requests."""
-        if not self.may_lead:
+        if not self.may_lead or self._marks.awaited():
             return
         term = self.raft.term + 1
         self._asked_term, self._prevotes = term, set()
@@ -92,6 +97,8 @@ class Votes(ABC):
         raft = self.raft
         if request.term <= raft.term:
             self._send(peer, Newer(raft.term))
+        elif self._marks.awaited():
+            return
         elif not raft.leads and not self.hears_leader and self._is_current(request.last_term, request.last_index):
             self._send(peer, PreVoted(request.term))
 
@@ -120,7 +127,7 @@ class Votes(ABC):
         if request.term < raft.term:
             self._send(peer, Newer(raft.term))
             return
-        if (raft.leads or self.hears_leader) and not request.takeover:
+        if ((raft.leads or self.hears_leader) and not request.takeover) or self._marks.awaited():
             return
         is_current = self._is_current(request.last_term, request.last_index)
         if request.term == raft.term and self._log.vote == peer and is_current:
@@ -147,7 +154,7 @@ class Votes(ABC):
     def _on_takeover(self, peer: str, takeover: Takeover) -> None:
         raft = self.raft
         is_asked = takeover.term == raft.term and raft.election.leader == peer
-        if is_asked and self._election.voter and self.may_lead and not self.installing:
+        if is_asked and self._election.voter and self.may_lead and not self.installing and not self._marks.awaited():
             self._campaign(raft.term + 1, takeover=True)
 
     def _voters(self) -> list[str]:

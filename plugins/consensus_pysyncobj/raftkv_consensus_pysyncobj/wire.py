@@ -87,9 +87,8 @@ class Link:
         is_same_member = (self.node_id, self.directory_id) == (hello.node_id, hello.directory_id)
         return self.connected and is_same_member and self.process != hello.process
 
-    def reconnect(self, address: str) -> None:
-        """End the connection, and try this address first."""
-        self.address = address
+    def reconnect(self) -> None:
+        """End the connection, so that the addresses are tried again."""
         if self.transport is not None:
             self.transport.abort()
         self._lost()
@@ -132,10 +131,10 @@ class Link:
             await self._wire.context.clock.sleep(delay)
 
     async def _connect(self) -> PeerConnection:
-        """Try all addresses, `address` first. Raises the first error, but prefers the one that says that the peer
+        """Try all addresses in their order. Raises the first error, but prefers the one that says that the peer
         lost its disk."""
         errors: list[Exception] = []
-        for address in sorted(self.addresses, key=lambda each: each != self.address):
+        for address in self.addresses:
             try:
                 connection = await self._wire.connect(self.node_id, address, "messages")
             except (*BROKEN, WireError) as error:
@@ -245,9 +244,9 @@ class Wire:
                 task.cancel()
 
     def link(self, node_id: str, *addresses: str) -> Link:
-        """Return the link to a peer; replace it if the peer is at none of these addresses any more."""
+        """Return the link to a peer; replace it if its address is none of these, or if there is a new likeliest."""
         link = self.links.get(node_id)
-        if link is not None and link.address in addresses:
+        if link is not None and link.address in addresses and addresses[0] in (link.address, link.addresses[0]):
             link.addresses = addresses
             return link
         if link is not None:
@@ -259,6 +258,15 @@ class Wire:
         link = self.links.pop(node_id, None)
         if link is not None:
             link.close()
+
+    def hang_up(self, node_id: str) -> None:
+        """End the connections with a peer in both directions, and call it again at once."""
+        for inbox in self._inboxes:
+            if inbox.hello.node_id == node_id:
+                inbox.end(ConnectionResetError())
+        if (link := self.links.get(node_id)) is not None:
+            self.drop(node_id)
+            self.link(node_id, *link.addresses)
 
     def send(self, node_id: str, message: Message) -> bool:
         """Send a message; False if it certainly was not sent."""
@@ -315,7 +323,7 @@ class Wire:
         async def greet() -> str:
             if encrypt and self._tls is not None:
                 await connection.start_tls(self._tls.current().client, Address.parse(address).host)
-            return await self.greeting.greet(connection, node_id, kind, previous=previous)
+            return await self.greeting.greet(connection, node_id, kind, previous=previous, address=address)
 
         try:
             reader, writer = await self.context.network.connect(address, CONNECT_TIMEOUT_S)
@@ -384,6 +392,8 @@ class Wire:
         self._inboxes.append(inbox)
         try:
             self.check_directories()  # the members may have changed since the handshake
+            if (link := self.links.get(hello.node_id)) is not None:  # and so may the link
+                self.drop_other_processes(link)
             await connection.give_to(inbox)
             raise await inbox.ended
         finally:

@@ -52,6 +52,7 @@ class Rig:
         await self.engine.start(self.machine)
         for peer in ("node2", "node3"):
             self.engine.raft.set_connected(peer, True)
+            self.engine.marks.note_link(peer, self.engine.member_address(peer), b"process")
         await asyncio.sleep(0)
 
     async def hear(self, peer: str, *messages: Message, wait_s: float = 0.02) -> list[Message]:
@@ -112,7 +113,9 @@ def on_rig(work: Callable[[Rig], Awaitable[None]]) -> Callable[[], None]:
 class Reached:
     """A connected link."""
 
+    node_id = "node4"
     address = "127.0.0.1:1"
+    addresses = (address,)
     connected = True
     directory_id = ""
     refusal = ""

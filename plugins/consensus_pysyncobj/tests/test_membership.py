@@ -258,14 +258,32 @@ class TestMembers(Nodes):
             )
 
     @on_cluster()
-    async def test_a_configuration_older_than_the_members_does_no_harm(self, cluster: ClusterUnderTest) -> None:
-        """It has the members' addresses from before they were removed and added again; they are found anyway."""
+    async def test_an_overridden_address_is_never_called(self, cluster: ClusterUnderTest) -> None:
+        """A stored address stays unused even if a peer calls from there, and nobody is at the configured one."""
+        node = cluster.others(await cluster.leader())[0]
+        await node.stop()
         members = cluster.configured
-        await _stop_all(cluster)
         cluster.configured = [Member(member.node_id, f"127.0.0.1:{port}") for port, member in enumerate(members, 1)]
-        await cluster.restart()
-        await (await cluster.leader()).write()
-        await cluster.settle()
+        await node.start()
+        await until(lambda: node.engine.status().leader is not None, lambda: "the leader does not call")
+        called = {address for link in engine_of(node).wire.links.values() for address in link.addresses}
+        assert called == {member.address for member in cluster.configured if member.node_id != node.node_id}
+        await node.stop()
+        cluster.configured = members
+        await node.start()
+
+    @on_cluster()
+    async def test_a_newcomer_with_an_overridden_address_is_refused(self, cluster: ClusterUnderTest) -> None:
+        """A node that would never be called does not become a voter."""
+        leader = await cluster.leader()
+        newcomer, joining = cluster.add()
+        await newcomer.start()
+        engine_of(leader).configured[joining.node_id] = "127.0.0.1:1"
+        with pytest.raises(InvalidRequest, match=r"correct cluster\.members"):
+            await soon(leader.engine.add_member(joining, SOON_S))
+        assert joining not in leader.engine.members()
+        await newcomer.stop()
+        del cluster.members[newcomer.node_id]
 
     @on_cluster()
     async def test_what_the_leader_does_not_know_is_not_known_to_who_asked(self, cluster: ClusterUnderTest) -> None:

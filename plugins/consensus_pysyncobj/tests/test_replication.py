@@ -9,12 +9,15 @@ import asyncio
 import itertools
 from typing import Any
 
+import msgspec
 import pytest
+from raftkv_consensus_pysyncobj.membership import encode_members
 from raftkv_consensus_pysyncobj.messages import (
     Ack,
     Append,
     Beat,
     Commit,
+    Mark,
     Newer,
     PreVote,
     PreVoted,
@@ -33,7 +36,7 @@ from plugins.consensus_pysyncobj.tests.rig import (
     on_virtual,
 )
 from raftkv_core.errors import Unavailable
-from raftkv_core.interfaces.consensus import EntryKind, Position
+from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
 
 
 @on_rig
@@ -65,11 +68,24 @@ async def test_c_part_that_is_new_is_taken(rig: Rig) -> None:
 
 
 @on_rig
+async def test_a_leader_at_another_address_is_no_witness(rig: Rig) -> None:
+    """A leader that may be a copy stops no node, changes no committed entry, and leaves no marks to accuse others."""
+    await rig.follow(entry(2, 5), entry(3, 5), commit=3)
+    rig.engine.marks.note_link("node3", "127.0.0.1:1", b"copy")
+    await rig.hear("node3", Append(6, 2, 1, 1, 1, [entry(2, 6)], {"node2": Mark("directory", 9, 6, True)}))
+    assert rig.engine.log.last == Position(3, 5)
+    assert "node2" not in rig.engine.marks.collect()
+    await rig.hear("node3", Beat(await rig.lead(), 1))
+    assert not rig.machine.faults
+
+
+@on_rig
 async def test_what_was_committed_is_never_replaced(rig: Rig) -> None:
     """If a leader's log contradicts committed entries, the node stops with an error instead of changing data."""
     await rig.follow(entry(2, 5), entry(3, 5), commit=3)
     await rig.hear("node3", Append(6, 2, 1, 1, 1, [entry(2, 6)]))
     assert "diverged" in rig.machine.faults[0]
+    assert f"The witness is node3 at {rig.members[2].address}" in rig.machine.faults[0]
     assert rig.engine.log.last == Position(3, 5)
 
 
@@ -376,3 +392,21 @@ async def test_who_has_the_entries_is_told_what_is_committed(rig: Rig) -> None:
     sent = await rig.hear("node2", Ack(term, rig.engine.raft.round, True, position.index), wait_s=0.005)
     assert sent == [Commit(term, position.index)]
     assert rig.to("node3") == sent
+
+
+@on_virtual
+async def test_a_refusal_without_a_witness_awaits_all_that_are_members(rig: Rig) -> None:
+    """After a refusal of release 0.1.5 is forgotten, a node votes once each member was met or removed."""
+    engine = rig.engine
+    await engine.context.notes.save(msgspec.msgpack.encode({"marks": {}, "refusal": "lacks committed entry"}))
+    await engine.bootstrap(rig.members, Position(0, 0))
+    assert await engine.forget_witness(lambda _refusal: None) == ("lacks committed entry", "", "")
+    await engine.start(rig.machine)
+    engine.marks.note_link("node2", rig.members[1].address, b"member")
+    engine.marks.note_link("node3", "127.0.0.1:1", b"copy")
+    await rig.follow()
+    assert await rig.hear("node2", Takeover(5), wait_s=ELECTION_S) == []
+    assert await rig.hear("node2", PreVote(6, 9, 5), VoteRequest(6, 9, 5, takeover=True)) == []
+    left = encode_members({each.node_id: each.address for each in rig.members[:2]})
+    await rig.follow(Entry(2, 5, EntryKind.CONFIG, left))
+    assert Vote(6) in await rig.hear("node2", VoteRequest(6, 9, 5, takeover=True))

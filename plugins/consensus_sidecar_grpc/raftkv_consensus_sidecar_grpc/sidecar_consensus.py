@@ -22,7 +22,7 @@ The sidecar has its own log, so this engine never opens the core's (`ConsensusCo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 
@@ -61,6 +61,7 @@ from raftkv_core.interfaces.consensus import (
     Member,
     MemberStatus,
     Position,
+    Refusal,
     Role,
     SurvivingLog,
 )
@@ -128,6 +129,18 @@ class SidecarConsensus(Consensus):
             await session.ask(session.stub.Bootstrap, request, None)
         except CallFailed as error:
             raise refusal(error) from error
+
+    async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:
+        session, _hello = await self.supervisor.begin()
+        try:
+            found: pb.Refusal = await session.ask(session.stub.ForgetWitness, pb.ForgetWitnessRequest(), None)
+            if not found.reason:
+                return None
+            confirm(stored := Refusal(found.reason, found.witness, found.address))
+            await session.ask(session.stub.ForgetWitness, pb.ForgetWitnessRequest(confirmed=True), None)
+        except CallFailed as error:
+            raise refusal(error) from error
+        return stored
 
     async def surviving_members(self, engine_state: bytes) -> Sequence[Member]:
         membership = pb.Membership()

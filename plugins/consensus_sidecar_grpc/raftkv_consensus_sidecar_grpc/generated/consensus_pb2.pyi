@@ -197,6 +197,22 @@ class BootstrapResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class ForgetWitnessRequest(_message.Message):
+    __slots__ = ("confirmed",)
+    CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    confirmed: bool
+    def __init__(self, confirmed: bool = ...) -> None: ...
+
+class Refusal(_message.Message):
+    __slots__ = ("reason", "witness", "address")
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    WITNESS_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    reason: str
+    witness: str
+    address: str
+    def __init__(self, reason: _Optional[str] = ..., witness: _Optional[str] = ..., address: _Optional[str] = ...) -> None: ...
+
 class ReadLogRequest(_message.Message):
     __slots__ = ("from_index",)
     FROM_INDEX_FIELD_NUMBER: _ClassVar[int]

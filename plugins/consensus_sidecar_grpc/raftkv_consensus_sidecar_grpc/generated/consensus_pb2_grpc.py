@@ -61,6 +61,11 @@ class RaftNodeStub(object):
                 request_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ReadLogRequest.SerializeToString,
                 response_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ReadLogResponse.FromString,
                 _registered_method=True)
+        self.ForgetWitness = channel.unary_unary(
+                '/consensus.RaftNode/ForgetWitness',
+                request_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ForgetWitnessRequest.SerializeToString,
+                response_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.Refusal.FromString,
+                _registered_method=True)
         self.Start = channel.unary_unary(
                 '/consensus.RaftNode/Start',
                 request_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.StartRequest.SerializeToString,
@@ -143,6 +148,14 @@ class RaftNodeServicer(object):
     def ReadLog(self, request, context):
         """Returns every entry from an index on, committed or not, in order; `raftkv recover` applies them all. Only before
         Start, else FAILED_PRECONDITION.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ForgetWitness(self, request, context):
+        """Returns the stored refusal, and drops it if `confirmed`. The member then votes only once it has met the witness.
+        Only before Start. FAILED_PRECONDITION: its own mark shows a loss, or the change cannot be saved.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -237,6 +250,11 @@ def add_RaftNodeServicer_to_server(servicer, server):
                     servicer.ReadLog,
                     request_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ReadLogRequest.FromString,
                     response_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ReadLogResponse.SerializeToString,
+            ),
+            'ForgetWitness': grpc.unary_unary_rpc_method_handler(
+                    servicer.ForgetWitness,
+                    request_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ForgetWitnessRequest.FromString,
+                    response_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.Refusal.SerializeToString,
             ),
             'Start': grpc.unary_unary_rpc_method_handler(
                     servicer.Start,
@@ -416,6 +434,33 @@ class RaftNode(object):
             '/consensus.RaftNode/ReadLog',
             raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ReadLogRequest.SerializeToString,
             raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ReadLogResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ForgetWitness(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/consensus.RaftNode/ForgetWitness',
+            raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ForgetWitnessRequest.SerializeToString,
+            raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.Refusal.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1140,6 +1140,110 @@ func (*BootstrapResponse) Descriptor() ([]byte, []int) {
 	return file_consensus_proto_rawDescGZIP(), []int{14}
 }
 
+type ForgetWitnessRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Confirmed     bool                   `protobuf:"varint,1,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForgetWitnessRequest) Reset() {
+	*x = ForgetWitnessRequest{}
+	mi := &file_consensus_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForgetWitnessRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForgetWitnessRequest) ProtoMessage() {}
+
+func (x *ForgetWitnessRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_consensus_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForgetWitnessRequest.ProtoReflect.Descriptor instead.
+func (*ForgetWitnessRequest) Descriptor() ([]byte, []int) {
+	return file_consensus_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ForgetWitnessRequest) GetConfirmed() bool {
+	if x != nil {
+		return x.Confirmed
+	}
+	return false
+}
+
+type Refusal struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reason        string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`   // "": there is none
+	Witness       string                 `protobuf:"bytes,2,opt,name=witness,proto3" json:"witness,omitempty"` // node id of the peer that caused it; "" if release 0.1.5 stored it
+	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"` // where that peer answered
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Refusal) Reset() {
+	*x = Refusal{}
+	mi := &file_consensus_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Refusal) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Refusal) ProtoMessage() {}
+
+func (x *Refusal) ProtoReflect() protoreflect.Message {
+	mi := &file_consensus_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
+func (*Refusal) Descriptor() ([]byte, []int) {
+	return file_consensus_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *Refusal) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Refusal) GetWitness() string {
+	if x != nil {
+		return x.Witness
+	}
+	return ""
+}
+
+func (x *Refusal) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
 type ReadLogRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	FromIndex     uint64                 `protobuf:"varint,1,opt,name=from_index,json=fromIndex,proto3" json:"from_index,omitempty"` // OUT_OF_RANGE below the first entry; above the last, the answer is empty
@@ -1149,7 +1253,7 @@ type ReadLogRequest struct {
 
 func (x *ReadLogRequest) Reset() {
 	*x = ReadLogRequest{}
-	mi := &file_consensus_proto_msgTypes[15]
+	mi := &file_consensus_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1161,7 +1265,7 @@ func (x *ReadLogRequest) String() string {
 func (*ReadLogRequest) ProtoMessage() {}
 
 func (x *ReadLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[15]
+	mi := &file_consensus_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1174,7 +1278,7 @@ func (x *ReadLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogRequest.ProtoReflect.Descriptor instead.
 func (*ReadLogRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{15}
+	return file_consensus_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ReadLogRequest) GetFromIndex() uint64 {
@@ -1193,7 +1297,7 @@ type ReadLogResponse struct {
 
 func (x *ReadLogResponse) Reset() {
 	*x = ReadLogResponse{}
-	mi := &file_consensus_proto_msgTypes[16]
+	mi := &file_consensus_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1205,7 +1309,7 @@ func (x *ReadLogResponse) String() string {
 func (*ReadLogResponse) ProtoMessage() {}
 
 func (x *ReadLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[16]
+	mi := &file_consensus_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1218,7 +1322,7 @@ func (x *ReadLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogResponse.ProtoReflect.Descriptor instead.
 func (*ReadLogResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{16}
+	return file_consensus_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ReadLogResponse) GetEntries() []*Entry {
@@ -1237,7 +1341,7 @@ type StartRequest struct {
 
 func (x *StartRequest) Reset() {
 	*x = StartRequest{}
-	mi := &file_consensus_proto_msgTypes[17]
+	mi := &file_consensus_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1249,7 +1353,7 @@ func (x *StartRequest) String() string {
 func (*StartRequest) ProtoMessage() {}
 
 func (x *StartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[17]
+	mi := &file_consensus_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1262,7 +1366,7 @@ func (x *StartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartRequest.ProtoReflect.Descriptor instead.
 func (*StartRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{17}
+	return file_consensus_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *StartRequest) GetState() *NodeState {
@@ -1280,7 +1384,7 @@ type StartResponse struct {
 
 func (x *StartResponse) Reset() {
 	*x = StartResponse{}
-	mi := &file_consensus_proto_msgTypes[18]
+	mi := &file_consensus_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1292,7 +1396,7 @@ func (x *StartResponse) String() string {
 func (*StartResponse) ProtoMessage() {}
 
 func (x *StartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[18]
+	mi := &file_consensus_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1305,7 +1409,7 @@ func (x *StartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartResponse.ProtoReflect.Descriptor instead.
 func (*StartResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{18}
+	return file_consensus_proto_rawDescGZIP(), []int{20}
 }
 
 type StopRequest struct {
@@ -1318,7 +1422,7 @@ type StopRequest struct {
 
 func (x *StopRequest) Reset() {
 	*x = StopRequest{}
-	mi := &file_consensus_proto_msgTypes[19]
+	mi := &file_consensus_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1330,7 +1434,7 @@ func (x *StopRequest) String() string {
 func (*StopRequest) ProtoMessage() {}
 
 func (x *StopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[19]
+	mi := &file_consensus_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1343,7 +1447,7 @@ func (x *StopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StopRequest.ProtoReflect.Descriptor instead.
 func (*StopRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{19}
+	return file_consensus_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *StopRequest) GetTransfer() bool {
@@ -1368,7 +1472,7 @@ type StopResponse struct {
 
 func (x *StopResponse) Reset() {
 	*x = StopResponse{}
-	mi := &file_consensus_proto_msgTypes[20]
+	mi := &file_consensus_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1380,7 +1484,7 @@ func (x *StopResponse) String() string {
 func (*StopResponse) ProtoMessage() {}
 
 func (x *StopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[20]
+	mi := &file_consensus_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1393,7 +1497,7 @@ func (x *StopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StopResponse.ProtoReflect.Descriptor instead.
 func (*StopResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{20}
+	return file_consensus_proto_rawDescGZIP(), []int{22}
 }
 
 type SubmitRequest struct {
@@ -1409,7 +1513,7 @@ type SubmitRequest struct {
 
 func (x *SubmitRequest) Reset() {
 	*x = SubmitRequest{}
-	mi := &file_consensus_proto_msgTypes[21]
+	mi := &file_consensus_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1421,7 +1525,7 @@ func (x *SubmitRequest) String() string {
 func (*SubmitRequest) ProtoMessage() {}
 
 func (x *SubmitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[21]
+	mi := &file_consensus_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1434,7 +1538,7 @@ func (x *SubmitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitRequest.ProtoReflect.Descriptor instead.
 func (*SubmitRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{21}
+	return file_consensus_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SubmitRequest) GetEntries() [][]byte {
@@ -1467,7 +1571,7 @@ type SubmitResponse struct {
 
 func (x *SubmitResponse) Reset() {
 	*x = SubmitResponse{}
-	mi := &file_consensus_proto_msgTypes[22]
+	mi := &file_consensus_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1479,7 +1583,7 @@ func (x *SubmitResponse) String() string {
 func (*SubmitResponse) ProtoMessage() {}
 
 func (x *SubmitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[22]
+	mi := &file_consensus_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1492,7 +1596,7 @@ func (x *SubmitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitResponse.ProtoReflect.Descriptor instead.
 func (*SubmitResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{22}
+	return file_consensus_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SubmitResponse) GetResults() []*SubmitResult {
@@ -1520,7 +1624,7 @@ type SubmitResult struct {
 
 func (x *SubmitResult) Reset() {
 	*x = SubmitResult{}
-	mi := &file_consensus_proto_msgTypes[23]
+	mi := &file_consensus_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1532,7 +1636,7 @@ func (x *SubmitResult) String() string {
 func (*SubmitResult) ProtoMessage() {}
 
 func (x *SubmitResult) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[23]
+	mi := &file_consensus_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1545,7 +1649,7 @@ func (x *SubmitResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitResult.ProtoReflect.Descriptor instead.
 func (*SubmitResult) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{23}
+	return file_consensus_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SubmitResult) GetOutcome() Outcome {
@@ -1585,7 +1689,7 @@ type ReadIndexRequest struct {
 
 func (x *ReadIndexRequest) Reset() {
 	*x = ReadIndexRequest{}
-	mi := &file_consensus_proto_msgTypes[24]
+	mi := &file_consensus_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1597,7 +1701,7 @@ func (x *ReadIndexRequest) String() string {
 func (*ReadIndexRequest) ProtoMessage() {}
 
 func (x *ReadIndexRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[24]
+	mi := &file_consensus_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1610,7 +1714,7 @@ func (x *ReadIndexRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadIndexRequest.ProtoReflect.Descriptor instead.
 func (*ReadIndexRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{24}
+	return file_consensus_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReadIndexRequest) GetTimeoutMs() uint64 {
@@ -1630,7 +1734,7 @@ type ReadIndexResponse struct {
 
 func (x *ReadIndexResponse) Reset() {
 	*x = ReadIndexResponse{}
-	mi := &file_consensus_proto_msgTypes[25]
+	mi := &file_consensus_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1642,7 +1746,7 @@ func (x *ReadIndexResponse) String() string {
 func (*ReadIndexResponse) ProtoMessage() {}
 
 func (x *ReadIndexResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[25]
+	mi := &file_consensus_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1655,7 +1759,7 @@ func (x *ReadIndexResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadIndexResponse.ProtoReflect.Descriptor instead.
 func (*ReadIndexResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{25}
+	return file_consensus_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReadIndexResponse) GetIndex() uint64 {
@@ -1680,7 +1784,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_consensus_proto_msgTypes[26]
+	mi := &file_consensus_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1692,7 +1796,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[26]
+	mi := &file_consensus_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1705,7 +1809,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{26}
+	return file_consensus_proto_rawDescGZIP(), []int{28}
 }
 
 type Status struct {
@@ -1725,7 +1829,7 @@ type Status struct {
 
 func (x *Status) Reset() {
 	*x = Status{}
-	mi := &file_consensus_proto_msgTypes[27]
+	mi := &file_consensus_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1737,7 +1841,7 @@ func (x *Status) String() string {
 func (*Status) ProtoMessage() {}
 
 func (x *Status) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[27]
+	mi := &file_consensus_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1750,7 +1854,7 @@ func (x *Status) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Status.ProtoReflect.Descriptor instead.
 func (*Status) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{27}
+	return file_consensus_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Status) GetRole() Role {
@@ -1830,7 +1934,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_consensus_proto_msgTypes[28]
+	mi := &file_consensus_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1842,7 +1946,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[28]
+	mi := &file_consensus_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1855,7 +1959,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{28}
+	return file_consensus_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Finding) GetCheck() string {
@@ -1902,7 +2006,7 @@ type ListMembersRequest struct {
 
 func (x *ListMembersRequest) Reset() {
 	*x = ListMembersRequest{}
-	mi := &file_consensus_proto_msgTypes[29]
+	mi := &file_consensus_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1914,7 +2018,7 @@ func (x *ListMembersRequest) String() string {
 func (*ListMembersRequest) ProtoMessage() {}
 
 func (x *ListMembersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[29]
+	mi := &file_consensus_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1927,7 +2031,7 @@ func (x *ListMembersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMembersRequest.ProtoReflect.Descriptor instead.
 func (*ListMembersRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{29}
+	return file_consensus_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListMembersRequest) GetTimeoutMs() uint64 {
@@ -1946,7 +2050,7 @@ type ListMembersResponse struct {
 
 func (x *ListMembersResponse) Reset() {
 	*x = ListMembersResponse{}
-	mi := &file_consensus_proto_msgTypes[30]
+	mi := &file_consensus_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1958,7 +2062,7 @@ func (x *ListMembersResponse) String() string {
 func (*ListMembersResponse) ProtoMessage() {}
 
 func (x *ListMembersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[30]
+	mi := &file_consensus_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1971,7 +2075,7 @@ func (x *ListMembersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMembersResponse.ProtoReflect.Descriptor instead.
 func (*ListMembersResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{30}
+	return file_consensus_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListMembersResponse) GetMembers() []*MemberStatus {
@@ -1992,7 +2096,7 @@ type DescribeMemberRequest struct {
 
 func (x *DescribeMemberRequest) Reset() {
 	*x = DescribeMemberRequest{}
-	mi := &file_consensus_proto_msgTypes[31]
+	mi := &file_consensus_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2004,7 +2108,7 @@ func (x *DescribeMemberRequest) String() string {
 func (*DescribeMemberRequest) ProtoMessage() {}
 
 func (x *DescribeMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[31]
+	mi := &file_consensus_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2017,7 +2121,7 @@ func (x *DescribeMemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeMemberRequest.ProtoReflect.Descriptor instead.
 func (*DescribeMemberRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{31}
+	return file_consensus_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DescribeMemberRequest) GetNodeId() string {
@@ -2050,7 +2154,7 @@ type DescribeRequest struct {
 
 func (x *DescribeRequest) Reset() {
 	*x = DescribeRequest{}
-	mi := &file_consensus_proto_msgTypes[32]
+	mi := &file_consensus_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2062,7 +2166,7 @@ func (x *DescribeRequest) String() string {
 func (*DescribeRequest) ProtoMessage() {}
 
 func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[32]
+	mi := &file_consensus_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2075,7 +2179,7 @@ func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeRequest.ProtoReflect.Descriptor instead.
 func (*DescribeRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{32}
+	return file_consensus_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DescribeRequest) GetQuestion() []byte {
@@ -2094,7 +2198,7 @@ type Description struct {
 
 func (x *Description) Reset() {
 	*x = Description{}
-	mi := &file_consensus_proto_msgTypes[33]
+	mi := &file_consensus_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2106,7 +2210,7 @@ func (x *Description) String() string {
 func (*Description) ProtoMessage() {}
 
 func (x *Description) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[33]
+	mi := &file_consensus_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2119,7 +2223,7 @@ func (x *Description) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Description.ProtoReflect.Descriptor instead.
 func (*Description) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{33}
+	return file_consensus_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Description) GetData() []byte {
@@ -2143,7 +2247,7 @@ type MemberStatus struct {
 
 func (x *MemberStatus) Reset() {
 	*x = MemberStatus{}
-	mi := &file_consensus_proto_msgTypes[34]
+	mi := &file_consensus_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2155,7 +2259,7 @@ func (x *MemberStatus) String() string {
 func (*MemberStatus) ProtoMessage() {}
 
 func (x *MemberStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[34]
+	mi := &file_consensus_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2168,7 +2272,7 @@ func (x *MemberStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStatus.ProtoReflect.Descriptor instead.
 func (*MemberStatus) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{34}
+	return file_consensus_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MemberStatus) GetMember() *Member {
@@ -2221,7 +2325,7 @@ type ChangeRequest struct {
 
 func (x *ChangeRequest) Reset() {
 	*x = ChangeRequest{}
-	mi := &file_consensus_proto_msgTypes[35]
+	mi := &file_consensus_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2233,7 +2337,7 @@ func (x *ChangeRequest) String() string {
 func (*ChangeRequest) ProtoMessage() {}
 
 func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[35]
+	mi := &file_consensus_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2246,7 +2350,7 @@ func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeRequest.ProtoReflect.Descriptor instead.
 func (*ChangeRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{35}
+	return file_consensus_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ChangeRequest) GetChange() isChangeRequest_Change {
@@ -2323,7 +2427,7 @@ type ChangeResponse struct {
 
 func (x *ChangeResponse) Reset() {
 	*x = ChangeResponse{}
-	mi := &file_consensus_proto_msgTypes[36]
+	mi := &file_consensus_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2335,7 +2439,7 @@ func (x *ChangeResponse) String() string {
 func (*ChangeResponse) ProtoMessage() {}
 
 func (x *ChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[36]
+	mi := &file_consensus_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2348,7 +2452,7 @@ func (x *ChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeResponse.ProtoReflect.Descriptor instead.
 func (*ChangeResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{36}
+	return file_consensus_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ChangeResponse) GetOutcome() Outcome {
@@ -2381,7 +2485,7 @@ type RefuseToLeadRequest struct {
 
 func (x *RefuseToLeadRequest) Reset() {
 	*x = RefuseToLeadRequest{}
-	mi := &file_consensus_proto_msgTypes[37]
+	mi := &file_consensus_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2393,7 +2497,7 @@ func (x *RefuseToLeadRequest) String() string {
 func (*RefuseToLeadRequest) ProtoMessage() {}
 
 func (x *RefuseToLeadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[37]
+	mi := &file_consensus_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2406,7 +2510,7 @@ func (x *RefuseToLeadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefuseToLeadRequest.ProtoReflect.Descriptor instead.
 func (*RefuseToLeadRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{37}
+	return file_consensus_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RefuseToLeadRequest) GetReason() string {
@@ -2424,7 +2528,7 @@ type RefuseToLeadResponse struct {
 
 func (x *RefuseToLeadResponse) Reset() {
 	*x = RefuseToLeadResponse{}
-	mi := &file_consensus_proto_msgTypes[38]
+	mi := &file_consensus_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2436,7 +2540,7 @@ func (x *RefuseToLeadResponse) String() string {
 func (*RefuseToLeadResponse) ProtoMessage() {}
 
 func (x *RefuseToLeadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[38]
+	mi := &file_consensus_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2449,7 +2553,7 @@ func (x *RefuseToLeadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefuseToLeadResponse.ProtoReflect.Descriptor instead.
 func (*RefuseToLeadResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{38}
+	return file_consensus_proto_rawDescGZIP(), []int{40}
 }
 
 type TrimRequest struct {
@@ -2462,7 +2566,7 @@ type TrimRequest struct {
 
 func (x *TrimRequest) Reset() {
 	*x = TrimRequest{}
-	mi := &file_consensus_proto_msgTypes[39]
+	mi := &file_consensus_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2474,7 +2578,7 @@ func (x *TrimRequest) String() string {
 func (*TrimRequest) ProtoMessage() {}
 
 func (x *TrimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[39]
+	mi := &file_consensus_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2487,7 +2591,7 @@ func (x *TrimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimRequest.ProtoReflect.Descriptor instead.
 func (*TrimRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{39}
+	return file_consensus_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *TrimRequest) GetIndex() uint64 {
@@ -2516,7 +2620,7 @@ type LogBudget struct {
 
 func (x *LogBudget) Reset() {
 	*x = LogBudget{}
-	mi := &file_consensus_proto_msgTypes[40]
+	mi := &file_consensus_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2528,7 +2632,7 @@ func (x *LogBudget) String() string {
 func (*LogBudget) ProtoMessage() {}
 
 func (x *LogBudget) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[40]
+	mi := &file_consensus_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2541,7 +2645,7 @@ func (x *LogBudget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogBudget.ProtoReflect.Descriptor instead.
 func (*LogBudget) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{40}
+	return file_consensus_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LogBudget) GetAwayEntries() uint64 {
@@ -2574,7 +2678,7 @@ type TrimResponse struct {
 
 func (x *TrimResponse) Reset() {
 	*x = TrimResponse{}
-	mi := &file_consensus_proto_msgTypes[41]
+	mi := &file_consensus_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2586,7 +2690,7 @@ func (x *TrimResponse) String() string {
 func (*TrimResponse) ProtoMessage() {}
 
 func (x *TrimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[41]
+	mi := &file_consensus_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2599,7 +2703,7 @@ func (x *TrimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimResponse.ProtoReflect.Descriptor instead.
 func (*TrimResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{41}
+	return file_consensus_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *TrimResponse) GetFirstIndex() uint64 {
@@ -2618,7 +2722,7 @@ type HandshakeRequest struct {
 
 func (x *HandshakeRequest) Reset() {
 	*x = HandshakeRequest{}
-	mi := &file_consensus_proto_msgTypes[42]
+	mi := &file_consensus_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2630,7 +2734,7 @@ func (x *HandshakeRequest) String() string {
 func (*HandshakeRequest) ProtoMessage() {}
 
 func (x *HandshakeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[42]
+	mi := &file_consensus_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2643,7 +2747,7 @@ func (x *HandshakeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandshakeRequest.ProtoReflect.Descriptor instead.
 func (*HandshakeRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{42}
+	return file_consensus_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *HandshakeRequest) GetProtocol() uint32 {
@@ -2664,7 +2768,7 @@ type ApplyEntriesRequest struct {
 
 func (x *ApplyEntriesRequest) Reset() {
 	*x = ApplyEntriesRequest{}
-	mi := &file_consensus_proto_msgTypes[43]
+	mi := &file_consensus_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2676,7 +2780,7 @@ func (x *ApplyEntriesRequest) String() string {
 func (*ApplyEntriesRequest) ProtoMessage() {}
 
 func (x *ApplyEntriesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[43]
+	mi := &file_consensus_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2689,7 +2793,7 @@ func (x *ApplyEntriesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyEntriesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyEntriesRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{43}
+	return file_consensus_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ApplyEntriesRequest) GetPrevIndex() uint64 {
@@ -2722,7 +2826,7 @@ type MakeDurableRequest struct {
 
 func (x *MakeDurableRequest) Reset() {
 	*x = MakeDurableRequest{}
-	mi := &file_consensus_proto_msgTypes[44]
+	mi := &file_consensus_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2734,7 +2838,7 @@ func (x *MakeDurableRequest) String() string {
 func (*MakeDurableRequest) ProtoMessage() {}
 
 func (x *MakeDurableRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[44]
+	mi := &file_consensus_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2747,7 +2851,7 @@ func (x *MakeDurableRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MakeDurableRequest.ProtoReflect.Descriptor instead.
 func (*MakeDurableRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{44}
+	return file_consensus_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *MakeDurableRequest) GetIndex() uint64 {
@@ -2765,7 +2869,7 @@ type SnapshotRequest struct {
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_consensus_proto_msgTypes[45]
+	mi := &file_consensus_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2777,7 +2881,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[45]
+	mi := &file_consensus_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2790,7 +2894,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{45}
+	return file_consensus_proto_rawDescGZIP(), []int{47}
 }
 
 type SnapshotResponse struct {
@@ -2806,7 +2910,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_consensus_proto_msgTypes[46]
+	mi := &file_consensus_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2818,7 +2922,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[46]
+	mi := &file_consensus_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2831,7 +2935,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{46}
+	return file_consensus_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SnapshotResponse) GetPart() isSnapshotResponse_Part {
@@ -2888,7 +2992,7 @@ type RestoreRequest struct {
 
 func (x *RestoreRequest) Reset() {
 	*x = RestoreRequest{}
-	mi := &file_consensus_proto_msgTypes[47]
+	mi := &file_consensus_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2900,7 +3004,7 @@ func (x *RestoreRequest) String() string {
 func (*RestoreRequest) ProtoMessage() {}
 
 func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[47]
+	mi := &file_consensus_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2913,7 +3017,7 @@ func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{47}
+	return file_consensus_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *RestoreRequest) GetPart() isRestoreRequest_Part {
@@ -2967,7 +3071,7 @@ type StreamHeader struct {
 
 func (x *StreamHeader) Reset() {
 	*x = StreamHeader{}
-	mi := &file_consensus_proto_msgTypes[48]
+	mi := &file_consensus_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2979,7 +3083,7 @@ func (x *StreamHeader) String() string {
 func (*StreamHeader) ProtoMessage() {}
 
 func (x *StreamHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[48]
+	mi := &file_consensus_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2992,7 +3096,7 @@ func (x *StreamHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamHeader.ProtoReflect.Descriptor instead.
 func (*StreamHeader) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{48}
+	return file_consensus_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *StreamHeader) GetLabel() *Position {
@@ -3073,7 +3177,13 @@ const file_consensus_proto_rawDesc = "" +
 	"\x10BootstrapRequest\x12+\n" +
 	"\amembers\x18\x01 \x03(\v2\x11.consensus.MemberR\amembers\x12'\n" +
 	"\x04base\x18\x02 \x01(\v2\x13.consensus.PositionR\x04base\"\x13\n" +
-	"\x11BootstrapResponse\"/\n" +
+	"\x11BootstrapResponse\"4\n" +
+	"\x14ForgetWitnessRequest\x12\x1c\n" +
+	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\"U\n" +
+	"\aRefusal\x12\x16\n" +
+	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x18\n" +
+	"\awitness\x18\x02 \x01(\tR\awitness\x12\x18\n" +
+	"\aaddress\x18\x03 \x01(\tR\aaddress\"/\n" +
 	"\x0eReadLogRequest\x12\x1d\n" +
 	"\n" +
 	"from_index\x18\x01 \x01(\x04R\tfromIndex\"=\n" +
@@ -3223,13 +3333,14 @@ const file_consensus_proto_rawDesc = "" +
 	"\x0eROLE_CANDIDATE\x10\x03\x12\x10\n" +
 	"\fROLE_LEARNER\x10\x04\x12\x11\n" +
 	"\rROLE_STARTING\x10\x05\x12\x10\n" +
-	"\fROLE_STOPPED\x10\x062\xff\x06\n" +
+	"\fROLE_STOPPED\x10\x062\xc5\a\n" +
 	"\bRaftNode\x129\n" +
 	"\aPropose\x12\x12.consensus.Command\x1a\x1a.consensus.ProposeResponse\x12:\n" +
 	"\x05Hello\x12\x17.consensus.HelloRequest\x1a\x18.consensus.HelloResponse\x12a\n" +
 	"\x12AskBeforeBootstrap\x12$.consensus.AskBeforeBootstrapRequest\x1a%.consensus.AskBeforeBootstrapResponse\x12F\n" +
 	"\tBootstrap\x12\x1b.consensus.BootstrapRequest\x1a\x1c.consensus.BootstrapResponse\x12B\n" +
-	"\aReadLog\x12\x19.consensus.ReadLogRequest\x1a\x1a.consensus.ReadLogResponse0\x01\x12:\n" +
+	"\aReadLog\x12\x19.consensus.ReadLogRequest\x1a\x1a.consensus.ReadLogResponse0\x01\x12D\n" +
+	"\rForgetWitness\x12\x1f.consensus.ForgetWitnessRequest\x1a\x12.consensus.Refusal\x12:\n" +
 	"\x05Start\x12\x17.consensus.StartRequest\x1a\x18.consensus.StartResponse\x127\n" +
 	"\x04Stop\x12\x16.consensus.StopRequest\x1a\x17.consensus.StopResponse\x125\n" +
 	"\x05Watch\x12\x17.consensus.WatchRequest\x1a\x11.consensus.Status0\x01\x12L\n" +
@@ -3259,7 +3370,7 @@ func file_consensus_proto_rawDescGZIP() []byte {
 }
 
 var file_consensus_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_consensus_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_consensus_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
 var file_consensus_proto_goTypes = []any{
 	(Frame)(0),                         // 0: consensus.Frame
 	(Outcome)(0),                       // 1: consensus.Outcome
@@ -3280,41 +3391,43 @@ var file_consensus_proto_goTypes = []any{
 	(*AskBeforeBootstrapResponse)(nil), // 16: consensus.AskBeforeBootstrapResponse
 	(*BootstrapRequest)(nil),           // 17: consensus.BootstrapRequest
 	(*BootstrapResponse)(nil),          // 18: consensus.BootstrapResponse
-	(*ReadLogRequest)(nil),             // 19: consensus.ReadLogRequest
-	(*ReadLogResponse)(nil),            // 20: consensus.ReadLogResponse
-	(*StartRequest)(nil),               // 21: consensus.StartRequest
-	(*StartResponse)(nil),              // 22: consensus.StartResponse
-	(*StopRequest)(nil),                // 23: consensus.StopRequest
-	(*StopResponse)(nil),               // 24: consensus.StopResponse
-	(*SubmitRequest)(nil),              // 25: consensus.SubmitRequest
-	(*SubmitResponse)(nil),             // 26: consensus.SubmitResponse
-	(*SubmitResult)(nil),               // 27: consensus.SubmitResult
-	(*ReadIndexRequest)(nil),           // 28: consensus.ReadIndexRequest
-	(*ReadIndexResponse)(nil),          // 29: consensus.ReadIndexResponse
-	(*WatchRequest)(nil),               // 30: consensus.WatchRequest
-	(*Status)(nil),                     // 31: consensus.Status
-	(*Finding)(nil),                    // 32: consensus.Finding
-	(*ListMembersRequest)(nil),         // 33: consensus.ListMembersRequest
-	(*ListMembersResponse)(nil),        // 34: consensus.ListMembersResponse
-	(*DescribeMemberRequest)(nil),      // 35: consensus.DescribeMemberRequest
-	(*DescribeRequest)(nil),            // 36: consensus.DescribeRequest
-	(*Description)(nil),                // 37: consensus.Description
-	(*MemberStatus)(nil),               // 38: consensus.MemberStatus
-	(*ChangeRequest)(nil),              // 39: consensus.ChangeRequest
-	(*ChangeResponse)(nil),             // 40: consensus.ChangeResponse
-	(*RefuseToLeadRequest)(nil),        // 41: consensus.RefuseToLeadRequest
-	(*RefuseToLeadResponse)(nil),       // 42: consensus.RefuseToLeadResponse
-	(*TrimRequest)(nil),                // 43: consensus.TrimRequest
-	(*LogBudget)(nil),                  // 44: consensus.LogBudget
-	(*TrimResponse)(nil),               // 45: consensus.TrimResponse
-	(*HandshakeRequest)(nil),           // 46: consensus.HandshakeRequest
-	(*ApplyEntriesRequest)(nil),        // 47: consensus.ApplyEntriesRequest
-	(*MakeDurableRequest)(nil),         // 48: consensus.MakeDurableRequest
-	(*SnapshotRequest)(nil),            // 49: consensus.SnapshotRequest
-	(*SnapshotResponse)(nil),           // 50: consensus.SnapshotResponse
-	(*RestoreRequest)(nil),             // 51: consensus.RestoreRequest
-	(*StreamHeader)(nil),               // 52: consensus.StreamHeader
-	nil,                                // 53: consensus.Status.FiguresEntry
+	(*ForgetWitnessRequest)(nil),       // 19: consensus.ForgetWitnessRequest
+	(*Refusal)(nil),                    // 20: consensus.Refusal
+	(*ReadLogRequest)(nil),             // 21: consensus.ReadLogRequest
+	(*ReadLogResponse)(nil),            // 22: consensus.ReadLogResponse
+	(*StartRequest)(nil),               // 23: consensus.StartRequest
+	(*StartResponse)(nil),              // 24: consensus.StartResponse
+	(*StopRequest)(nil),                // 25: consensus.StopRequest
+	(*StopResponse)(nil),               // 26: consensus.StopResponse
+	(*SubmitRequest)(nil),              // 27: consensus.SubmitRequest
+	(*SubmitResponse)(nil),             // 28: consensus.SubmitResponse
+	(*SubmitResult)(nil),               // 29: consensus.SubmitResult
+	(*ReadIndexRequest)(nil),           // 30: consensus.ReadIndexRequest
+	(*ReadIndexResponse)(nil),          // 31: consensus.ReadIndexResponse
+	(*WatchRequest)(nil),               // 32: consensus.WatchRequest
+	(*Status)(nil),                     // 33: consensus.Status
+	(*Finding)(nil),                    // 34: consensus.Finding
+	(*ListMembersRequest)(nil),         // 35: consensus.ListMembersRequest
+	(*ListMembersResponse)(nil),        // 36: consensus.ListMembersResponse
+	(*DescribeMemberRequest)(nil),      // 37: consensus.DescribeMemberRequest
+	(*DescribeRequest)(nil),            // 38: consensus.DescribeRequest
+	(*Description)(nil),                // 39: consensus.Description
+	(*MemberStatus)(nil),               // 40: consensus.MemberStatus
+	(*ChangeRequest)(nil),              // 41: consensus.ChangeRequest
+	(*ChangeResponse)(nil),             // 42: consensus.ChangeResponse
+	(*RefuseToLeadRequest)(nil),        // 43: consensus.RefuseToLeadRequest
+	(*RefuseToLeadResponse)(nil),       // 44: consensus.RefuseToLeadResponse
+	(*TrimRequest)(nil),                // 45: consensus.TrimRequest
+	(*LogBudget)(nil),                  // 46: consensus.LogBudget
+	(*TrimResponse)(nil),               // 47: consensus.TrimResponse
+	(*HandshakeRequest)(nil),           // 48: consensus.HandshakeRequest
+	(*ApplyEntriesRequest)(nil),        // 49: consensus.ApplyEntriesRequest
+	(*MakeDurableRequest)(nil),         // 50: consensus.MakeDurableRequest
+	(*SnapshotRequest)(nil),            // 51: consensus.SnapshotRequest
+	(*SnapshotResponse)(nil),           // 52: consensus.SnapshotResponse
+	(*RestoreRequest)(nil),             // 53: consensus.RestoreRequest
+	(*StreamHeader)(nil),               // 54: consensus.StreamHeader
+	nil,                                // 55: consensus.Status.FiguresEntry
 }
 var file_consensus_proto_depIdxs = []int32{
 	1,  // 0: consensus.ApplyResponse.outcome:type_name -> consensus.Outcome
@@ -3331,64 +3444,66 @@ var file_consensus_proto_depIdxs = []int32{
 	8,  // 11: consensus.BootstrapRequest.base:type_name -> consensus.Position
 	9,  // 12: consensus.ReadLogResponse.entries:type_name -> consensus.Entry
 	12, // 13: consensus.StartRequest.state:type_name -> consensus.NodeState
-	27, // 14: consensus.SubmitResponse.results:type_name -> consensus.SubmitResult
+	29, // 14: consensus.SubmitResponse.results:type_name -> consensus.SubmitResult
 	1,  // 15: consensus.SubmitResult.outcome:type_name -> consensus.Outcome
 	8,  // 16: consensus.SubmitResult.position:type_name -> consensus.Position
 	3,  // 17: consensus.Status.role:type_name -> consensus.Role
 	11, // 18: consensus.Status.membership:type_name -> consensus.Membership
-	38, // 19: consensus.Status.members:type_name -> consensus.MemberStatus
-	53, // 20: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
-	32, // 21: consensus.Status.findings:type_name -> consensus.Finding
-	38, // 22: consensus.ListMembersResponse.members:type_name -> consensus.MemberStatus
+	40, // 19: consensus.Status.members:type_name -> consensus.MemberStatus
+	55, // 20: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
+	34, // 21: consensus.Status.findings:type_name -> consensus.Finding
+	40, // 22: consensus.ListMembersResponse.members:type_name -> consensus.MemberStatus
 	10, // 23: consensus.MemberStatus.member:type_name -> consensus.Member
 	3,  // 24: consensus.MemberStatus.role:type_name -> consensus.Role
 	10, // 25: consensus.ChangeRequest.add:type_name -> consensus.Member
 	1,  // 26: consensus.ChangeResponse.outcome:type_name -> consensus.Outcome
-	44, // 27: consensus.TrimRequest.budget:type_name -> consensus.LogBudget
+	46, // 27: consensus.TrimRequest.budget:type_name -> consensus.LogBudget
 	9,  // 28: consensus.ApplyEntriesRequest.entries:type_name -> consensus.Entry
-	52, // 29: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
-	52, // 30: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
+	54, // 29: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
+	54, // 30: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
 	8,  // 31: consensus.StreamHeader.label:type_name -> consensus.Position
 	5,  // 32: consensus.RaftNode.Propose:input_type -> consensus.Command
 	13, // 33: consensus.RaftNode.Hello:input_type -> consensus.HelloRequest
 	15, // 34: consensus.RaftNode.AskBeforeBootstrap:input_type -> consensus.AskBeforeBootstrapRequest
 	17, // 35: consensus.RaftNode.Bootstrap:input_type -> consensus.BootstrapRequest
-	19, // 36: consensus.RaftNode.ReadLog:input_type -> consensus.ReadLogRequest
-	21, // 37: consensus.RaftNode.Start:input_type -> consensus.StartRequest
-	23, // 38: consensus.RaftNode.Stop:input_type -> consensus.StopRequest
-	30, // 39: consensus.RaftNode.Watch:input_type -> consensus.WatchRequest
-	33, // 40: consensus.RaftNode.ListMembers:input_type -> consensus.ListMembersRequest
-	35, // 41: consensus.RaftNode.DescribeMember:input_type -> consensus.DescribeMemberRequest
-	39, // 42: consensus.RaftNode.Change:input_type -> consensus.ChangeRequest
-	41, // 43: consensus.RaftNode.RefuseToLead:input_type -> consensus.RefuseToLeadRequest
-	43, // 44: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
-	5,  // 45: consensus.StateMachine.Apply:input_type -> consensus.Command
-	46, // 46: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
-	48, // 47: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
-	49, // 48: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
-	51, // 49: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
-	36, // 50: consensus.StateMachine.Describe:input_type -> consensus.DescribeRequest
-	6,  // 51: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
-	14, // 52: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
-	16, // 53: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
-	18, // 54: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
-	20, // 55: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
-	22, // 56: consensus.RaftNode.Start:output_type -> consensus.StartResponse
-	24, // 57: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
-	31, // 58: consensus.RaftNode.Watch:output_type -> consensus.Status
-	34, // 59: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
-	37, // 60: consensus.RaftNode.DescribeMember:output_type -> consensus.Description
-	40, // 61: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
-	42, // 62: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
-	45, // 63: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
-	7,  // 64: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
-	12, // 65: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
-	12, // 66: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
-	50, // 67: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
-	12, // 68: consensus.StateMachine.Restore:output_type -> consensus.NodeState
-	37, // 69: consensus.StateMachine.Describe:output_type -> consensus.Description
-	51, // [51:70] is the sub-list for method output_type
-	32, // [32:51] is the sub-list for method input_type
+	21, // 36: consensus.RaftNode.ReadLog:input_type -> consensus.ReadLogRequest
+	19, // 37: consensus.RaftNode.ForgetWitness:input_type -> consensus.ForgetWitnessRequest
+	23, // 38: consensus.RaftNode.Start:input_type -> consensus.StartRequest
+	25, // 39: consensus.RaftNode.Stop:input_type -> consensus.StopRequest
+	32, // 40: consensus.RaftNode.Watch:input_type -> consensus.WatchRequest
+	35, // 41: consensus.RaftNode.ListMembers:input_type -> consensus.ListMembersRequest
+	37, // 42: consensus.RaftNode.DescribeMember:input_type -> consensus.DescribeMemberRequest
+	41, // 43: consensus.RaftNode.Change:input_type -> consensus.ChangeRequest
+	43, // 44: consensus.RaftNode.RefuseToLead:input_type -> consensus.RefuseToLeadRequest
+	45, // 45: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
+	5,  // 46: consensus.StateMachine.Apply:input_type -> consensus.Command
+	48, // 47: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
+	50, // 48: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
+	51, // 49: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
+	53, // 50: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
+	38, // 51: consensus.StateMachine.Describe:input_type -> consensus.DescribeRequest
+	6,  // 52: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
+	14, // 53: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
+	16, // 54: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
+	18, // 55: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
+	22, // 56: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
+	20, // 57: consensus.RaftNode.ForgetWitness:output_type -> consensus.Refusal
+	24, // 58: consensus.RaftNode.Start:output_type -> consensus.StartResponse
+	26, // 59: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
+	33, // 60: consensus.RaftNode.Watch:output_type -> consensus.Status
+	36, // 61: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
+	39, // 62: consensus.RaftNode.DescribeMember:output_type -> consensus.Description
+	42, // 63: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
+	44, // 64: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
+	47, // 65: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
+	7,  // 66: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
+	12, // 67: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
+	12, // 68: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
+	52, // 69: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
+	12, // 70: consensus.StateMachine.Restore:output_type -> consensus.NodeState
+	39, // 71: consensus.StateMachine.Describe:output_type -> consensus.Description
+	52, // [52:72] is the sub-list for method output_type
+	32, // [32:52] is the sub-list for method input_type
 	32, // [32:32] is the sub-list for extension type_name
 	32, // [32:32] is the sub-list for extension extendee
 	0,  // [0:32] is the sub-list for field type_name
@@ -3399,17 +3514,17 @@ func file_consensus_proto_init() {
 	if File_consensus_proto != nil {
 		return
 	}
-	file_consensus_proto_msgTypes[34].OneofWrappers = []any{}
-	file_consensus_proto_msgTypes[35].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[36].OneofWrappers = []any{}
+	file_consensus_proto_msgTypes[37].OneofWrappers = []any{
 		(*ChangeRequest_Add)(nil),
 		(*ChangeRequest_Remove)(nil),
 		(*ChangeRequest_Transfer)(nil),
 	}
-	file_consensus_proto_msgTypes[46].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[48].OneofWrappers = []any{
 		(*SnapshotResponse_Header)(nil),
 		(*SnapshotResponse_Chunk)(nil),
 	}
-	file_consensus_proto_msgTypes[47].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[49].OneofWrappers = []any{
 		(*RestoreRequest_Header)(nil),
 		(*RestoreRequest_Chunk)(nil),
 	}
@@ -3419,7 +3534,7 @@ func file_consensus_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_consensus_proto_rawDesc), len(file_consensus_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   50,
+			NumMessages:   52,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -48,6 +48,7 @@ const (
 	RaftNode_AskBeforeBootstrap_FullMethodName = "/consensus.RaftNode/AskBeforeBootstrap"
 	RaftNode_Bootstrap_FullMethodName          = "/consensus.RaftNode/Bootstrap"
 	RaftNode_ReadLog_FullMethodName            = "/consensus.RaftNode/ReadLog"
+	RaftNode_ForgetWitness_FullMethodName      = "/consensus.RaftNode/ForgetWitness"
 	RaftNode_Start_FullMethodName              = "/consensus.RaftNode/Start"
 	RaftNode_Stop_FullMethodName               = "/consensus.RaftNode/Stop"
 	RaftNode_Watch_FullMethodName              = "/consensus.RaftNode/Watch"
@@ -77,6 +78,9 @@ type RaftNodeClient interface {
 	// Returns every entry from an index on, committed or not, in order; `raftkv recover` applies them all. Only before
 	// Start, else FAILED_PRECONDITION.
 	ReadLog(ctx context.Context, in *ReadLogRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadLogResponse], error)
+	// Returns the stored refusal, and drops it if `confirmed`. The member then votes only once it has met the witness.
+	// Only before Start. FAILED_PRECONDITION: its own mark shows a loss, or the change cannot be saved.
+	ForgetWitness(ctx context.Context, in *ForgetWitnessRequest, opts ...grpc.CallOption) (*Refusal, error)
 	// Takes part in the cluster. Returns when Raft runs, with or without a leader. FAILED_PRECONDITION: the store does
 	// not fit the log.
 	Start(ctx context.Context, in *StartRequest, opts ...grpc.CallOption) (*StartResponse, error)
@@ -167,6 +171,16 @@ func (c *raftNodeClient) ReadLog(ctx context.Context, in *ReadLogRequest, opts .
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RaftNode_ReadLogClient = grpc.ServerStreamingClient[ReadLogResponse]
+
+func (c *raftNodeClient) ForgetWitness(ctx context.Context, in *ForgetWitnessRequest, opts ...grpc.CallOption) (*Refusal, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Refusal)
+	err := c.cc.Invoke(ctx, RaftNode_ForgetWitness_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
 
 func (c *raftNodeClient) Start(ctx context.Context, in *StartRequest, opts ...grpc.CallOption) (*StartResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -276,6 +290,9 @@ type RaftNodeServer interface {
 	// Returns every entry from an index on, committed or not, in order; `raftkv recover` applies them all. Only before
 	// Start, else FAILED_PRECONDITION.
 	ReadLog(*ReadLogRequest, grpc.ServerStreamingServer[ReadLogResponse]) error
+	// Returns the stored refusal, and drops it if `confirmed`. The member then votes only once it has met the witness.
+	// Only before Start. FAILED_PRECONDITION: its own mark shows a loss, or the change cannot be saved.
+	ForgetWitness(context.Context, *ForgetWitnessRequest) (*Refusal, error)
 	// Takes part in the cluster. Returns when Raft runs, with or without a leader. FAILED_PRECONDITION: the store does
 	// not fit the log.
 	Start(context.Context, *StartRequest) (*StartResponse, error)
@@ -322,6 +339,9 @@ func (UnimplementedRaftNodeServer) Bootstrap(context.Context, *BootstrapRequest)
 }
 func (UnimplementedRaftNodeServer) ReadLog(*ReadLogRequest, grpc.ServerStreamingServer[ReadLogResponse]) error {
 	return status.Error(codes.Unimplemented, "method ReadLog not implemented")
+}
+func (UnimplementedRaftNodeServer) ForgetWitness(context.Context, *ForgetWitnessRequest) (*Refusal, error) {
+	return nil, status.Error(codes.Unimplemented, "method ForgetWitness not implemented")
 }
 func (UnimplementedRaftNodeServer) Start(context.Context, *StartRequest) (*StartResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Start not implemented")
@@ -450,6 +470,24 @@ func _RaftNode_ReadLog_Handler(srv interface{}, stream grpc.ServerStream) error 
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RaftNode_ReadLogServer = grpc.ServerStreamingServer[ReadLogResponse]
+
+func _RaftNode_ForgetWitness_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ForgetWitnessRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RaftNodeServer).ForgetWitness(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RaftNode_ForgetWitness_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RaftNodeServer).ForgetWitness(ctx, req.(*ForgetWitnessRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
 
 func _RaftNode_Start_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(StartRequest)
@@ -610,6 +648,10 @@ var RaftNode_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Bootstrap",
 			Handler:    _RaftNode_Bootstrap_Handler,
+		},
+		{
+			MethodName: "ForgetWitness",
+			Handler:    _RaftNode_ForgetWitness_Handler,
 		},
 		{
 			MethodName: "Start",

@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -261,6 +262,13 @@ func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *
 		return notChanged(notReached(address, err), "")
 	}
 	address.DirectoryID = stand.GetDirectoryId()
+	if configured := cmp.Or(e.config.Members[address.NodeID], address.HostPort); configured != address.HostPort {
+		there, err := e.port.Stand(ctx, peers.Address{HostPort: configured, NodeID: address.NodeID})
+		if err != nil || there.GetDirectoryId() != address.DirectoryID {
+			return notChanged(fmt.Errorf("the leader's cluster.members has %s at %s, where the newcomer does not answer; "+
+				"give the newcomer another id, or correct cluster.members on every node", address.NodeID, configured), memberExists)
+		}
+	}
 	// The first entries of a history may be in no log, so a new member must begin with a stream.
 	if err := e.trimTo(ctx, running, 1); err != nil {
 		return notChanged(unavailable("the log cannot be let go: %v", err), "")
@@ -286,7 +294,9 @@ func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *
 // checkMember accepts adding a member again if it is the same node at the same address.
 func (e *Engine) checkMember(ctx context.Context, address peers.Address, known raft.Server) *pb.ChangeResponse {
 	at, err := peers.Decode(known.Address)
-	if err != nil || at.HostPort != address.HostPort {
+	stored := at.HostPort
+	at.HostPort = cmp.Or(e.config.Members[at.NodeID], stored)
+	if err != nil || address.HostPort != at.HostPort && address.HostPort != stored {
 		return notChanged(fmt.Errorf("%s is a member already, at %s; give the newcomer another id, or remove %s first",
 			address.NodeID, at.HostPort, address.NodeID), memberExists)
 	}

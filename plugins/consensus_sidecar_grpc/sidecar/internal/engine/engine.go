@@ -11,6 +11,7 @@
 //	members.go    the current members
 //	greetings.go  data for checking peers' greetings
 //	marks.go      members whose log went back
+//	witnesses.go  taking a refusal back
 //	leading.go    a member that must not lead
 //	statuses.go   status of this member and the others
 //	trimming.go   trimming the log
@@ -140,7 +141,7 @@ func (e *Engine) Start(found *pb.NodeState) error {
 	transport := peers.NewTransport(e.ctx, e.port.Raft(), config.Milliseconds(e.config.PeerTimeoutMS), e.mayLead,
 		report.Hclog(e.logger))
 	transport.OnInstall, transport.Holds, transport.Rebase = snapshots.Announce, e.holds, e.rebase
-	transport.CheckLeader = e.marks.checkLeader
+	transport.CheckLeader, transport.CheckVote = e.marks.checkLeader, e.marks.checkVote
 	transport.Await, transport.Taken = e.store.Await, feeder.AwaitTaken
 	transport.TakeOver = config.Milliseconds(e.config.ElectionTimeoutMS) / 2
 	transport.Patience = config.Milliseconds(e.config.LeaderLeaseTimeoutMS) / 4

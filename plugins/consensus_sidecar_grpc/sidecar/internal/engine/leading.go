@@ -24,7 +24,7 @@ func (e *Engine) mayLead() bool {
 	case <-e.refusing:
 		return false
 	default:
-		return true
+		return e.marks.checkVote() == nil
 	}
 }
 

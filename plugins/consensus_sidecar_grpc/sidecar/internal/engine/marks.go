@@ -3,6 +3,9 @@ package engine
 // A member's mark is the newest committed entry that it is known to have synced. Raft never takes such an entry out of
 // a log, so a member that lacks its mark has lost data, as after its machine was put back to a disk snapshot. Each
 // member keeps the marks of all, and shows a peer its mark in every greeting.
+//
+// A copy of a member has its ids and its secret, but another history. So marks are learned only from the process that
+// answers at a member's address, and only that process can be the witness whose word stops this member.
 
 import (
 	"cmp"
@@ -33,7 +36,10 @@ type marks struct {
 	mu      sync.Mutex
 	all     map[string]*peerpb.Mark // by node id
 	refused map[string]*peerpb.Mark // the marks that members were found to lack
-	refusal string                  // why this member never takes part again
+	refusal *pb.Refusal             // why this member takes part no more; see witnesses.go for the way back
+
+	forgotten []string        // as in peerpb.SavedMarks
+	clearedBy map[string]bool // members that were met at their addresses since the start
 
 	saving     sync.Mutex
 	saved      *peerpb.SavedMarks
@@ -47,7 +53,8 @@ func loadMarks(e *Engine) *marks {
 	}
 	m := &marks{
 		engine: e, all: map[string]*peerpb.Mark{}, refused: map[string]*peerpb.Mark{},
-		refusal: saved.GetRefusal(), saved: saved,
+		refusal:   &pb.Refusal{Reason: saved.GetRefusal(), Witness: saved.GetWitness(), Address: saved.GetAddress()},
+		forgotten: saved.GetForgotten(), clearedBy: map[string]bool{e.config.NodeID: true}, saved: saved,
 	}
 	for nodeID, mark := range saved.GetMarks() {
 		m.advance(nodeID, mark)
@@ -58,11 +65,21 @@ func loadMarks(e *Engine) *marks {
 // start returns ErrRefused if this member must not take part.
 func (m *marks) start(applied *pb.Position) error {
 	e := m.engine
-	if reason := cmp.Or(m.ownRefusal(), m.ownLoss(m.known()[e.config.NodeID])); reason != "" {
-		return refused("%s", reason)
+	if err := m.checkOwnMark(); err != nil {
+		return err
+	}
+	if reason := m.ownRefusal(); reason != "" {
+		return refused("%s. %s", reason, forgetAdvice)
 	}
 	if e.termAt(applied.GetIndex()) == applied.GetTerm() {
 		m.note(e.config.NodeID, e.config.DirectoryID, applied.GetIndex())
+	}
+	return nil
+}
+
+func (m *marks) checkOwnMark() error {
+	if loss := m.ownLoss(m.known()[m.engine.config.NodeID]); loss != "" {
+		return refused("%s. The node's own records show this, and they cannot be forgotten", loss)
 	}
 	return nil
 }
@@ -97,15 +114,16 @@ func (m *marks) note(nodeID, directoryID string, index uint64) {
 	}
 }
 
-// merge adopts the marks of a member that has answered a probe.
-func (m *marks) merge(from string, theirs map[string]*peerpb.Mark) {
+// merge adopts the marks of a member that has answered a probe, unless it runs away from its address.
+func (m *marks) merge(from string, theirs map[string]*peerpb.Mark, isAway bool) {
 	for nodeID, mark := range theirs {
-		if m.isPeer(nodeID, mark.GetDirectoryId()) {
+		if !isAway && m.isPeer(nodeID, mark.GetDirectoryId()) {
 			m.advance(nodeID, mark)
 		}
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	m.clearedBy[from] = m.clearedBy[from] || !isAway
 	delete(m.refused, from) // the refused process was a stale clone, or the right disk is back
 }
 
@@ -141,7 +159,11 @@ func (m *marks) keepSaving(ctx context.Context) {
 func (m *marks) save() {
 	m.saving.Lock()
 	defer m.saving.Unlock()
-	now := &peerpb.SavedMarks{Marks: m.Marks(), Refusal: m.ownRefusal()}
+	now := &peerpb.SavedMarks{Marks: m.Marks()}
+	m.mu.Lock()
+	now.Refusal, now.Witness, now.Address = m.refusal.GetReason(), m.refusal.GetWitness(), m.refusal.GetAddress()
+	now.Forgotten = m.forgotten
+	m.mu.Unlock()
 	if proto.Equal(now, m.saved) {
 		return
 	}
@@ -178,9 +200,9 @@ func (m *marks) CheckPeer(nodeID, directoryID string, lastIndex uint64, mark *pe
 	return errors.New(describeLoss(nodeID, mark))
 }
 
-func (m *marks) CheckOwn(mark *peerpb.Mark) error {
+func (m *marks) CheckOwn(from peers.Process, mark *peerpb.Mark) error {
 	if reason := m.ownLoss(mark); reason != "" {
-		return m.refuse(reason)
+		return m.refuse(from, reason)
 	}
 	return nil
 }
@@ -200,7 +222,7 @@ func (m *marks) ownLoss(mark *peerpb.Mark) string {
 
 // checkLeader stops this member if a current leader has another entry than the one that was committed here. Raft would
 // overwrite it.
-func (m *marks) checkLeader(leaderTerm, index, term uint64) error {
+func (m *marks) checkLeader(leader []byte, leaderTerm, index, term uint64) error {
 	e := m.engine
 	if index > m.own.Load() {
 		return nil
@@ -211,21 +233,26 @@ func (m *marks) checkLeader(leaderTerm, index, term uint64) error {
 	if running, err := e.now(); err != nil || leaderTerm < running.raft.CurrentTerm() {
 		return err
 	}
-	return m.refuse(fmt.Sprintf("entry %d of the leader is not the one that was committed here: logs have diverged. "+
+	return m.refuse(e.port.Resident(string(leader)), fmt.Sprintf("entry %d of the leader is not the one that was committed here: logs have diverged. "+
 		"Other members have lost data, and %s may have the only copy of acknowledged writes, so keep its data "+
 		"directory. To go on from its data, %s here", index, e.config.NodeID, recoverAdvice))
 }
 
-// refuse ends this sidecar, and keeps all later ones from starting.
-func (m *marks) refuse(reason string) error {
+// refuse ends this sidecar, and keeps all later ones from starting. If the witness has not answered at its member's
+// address, the witness is refused instead.
+func (m *marks) refuse(witness peers.Process, reason string) error {
+	if err := m.engine.port.DismissCopy(witness); err != nil {
+		return err
+	}
+	reason = fmt.Sprintf("%s. The witness is %s at %s", reason, witness.NodeID, witness.HostPort)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.refusal == "" {
-		m.refusal = reason
+	if m.refusal.GetReason() == "" {
+		m.refusal = &pb.Refusal{Reason: reason, Witness: witness.NodeID, Address: witness.HostPort}
 		go func() {
 			m.engine.port.HangUp()
 			m.save()
-			m.engine.faults.Fatal(report.ExitMisfit, reason)
+			m.engine.faults.Fatal(report.ExitMisfit, reason+". "+forgetAdvice)
 		}()
 	}
 	return errors.New(reason)
@@ -234,10 +261,17 @@ func (m *marks) refuse(reason string) error {
 func (m *marks) ownRefusal() string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.refusal
+	return m.refusal.GetReason()
 }
 
 func (m *marks) findings() (found []*pb.Finding) {
+	if err := m.checkVote(); err != nil {
+		found = append(found, &pb.Finding{
+			Check: "awaits_witness", Summary: err.Error(),
+			Remedy: "Start each at the address that this node has for it. Remove a member that is gone for good; if no " +
+				"leader is left for that, " + recoverAdvice + " on the newest",
+		})
+	}
 	servers := m.engine.servers()
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -245,8 +279,8 @@ func (m *marks) findings() (found []*pb.Finding) {
 		if mark := m.refused[string(server.ID)]; mark != nil {
 			found = append(found, &pb.Finding{
 				Check: "rolled_back", Critical: true, Summary: "refuses a member: " + describeLoss(string(server.ID), mark),
-				Remedy: fmt.Sprintf("If no majority is left, %s on the newest. Otherwise replace %s with a new node",
-					recoverAdvice, server.ID),
+				Remedy: fmt.Sprintf("If that was a copy of %[1]s, stop it and start the member. If no majority is left, "+
+					"%[2]s on the newest. Otherwise replace %[1]s with a new node", server.ID, recoverAdvice),
 				Command: fmt.Sprintf("raftkv members replace %s NEW_ID ADDRESS", server.ID),
 			})
 		}

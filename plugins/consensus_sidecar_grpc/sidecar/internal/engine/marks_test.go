@@ -104,6 +104,9 @@ func TestMarksAreSaved(t *testing.T) {
 	}
 	putMarks()
 	cut.refusesToStart(loss)
+	if _, err := cut.forgetWitness(); err == nil || !strings.Contains(err.Error(), "cannot be forgotten") {
+		t.Fatal(err)
+	}
 	marks[len(marks)-1] ^= 1
 	putMarks()
 	cut.again()
@@ -128,6 +131,7 @@ func TestTheOnlyCopyIsKept(t *testing.T) {
 	agree(t, []*member{old, other}, "instead")
 	leader.again()
 	leader.endsForGood("only copy")
+	leader.refusesToStart("The witness is n")
 }
 
 // A clone that starts first gets no part in the cluster, and the member at the address does.

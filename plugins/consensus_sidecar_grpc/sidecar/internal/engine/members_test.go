@@ -931,8 +931,8 @@ func TestMovedPorts(t *testing.T) {
 	agree(t, c.members, "kept", "by n1", "by n2", "by n3")
 }
 
-// A member that was replaced, with a new disk and address, is the one that others use. This holds even if
-// configurations still name its old address, where the old node is running.
+// A newcomer with a former member's id is refused while the configuration names the old address, as it would never be
+// called. Afterwards it is the one that others use, although the old node is running.
 func TestReplacedAfterItWasConfigured(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
@@ -946,6 +946,16 @@ func TestReplacedAfterItWasConfigured(t *testing.T) {
 	leader := c.leader()
 	leader.mustChange(removeOf(old))
 	c.members = c.others(old)
+	early := newMember(t, old.config.NodeID, nil)
+	early.again()
+	waitFor(t, "the refusal", func() bool {
+		return strings.Contains(leader.change(addOf(early)).GetReason(), "correct cluster.members")
+	})
+	for _, m := range c.members {
+		m.stop()
+		m.config.Members = nil
+		m.again()
+	}
 	fresh := join(t, c, old.config.NodeID, nil)
 	fresh.mustSubmit("by the new one")
 	agree(t, c.members, "by the new one")

@@ -131,12 +131,12 @@ func (e *Engine) probeAll(ctx context.Context, wait time.Duration) {
 		asked.Add(1)
 		go func() {
 			defer asked.Done()
-			began := time.Now()
+			began, wasAway := time.Now(), e.port.IsAway(address.NodeID)
 			said, err := e.probe(ctx, address)
 			if err != nil {
 				said = nil
 			} else {
-				e.marks.merge(address.NodeID, said.GetMarks())
+				e.marks.merge(address.NodeID, said.GetMarks(), wasAway || e.port.IsAway(address.NodeID))
 				if time.Since(began) >= warmTrip {
 					e.port.Warm(address)
 				}

@@ -492,7 +492,10 @@ func (x *Mark) GetTerm() uint64 {
 type SavedMarks struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Marks         map[string]*Mark       `protobuf:"bytes,1,rep,name=marks,proto3" json:"marks,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by node id
-	Refusal       string                 `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`                                                                       // why this member never takes part again, or ""
+	Refusal       string                 `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`                                                                       // why this member takes part no more, or ""
+	Witness       string                 `protobuf:"bytes,3,opt,name=witness,proto3" json:"witness,omitempty"`                                                                       // as in consensus.Refusal
+	Address       string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`
+	Forgotten     []string               `protobuf:"bytes,5,rep,name=forgotten,proto3" json:"forgotten,omitempty"` // witnesses to meet before this member votes; "" stands for all members
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -539,6 +542,27 @@ func (x *SavedMarks) GetRefusal() string {
 		return x.Refusal
 	}
 	return ""
+}
+
+func (x *SavedMarks) GetWitness() string {
+	if x != nil {
+		return x.Witness
+	}
+	return ""
+}
+
+func (x *SavedMarks) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *SavedMarks) GetForgotten() []string {
+	if x != nil {
+		return x.Forgotten
+	}
+	return nil
 }
 
 type StandRequest struct {
@@ -1064,11 +1088,14 @@ const file_peer_proto_rawDesc = "" +
 	"\x04Mark\x12!\n" +
 	"\fdirectory_id\x18\x01 \x01(\tR\vdirectoryId\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term\"\xbd\x01\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\"\x8f\x02\n" +
 	"\n" +
 	"SavedMarks\x12@\n" +
 	"\x05marks\x18\x01 \x03(\v2*.raftkv.sidecar.peer.SavedMarks.MarksEntryR\x05marks\x12\x18\n" +
-	"\arefusal\x18\x02 \x01(\tR\arefusal\x1aS\n" +
+	"\arefusal\x18\x02 \x01(\tR\arefusal\x12\x18\n" +
+	"\awitness\x18\x03 \x01(\tR\awitness\x12\x18\n" +
+	"\aaddress\x18\x04 \x01(\tR\aaddress\x12\x1c\n" +
+	"\tforgotten\x18\x05 \x03(\tR\tforgotten\x1aS\n" +
 	"\n" +
 	"MarksEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +

@@ -4,6 +4,7 @@ package peers
 // nobody can call it. The port therefore talks only to the process that answers at the member's address.
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -22,8 +23,18 @@ const (
 	likelierWait = time.Second
 )
 
-// resident is the process that answers at an address. The process is "" before release 0.1.5.
-type resident struct{ hostPort, process string }
+// Process is one run of a peer's sidecar.
+type Process struct {
+	NodeID   string
+	ID       string // "" before release 0.1.5
+	HostPort string // where it has answered a call, or ""; what a caller says about its address proves nothing
+}
+
+// resident is the process that is taken for a member.
+type resident struct {
+	Process
+	isAway bool // it answered only at another address than the member's: it has moved, or is a copy
+}
 
 type cloneRefusal struct {
 	nodeID, hostPort string // of the member
@@ -37,39 +48,95 @@ type clones struct {
 	mu        sync.Mutex
 	residents map[string]resident     // by node id
 	refusals  map[string]cloneRefusal // by process
+	copies    map[string]bool         // processes that contradicted this log, and have not answered at a member's address
 }
 
-// checkClone returns the reason to refuse a process that gives this address, in a handshake that began at that time.
-func (p *Port) checkClone(peer Address, process string, began time.Time) error {
+// checkClone returns where a process answers that gives this address, or the reason to refuse it. Its handshake began
+// at that time.
+func (p *Port) checkClone(peer Address, process string, began time.Time) (Process, error) {
 	c := &p.clones
 	c.mu.Lock()
-	before := c.residents[peer.NodeID]
+	before, isCopy := c.residents[peer.NodeID], c.copies[process]
 	c.mu.Unlock()
 	member, isMember := p.greeter.witness.AddressOf(peer.NodeID)
-	if !isMember || before.process == process {
-		return nil
+	home := p.addressOf(member)
+	switch {
+	case !isMember && isCopy:
+		return Process{}, p.copyError(peer.NodeID)
+	case !isMember:
+		return Process{NodeID: peer.NodeID, ID: process}, nil
+	case before.ID == process && !isCopy && (!before.isAway || peer.HostPort != home):
+		return before.Process, nil
 	}
 	found, err := p.locate(peer, p.places(member, peer.HostPort))
 	if err != nil {
-		return err
+		return Process{}, err
 	}
-	if before.process != "" && before.process != found.process && before.hostPort != found.hostPort {
-		p.hangUpOn(before.process)
+	if before.ID != "" && before.ID != found.ID && before.HostPort != found.HostPort {
+		p.hangUpOn(before.ID)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.residents[peer.NodeID] = found
-	if found.process == process {
-		return nil
+	c.residents[peer.NodeID] = resident{found, found.HostPort != home}
+	if found.HostPort == home {
+		delete(c.copies, found.ID)
+	}
+	switch {
+	case found.ID != process:
+		home = found.HostPort
+		err = fmt.Errorf("%s runs at %s, and the other process is a clone of it; stop the clone", peer.NodeID, home)
+	case c.copies[process]:
+		err = p.copyError(peer.NodeID)
+	default:
+		return found, nil
 	}
 	earlier, wasRefused := c.refusals[process]
 	repeated := wasRefused && (earlier.repeated || earlier.at.Before(began))
-	c.refusals[process] = cloneRefusal{peer.NodeID, found.hostPort, time.Now(), repeated}
-	return fmt.Errorf("%s runs at %s, and the other process is a clone of it; stop the clone", peer.NodeID, found.hostPort)
+	c.refusals[process] = cloneRefusal{peer.NodeID, home, time.Now(), repeated}
+	return Process{}, err
+}
+
+// Resident returns the process that is taken for a member; only its node id, if none was called back.
+func (p *Port) Resident(nodeID string) Process {
+	p.clones.mu.Lock()
+	defer p.clones.mu.Unlock()
+	return cmp.Or(p.clones.residents[nodeID].Process, Process{NodeID: nodeID})
+}
+
+// IsAway reports whether that process answers only at another address than the member's.
+func (p *Port) IsAway(nodeID string) bool {
+	p.clones.mu.Lock()
+	defer p.clones.mu.Unlock()
+	return p.clones.residents[nodeID].isAway
+}
+
+// DismissCopy refuses a process that contradicts this member's log, until it answers at its member's address. If it
+// has answered there, DismissCopy does nothing and returns nil.
+func (p *Port) DismissCopy(process Process) error {
+	member, isMember := p.greeter.witness.AddressOf(process.NodeID)
+	if isMember && process.HostPort == p.addressOf(member) {
+		return nil
+	}
+	if process.ID != "" {
+		p.clones.mu.Lock()
+		p.clones.copies[process.ID] = true
+		p.clones.mu.Unlock()
+	}
+	for _, connection := range p.connections(func(other otherEnd) bool {
+		return other.nodeID == process.NodeID && (process.ID == "" || other.process == process.ID)
+	}) {
+		_ = connection.Close()
+	}
+	return p.copyError(process.NodeID)
+}
+
+func (p *Port) copyError(nodeID string) error {
+	return fmt.Errorf("%s contradicts the log of %s, and has not answered at that member's address; stop it if it is "+
+		"a copy, else set its address in cluster.members of every node", nodeID, p.config.NodeID)
 }
 
 // locate asks at all places at once, and returns the first in their order where the peer's data directory is in use.
-func (p *Port) locate(peer Address, places []string) (resident, error) {
+func (p *Port) locate(peer Address, places []string) (Process, error) {
 	ctx, cancel := context.WithTimeout(p.ctx, p.timeout)
 	defer cancel()
 	answers := make([]chan string, len(places))
@@ -98,10 +165,10 @@ func (p *Port) locate(peer Address, places []string) (resident, error) {
 			}
 		}
 		if answered {
-			return resident{places[i], process}, nil
+			return Process{peer.NodeID, process, places[i]}, nil
 		}
 	}
-	return resident{}, fmt.Errorf("%s cannot be called back at %s; stop it if it is a clone, else check its "+
+	return Process{}, fmt.Errorf("%s cannot be called back at %s; stop it if it is a clone, else check its "+
 		"node.raft_advertise, its certificate and the firewall", peer.NodeID, peer.HostPort)
 }
 
@@ -122,7 +189,7 @@ func (p *Port) Findings() (found []*pb.Finding) {
 		found = append(found, &pb.Finding{
 			Check:   "cloned_member",
 			Summary: "refuses a second process that runs as " + nodeID + ", on a copy of its data directory",
-			Remedy:  "Stop the copy. The member is the process at " + cloned[nodeID],
+			Remedy:  "Stop the copy. The member is the process at " + cloned[nodeID] + "; if it has moved, correct cluster.members",
 		})
 	}
 	return found

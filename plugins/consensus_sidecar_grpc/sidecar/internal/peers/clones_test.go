@@ -17,7 +17,7 @@ type membersAt string
 func (membersAt) Marks() map[string]*peerpb.Mark                       { return nil }
 func (membersAt) LastIndex() (uint64, error)                           { return 0, nil }
 func (membersAt) CheckPeer(string, string, uint64, *peerpb.Mark) error { return nil }
-func (membersAt) CheckOwn(*peerpb.Mark) error                          { return nil }
+func (membersAt) CheckOwn(peers.Process, *peerpb.Mark) error           { return nil }
 
 func (at membersAt) AddressOf(nodeID string) (peers.Address, bool) {
 	return peers.Address{HostPort: string(at), NodeID: nodeID}, true
@@ -45,7 +45,9 @@ func TestACallerWhoseAddressIsSilent(t *testing.T) {
 	here, there := net.Pipe()
 	defer there.Close()
 	deadline := time.Now().Add(time.Minute)
-	go func() { _, _ = calling.Greet(leavesAfterGreeting{here}, "n2", peerpb.Kind_KIND_RAFT, deadline) }()
+	go func() {
+		_, _ = calling.Greet(leavesAfterGreeting{here}, peers.Address{NodeID: "n2"}, peerpb.Kind_KIND_RAFT, deadline)
+	}()
 	if _, err := receiving.Receive(there, deadline); err == nil || !strings.Contains(err.Error(), "cannot be called back") {
 		t.Fatal(err)
 	}

@@ -152,7 +152,8 @@ func nonce() []byte {
 }
 
 // Greet runs the handshake as the connecting side. The deadline applies only to the handshake.
-func (g *Greeter) Greet(connection net.Conn, to string, kind peerpb.Kind, deadline time.Time) (*peerpb.Welcome, error) {
+func (g *Greeter) Greet(connection net.Conn, at Address, kind peerpb.Kind, deadline time.Time) (*peerpb.Welcome, error) {
+	to := at.NodeID
 	if err := connection.SetDeadline(deadline); err != nil {
 		return nil, err
 	}
@@ -186,7 +187,7 @@ func (g *Greeter) Greet(connection net.Conn, to string, kind peerpb.Kind, deadli
 	var welcome peerpb.Welcome
 	proved, err := g.receive(connection, "welcome", &welcome, challenge.GetNonce(), mine)
 	if theirs := welcome.GetIntroduction(); proved != nil && g.checks(kind, theirs) {
-		if err := cmp.Or(g.witness.CheckOwn(theirs.GetMark()),
+		if err := cmp.Or(g.witness.CheckOwn(Process{to, theirs.GetProcess(), at.HostPort}, theirs.GetMark()),
 			g.witness.CheckPeer(to, welcome.GetDirectoryId(), theirs.GetLastIndex(), introduction.GetMark())); err != nil {
 			return nil, fmt.Errorf("the connection to %s is %w: %w", to, ErrRefused, err)
 		}
@@ -221,8 +222,9 @@ func (g *Greeter) Receive(connection net.Conn, deadline time.Time) (*peerpb.Gree
 		return nil, err
 	}
 	welcome := &peerpb.Welcome{Refused: g.whyNot(&greeting, proved != nil)}
+	var caller Process
 	if welcome.GetRefused() == "" {
-		if err := g.admit(&greeting, welcome, marks[greeting.GetNodeId()], began); err != nil {
+		if caller, err = g.admit(&greeting, welcome, marks[greeting.GetNodeId()], began); err != nil {
 			welcome.Refused = err.Error()
 		}
 	}
@@ -232,7 +234,7 @@ func (g *Greeter) Receive(connection net.Conn, deadline time.Time) (*peerpb.Gree
 	}
 	if welcome.GetIntroduction() != nil && g.checks(greeting.GetKind(), greeting.GetIntroduction()) {
 		// After the welcome, from which the caller learns why this member ends.
-		if err := g.witness.CheckOwn(greeting.GetIntroduction().GetMark()); err != nil {
+		if err := g.witness.CheckOwn(caller, greeting.GetIntroduction().GetMark()); err != nil {
 			return nil, err
 		}
 	}
@@ -244,20 +246,21 @@ func (g *Greeter) Receive(connection net.Conn, deadline time.Time) (*peerpb.Gree
 
 // admit fills in the welcome for a caller of this cluster, and returns the reason to refuse it. A clone is not shown
 // the member's mark: it would advise replacing the member.
-func (g *Greeter) admit(greeting *peerpb.Greeting, welcome *peerpb.Welcome, mark *peerpb.Mark, began time.Time) (err error) {
+func (g *Greeter) admit(greeting *peerpb.Greeting, welcome *peerpb.Welcome, mark *peerpb.Mark, began time.Time,
+) (caller Process, err error) {
 	theirs := greeting.GetIntroduction()
 	peer := Address{HostPort: theirs.GetAddress(), DirectoryID: greeting.GetDirectoryId(), NodeID: greeting.GetNodeId()}
 	isChecked := g.checks(greeting.GetKind(), theirs)
 	if isChecked {
-		if err := g.checkClone(peer, theirs.GetProcess(), began); err != nil {
-			return err
+		if caller, err = g.checkClone(peer, theirs.GetProcess(), began); err != nil {
+			return caller, err
 		}
 	}
 	welcome.DirectoryId = g.config.DirectoryID
 	if welcome.Introduction, err = g.introduce(g.config.Advertise, mark); err != nil || !isChecked {
-		return err
+		return caller, err
 	}
-	return g.witness.CheckPeer(peer.NodeID, peer.DirectoryID, theirs.GetLastIndex(), mark)
+	return caller, g.witness.CheckPeer(peer.NodeID, peer.DirectoryID, theirs.GetLastIndex(), mark)
 }
 
 func (g *Greeter) whyNot(greeting *peerpb.Greeting, proved bool) string {

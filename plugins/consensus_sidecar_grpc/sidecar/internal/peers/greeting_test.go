@@ -64,7 +64,7 @@ func meet(t *testing.T, caller, called end, to string, kind peerpb.Kind) (here, 
 		}
 		received <- err
 	}()
-	_, here = greeter.Greet(a, to, kind, deadline)
+	_, here = greeter.Greet(a, peers.Address{NodeID: to}, kind, deadline)
 	if here != nil {
 		_ = a.Close()
 	}
@@ -147,7 +147,7 @@ func TestCalledWithoutTheSecret(t *testing.T) {
 		n, _ := b.Read(data)
 		_, _ = b.Write(data[:n])
 	}()
-	_, err = greeter.Greet(a, called.config.NodeID, peerpb.Kind_KIND_RAFT, time.Now().Add(5*time.Second))
+	_, err = greeter.Greet(a, peers.Address{NodeID: called.config.NodeID}, peerpb.Kind_KIND_RAFT, time.Now().Add(5*time.Second))
 	_ = a.Close()
 	if err == nil {
 		t.Fatal("it was believed")

@@ -17,8 +17,9 @@ type Witness interface {
 	LastIndex() (uint64, error)
 	// CheckPeer returns the reason to refuse a peer whose log ends before its mark, which may be nil.
 	CheckPeer(nodeID, directoryID string, lastIndex uint64, mark *peerpb.Mark) error
-	// CheckOwn returns an error, and ends the sidecar, if this member lacks its mark, which may be nil.
-	CheckOwn(mark *peerpb.Mark) error
+	// CheckOwn returns an error if this member lacks the mark that a process shows it, which may be nil. It then ends
+	// the sidecar, unless Port.DismissCopy refuses that process.
+	CheckOwn(from Process, mark *peerpb.Mark) error
 	// AddressOf returns a node's address in the membership; false if it is no member.
 	AddressOf(nodeID string) (Address, bool)
 }
@@ -27,7 +28,7 @@ type Witness interface {
 type introducer struct {
 	witness    Witness // nil in a process without a log, which neither sends nor checks introductions
 	process    string
-	checkClone func(peer Address, process string, began time.Time) error
+	checkClone func(peer Address, process string, began time.Time) (Process, error)
 }
 
 // Consult makes the greeter check introductions. Call it before Listen.

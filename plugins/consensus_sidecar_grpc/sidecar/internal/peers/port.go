@@ -71,7 +71,7 @@ func Listen(c *config.Config, greeter *Greeter, logger *slog.Logger) (*Port, err
 		greeting: make(chan struct{}, greetingsMax), open: map[*trackedConnection]otherEnd{}, said: map[string]string{},
 		saidAt: map[string]time.Time{}, HungUp: make(chan struct{}, 1),
 		spares: spares{ready: map[Address][]*greeted{}, opening: map[Address]int{}},
-		clones: clones{residents: map[string]resident{}, refusals: map[string]cloneRefusal{}},
+		clones: clones{residents: map[string]resident{}, refusals: map[string]cloneRefusal{}, copies: map[string]bool{}},
 	}
 	greeter.checkClone = p.checkClone
 	p.ctx, p.end = context.WithCancel(context.Background())
@@ -282,19 +282,30 @@ func (p *Port) dialAny(ctx context.Context, address Address, kind peerpb.Kind) (
 	return nil, errors.Join(failed...)
 }
 
-// places returns the addresses where a member may be, the likeliest first: from the configuration, from the
-// membership, and from the member itself. Any of them may be outdated, as ports change and members are replaced.
+// places returns where to call a member: at its configured or else its stored address, then at those that it gives for
+// itself. An overridden address is never among them: if this node is a copy, the original runs there.
 func (p *Port) places(address Address, more ...string) []string {
 	p.mu.Lock()
 	said := p.said[address.NodeID]
 	p.mu.Unlock()
-	found := []string{cmp.Or(p.config.Members[address.NodeID], address.HostPort)}
+	stored := address
+	if p.greeter.witness != nil {
+		if member, isMember := p.greeter.witness.AddressOf(address.NodeID); isMember {
+			stored = member
+		}
+	}
+	found := []string{p.addressOf(stored)}
 	for _, hostPort := range append([]string{address.HostPort, said}, more...) {
-		if hostPort != "" && !slices.Contains(found, hostPort) {
+		if hostPort != "" && hostPort != stored.HostPort && !slices.Contains(found, hostPort) {
 			found = append(found, hostPort)
 		}
 	}
 	return found
+}
+
+// addressOf returns a member's address in the configuration, else the stored one.
+func (p *Port) addressOf(stored Address) string {
+	return cmp.Or(p.config.Members[stored.NodeID], stored.HostPort)
 }
 
 // note records the address that a member gives for itself.
@@ -322,7 +333,7 @@ func (p *Port) dialMember(ctx context.Context, address Address, kind peerpb.Kind
 	}
 	if theirs := connection.welcome.GetIntroduction(); p.greeter.checks(kind, theirs) {
 		address.DirectoryID = connection.welcome.GetDirectoryId()
-		if err := p.checkClone(address, theirs.GetProcess(), began); err != nil {
+		if _, err := p.checkClone(address, theirs.GetProcess(), began); err != nil {
 			return nil, errors.Join(err, connection.Close())
 		}
 	}
@@ -374,7 +385,7 @@ func (p *Port) dial(ctx context.Context, address Address, kind peerpb.Kind, encr
 		connection = tls.Client(&skipping{Conn: connection}, secured)
 	}
 	deadline, _ := ctx.Deadline()
-	welcome, err := greeter.Greet(connection, address.NodeID, kind, deadline)
+	welcome, err := greeter.Greet(connection, address, kind, deadline)
 	if err != nil {
 		_ = connection.Close()
 		return nil, p.hinted(err)

@@ -13,6 +13,7 @@ type told struct {
 	at      time.Time
 	beatAt  time.Time // when it last accepted a heartbeat
 	telling bool
+	isAway  bool // the process that accepted it may be a copy, whose log says nothing about the member's
 
 	trip     time.Duration // of the quickest recent heartbeat
 	pipeline *pipeline     // nil if it has none
@@ -56,7 +57,7 @@ func (t *Transport) HasDistant(trip time.Duration) bool {
 
 // heard records that a member accepted a message.
 func (t *Transport) heard(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest, at time.Time) {
-	said := summary(request)
+	said, isAway := summary(request), t.port.IsAway(string(id))
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	member := t.told[id]
@@ -67,7 +68,7 @@ func (t *Transport) heard(id raft.ServerID, target raft.ServerAddress, request *
 	if said.Term == member.said.Term {
 		said.LeaderCommitIndex = max(said.LeaderCommitIndex, member.said.LeaderCommitIndex)
 	}
-	member.target, member.said, member.at = target, said, at
+	member.target, member.said, member.at, member.isAway = target, said, at, isAway
 	t.tell(id, member)
 }
 
@@ -92,7 +93,7 @@ func (t *Transport) noteLeader(request *raft.AppendEntriesRequest) {
 	if request.Term >= t.lastHeard.Term {
 		t.lastHeard = Heard{t.DecodePeer(request.Addr), request.Term, time.Now()}
 	}
-	if request.LeaderCommitIndex > t.leaderCommitted {
+	if request.LeaderCommitIndex > t.leaderCommitted && !t.port.IsAway(string(request.ID)) {
 		t.leader, t.leaderCommitted = t.DecodePeer(request.Addr), request.LeaderCommitIndex
 	}
 }
@@ -111,6 +112,9 @@ func (t *Transport) Synced() map[Address]uint64 {
 	}
 	add(t.leader, t.leaderCommitted)
 	for _, member := range t.told {
+		if member.isAway {
+			continue
+		}
 		committed := member.said.LeaderCommitIndex
 		if t.leads(member.said.Term) {
 			committed = max(committed, t.committed)

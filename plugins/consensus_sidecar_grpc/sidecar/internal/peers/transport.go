@@ -46,7 +46,9 @@ type Transport struct {
 	// Holds reports whether this log has a committed entry, so that a stream up to it is not needed.
 	Holds func(index, term uint64) bool
 	// CheckLeader returns an error if the entry that a leader has at an index contradicts a committed one.
-	CheckLeader func(leaderTerm, index, term uint64) error
+	CheckLeader func(leader []byte, leaderTerm, index, term uint64) error
+	// CheckVote returns an error while this member must not vote.
+	CheckVote func() error
 	// Rebase adapts an append to a trimmed log.
 	Rebase func(*raft.AppendEntriesRequest)
 	// Await waits until this log has synced an entry. Raft itself assumes that the leader's log is synced.
@@ -114,7 +116,8 @@ func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, 
 		Taken:     func(uint64, time.Duration) {},
 		mayLead:   mayLead,
 
-		CheckLeader: func(uint64, uint64, uint64) error { return nil },
+		CheckLeader: func([]byte, uint64, uint64, uint64) error { return nil },
+		CheckVote:   func() error { return nil },
 	}
 	go t.check()
 	return t
@@ -446,12 +449,12 @@ func passOver(message raft.RPC, stream *raft.InstallSnapshotRequest) {
 func (t *Transport) refuse(command any) error {
 	switch request := command.(type) {
 	case *raft.AppendEntriesRequest:
-		if err := t.CheckLeader(request.Term, request.PrevLogEntry, request.PrevLogTerm); err != nil {
+		if err := t.CheckLeader(request.ID, request.Term, request.PrevLogEntry, request.PrevLogTerm); err != nil {
 			return err
 		}
 		t.noteLeader(request)
 		for _, entry := range request.Entries {
-			if err := t.CheckLeader(request.Term, entry.Index, entry.Term); err != nil {
+			if err := t.CheckLeader(request.ID, request.Term, entry.Index, entry.Term); err != nil {
 				return err
 			}
 			if entry.Type == raft.LogCommand {
@@ -463,11 +466,16 @@ func (t *Transport) refuse(command any) error {
 		commitCompared(request) // leaders of earlier releases do not do this
 		t.Rebase(request)
 	case *raft.InstallSnapshotRequest:
-		if err := t.CheckLeader(request.Term, request.LastLogIndex, request.LastLogTerm); err != nil {
+		if err := t.CheckLeader(request.ID, request.Term, request.LastLogIndex, request.LastLogTerm); err != nil {
 			return err
 		}
 		t.OnInstall(request.Size)
+	case *raft.RequestPreVoteRequest, *raft.RequestVoteRequest:
+		return t.CheckVote()
 	case *raft.TimeoutNowRequest:
+		if err := t.CheckVote(); err != nil {
+			return err
+		}
 		if !t.mayLead() {
 			return ErrMustNotLead
 		}

@@ -154,6 +154,12 @@ func (s *Service) Bootstrap(_ context.Context, request *pb.BootstrapRequest) (*p
 	return &pb.BootstrapResponse{}, translate(s.engine.Bootstrap(request.GetMembers(), request.GetBase()))
 }
 
+// ForgetWitness shows or drops the stored refusal.
+func (s *Service) ForgetWitness(_ context.Context, request *pb.ForgetWitnessRequest) (*pb.Refusal, error) {
+	refusal, err := s.engine.ForgetWitness(request.GetConfirmed())
+	return refusal, translate(err)
+}
+
 // ReadLog sends the log in messages of about logBytes.
 func (s *Service) ReadLog(request *pb.ReadLogRequest, stream pb.RaftNode_ReadLogServer) error {
 	gathered, bytes := &pb.ReadLogResponse{}, 0

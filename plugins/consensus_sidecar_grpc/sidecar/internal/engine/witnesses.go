@@ -1,0 +1,59 @@
+package engine
+
+// The witness of a refusal may have been a copy of a member, so an operator can have its word forgotten. The operator
+// may be wrong too: this member then votes only once the real one has had its say.
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/peerpb"
+	"raftkv/sidecar/internal/state"
+)
+
+const forgetAdvice = "If the peer that said so was only a copy of a member, stop it, and run `raftkv forget-witness` here"
+
+// ForgetWitness returns the stored refusal, and drops it if that is confirmed. All marks stay.
+func (e *Engine) ForgetWitness(confirmed bool) (*pb.Refusal, error) {
+	m := e.marks
+	if _, err := e.now(); err == nil {
+		return nil, refused("a witness can only be forgotten before the start")
+	}
+	if err := m.checkOwnMark(); err != nil {
+		return nil, err
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	refusal := m.refusal
+	if confirmed && refusal.GetReason() != "" {
+		saved := &peerpb.SavedMarks{Marks: m.all, Forgotten: append(m.forgotten, refusal.GetWitness())}
+		if err := state.SaveMarks(e.config.Directory, saved); err != nil {
+			return nil, refused("the change cannot be saved: %v; correct that, and retry", err)
+		}
+		m.refusal, m.forgotten = &pb.Refusal{}, saved.GetForgotten()
+	}
+	return refusal, nil
+}
+
+// checkVote returns an error while this member has yet to meet a forgotten witness that is still a member.
+func (m *marks) checkVote() error {
+	servers := m.engine.servers()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	var awaited []string
+	for _, server := range servers {
+		nodeID := string(server.ID)
+		if !m.clearedBy[nodeID] && (slices.Contains(m.forgotten, nodeID) || slices.Contains(m.forgotten, "")) {
+			awaited = append(awaited, nodeID)
+		}
+	}
+	if len(awaited) > 0 {
+		return fmt.Errorf("does not vote until it has met %s", strings.Join(awaited, ", "))
+	}
+	if len(servers) > 0 {
+		m.forgotten = nil
+	}
+	return nil
+}

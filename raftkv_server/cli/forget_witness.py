@@ -1,0 +1,74 @@
+"""`raftkv forget-witness`: take back a refusal that a copy of a member has caused."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftkv_core.config import load_config
+from raftkv_core.errors import ConfigError, DataDirectoryError
+from raftkv_core.interfaces.consensus import Refusal
+from raftkv_core.registry import Registry
+from raftkv_server.cli.offline.parts import OfflineParts
+from raftkv_server.cli.terminal import confirm_by_name
+from raftkv_server.node.assembly import NodeEnvironment
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.process.observability import configure_logging, get_logger
+
+__all__ = ["forget_witness"]
+
+
+def forget_witness(
+    config: Annotated[
+        Path, typer.Option("--config", "-c", help="The configuration of the refused node.", show_default=False)
+    ],
+    *,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Let a node start again that a copy of another member has stopped.
+
+    A node refuses to start once a peer, the witness, has shown that it `lacks
+    committed entry`, or that `logs have diverged`. Use this on the stopped node
+    if the witness was a copy, such as one for tests. No data changes. The node
+    votes only after it has met the real member, and is refused again if it has
+    really lost data.
+    """
+    registry = Registry.discover()
+    resolved = load_config(config, registry=registry).config
+    configure_logging(resolved.logging, node=resolved.node.id)
+    if not Path(resolved.node.data_dir).is_dir():
+        raise DataDirectoryError(f"{resolved.node.data_dir} does not exist; pass the refused node's configuration")
+    with DataDirectory.open(resolved) as data:
+        env = NodeEnvironment(resolved, registry, data, get_logger("raftkv.forget_witness"))
+        refusal = asyncio.run(_forget(env, yes=yes))
+    if refusal is None:
+        typer.echo(f"no witness keeps {resolved.node.id} from starting; nothing was changed")
+    else:
+        awaited = refusal.witness or "all other members"
+        typer.echo(f"forgotten; start {resolved.node.id}. It votes once it has met {awaited}")
+
+
+async def _forget(env: NodeEnvironment, *, yes: bool) -> Refusal | None:
+    opened = OfflineParts(env)
+
+    def confirm(refusal: Refusal) -> None:
+        typer.echo(
+            f"{env.config.node.id} is refused: {refusal.reason}\n"
+            "Go on only if the witness was a copy of a member, and stop all copies first. If this node may have "
+            "writes that the others lack, copy its data directory first: a leader can overwrite them.",
+            err=True,
+        )
+        confirm_by_name(env.config.cluster.name, yes=yes)
+        audit = opened.parts.audit
+        audit.write({"event": "forget_witness", **refusal._asdict()})
+        if audit.lines_lost:
+            raise ConfigError("security.audit_file cannot be written; nothing was changed. Make room for it")
+        env.logger.warning("the word of a witness is forgotten", witness=refusal.witness, address=refusal.address)
+
+    try:
+        return await opened.parts.engine.forget_witness(confirm)
+    finally:
+        await opened.close(durable=False)
