@@ -23,7 +23,7 @@ from raftkv_core import commands as c
 from raftkv_core.commands.records import decode_change
 from raftkv_core.errors import OutcomeUnknown
 from raftkv_server.frontend import revert
-from raftkv_server.fsm.storage import history
+from raftkv_server.fsm.storage import change_scan, history
 from tests.support.commands import run_here
 
 NOON = datetime(2024, 5, 6, 12, tzinfo=timezone.utc)
@@ -84,7 +84,14 @@ def test_a_further_page_does_not_read_the_earlier_ones(served: Any, monkeypatch:
     apply(served, c.put(b"a", b"1"), c.delete(b"a"), c.put(b"b", b""))
     apply(served, c.txn([], [c.op_put(key, b"4") for key in (b"b", b"a", b"a")]), *[c.put(b"a", b"")] * 50)
     decoded: list[bytes] = []
-    monkeypatch.setattr(history, "decode_change", lambda row: decoded.append(row) or decode_change(row))
+
+    def note_versions(row: bytes) -> Any:
+        if (change := decode_change(row)).key == b"a":
+            decoded.append(row)
+        return change
+
+    for module in (history, change_scan):
+        monkeypatch.setattr(module, "decode_change", note_versions)
 
     def revisions(before: int) -> list[int]:
         return [row["revision"] for row in served.get(f"/v1/history/a?before={before}").json()["versions"]]

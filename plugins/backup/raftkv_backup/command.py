@@ -116,7 +116,7 @@ def verify(
 ) -> None:
     """Restore the newest moment into a temporary folder, and compare it with the digest that the cluster recorded.
 
-    Exits with 1 if an object is damaged or missing, or if the key cannot read all backups of the epoch.
+    Exits with 1 if an object is damaged or missing. Warns of kept backups that the key cannot read.
     TMPDIR needs room for about three times the data.
 
     With --url or RAFTKV_URL, it takes that cluster's backups, and fails if they lack a change that is older than
@@ -160,12 +160,8 @@ def verify(
     if facts.get("faults"):
         raise Damaged("this moment can be restored, but other objects are damaged or missing")
     if target and key_file and not file:
-        unreadable = api.find_unreadable(target, fetched.epoch.cluster, key_file, credentials_file)
-        own = "" if at else unreadable.pop(fetched.epoch.id, "")
-        for other in unreadable.values():
-            typer.echo(printable(f"warning: {other}"), err=True)
-        if own:
-            raise BackupError(f"{own}. {live.FIND_KEY}")
+        for summary in api.find_unreadable(target, fetched.epoch.cluster, key_file, credentials_file).values():
+            typer.echo(printable(f"warning: {summary}. {live.FIND_KEY}"), err=True)
 
 
 def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:

@@ -105,7 +105,7 @@ def test_verify_and_the_doctor_compare_with_the_cluster(live: Live) -> None:
 
 @pytest.mark.long
 def test_kept_backups_that_the_key_cannot_read_are_named(live: Live) -> None:
-    """After a rotation that lost the old key, both `verify` and the doctor fail, until that key is back."""
+    """After a rotation that lost the old key, `verify` warns and the doctor fails, until that key is back."""
     site, node, db = live
     db.put("a", "1")
     before, old = saved_moment(node), site.key_file.read_text()
@@ -115,11 +115,11 @@ def test_kept_backups_that_the_key_cannot_read_are_named(live: Live) -> None:
     site.key_file.write_text(private)
     node.start()
     wait_for(lambda: site.command("backups", "now")[0] == 0, "a full backup")
-    for words in (["backups", "verify"], ["doctor"]):
+    for words, expected in (["backups", "verify"], 0), (["doctor"], 1):
         code, said = site.command(*words)
-        assert (code, "cannot read 1 of the" in said) == (1, True), said
+        assert (code, "cannot read 1 of the" in said) == (expected, True), said
     assert "append that one to the key file" in site.command("revert", "a", "--to", before, "--from-backups")[1]
     assert "later time with --to" in site.command("revert", "a", "--to", "1 h ago", "--from-backups")[1]
     site.key_file.write_text(old + private)
-    assert site.command("backups", "verify")[0] == 0
+    assert "cannot read" not in site.command("backups", "verify")[1]
     assert "backup_key" not in site.command("doctor", "--json")[1]

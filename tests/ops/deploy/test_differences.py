@@ -62,7 +62,10 @@ def test_an_edit_on_a_host_is_kept_or_stops_the_run(folder: Path, *, is_recorded
     cluster, deployed = Cluster.read(folder), contents(folder / "node1")
 
     def adopted(there: Files, here: Files) -> Draft:
-        host, draft = Host("node1", "kv1", "", Ssh("kv1", ""), "1"), Draft(cluster, {f"node1/{n}": here[n] for n in here})
+        host, draft = (
+            Host("node1", "kv1", "", Ssh("kv1", ""), "1"),
+            Draft(cluster, {f"node1/{n}": here[n] for n in here}),
+        )
         host.files, host.options, host.recorded = (
             there,
             parse(there["raftkv.toml"], ""),
