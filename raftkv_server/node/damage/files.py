@@ -1,7 +1,7 @@
 """The steps of a repair on disk. One rename decides each of them, so a crash leaves the step done or not done.
 
     DATA/damage       what was found
-    DATA/damaged/     the damaged store, while an empty one takes its place and is filled; empty if it was lost
+    DATA/damaged/     the damaged store, while an empty one takes its place and is filled
     DATA/discarded/   the same, once the copy is whole
     DATA/repaired     what the last repair mended; its time of change is the time of the repair
 
@@ -21,7 +21,8 @@ from raftkv_server.process.datadir import Layout
 __all__ = ["LOST", "RepairFiles"]
 
 LOST: Final = "the store was lost, and the log alone cannot rebuild it"
-"""The one damage for which the store's folder is neither moved nor cleared: the operator may put the store back."""
+"""The one damage that changes no file until the copy is whole. The operator may put the store back, and release 0.1.5
+would remove a store that it finds beside `damaged/`."""
 
 
 class RepairFiles:
@@ -35,20 +36,19 @@ class RepairFiles:
         self._discarded = layout.path / "discarded"
         self._damage_file = layout.path / "damage"
         self.repaired_file = layout.path / "repaired"
+        self._is_lost = False
 
     @property
     def is_set_aside(self) -> bool:
-        return self.damaged.exists()
-
-    @property
-    def is_lost(self) -> bool:
-        return self.is_set_aside and self.read_damage() == LOST
+        return self._is_lost or self.damaged.exists()
 
     @property
     def has_unrecorded_repair(self) -> bool:
         return self._discarded.exists()
 
     def read_damage(self) -> str:
+        if self._is_lost:
+            return LOST
         with suppress(FileNotFoundError):
             return self._damage_file.read_text("utf-8", "replace").strip() or "unknown damage"
         return "unknown damage"
@@ -60,26 +60,25 @@ class RepairFiles:
         return None
 
     def set_aside(self, damage: str) -> None:
-        self._layout.write_running(self._damage_file, f"{damage}\n".encode())
         if damage == LOST:
-            self.damaged.mkdir(mode=0o700)
-        else:
-            self._rename(self.store, self.damaged)
+            self._is_lost = True
+            return
+        self._layout.write_running(self._damage_file, f"{damage}\n".encode())
+        self._rename(self.store, self.damaged)
         self.clear_store()
 
     def clear_store(self) -> None:
         """Remove a copy that may be incomplete."""
         assert self.is_set_aside
-        if self.is_lost:
+        if self._is_lost:
             return
         with suppress(FileNotFoundError):
             shutil.rmtree(self.store)
         self.store.mkdir(mode=0o700)
 
     def put_back(self) -> None:
-        if self.is_lost:
-            self.damaged.rmdir()
-            sync(self._layout.path)
+        if self._is_lost:
+            self._is_lost = False
         else:
             self.clear_store()
             self._rename(self.damaged, self.store)
@@ -88,7 +87,13 @@ class RepairFiles:
     def accept_copy(self) -> None:
         """Make the copy this node's store. It must be durable, and the log must continue it."""
         sync(self._layout.path)  # the copy's folder is new
-        self._rename(self.damaged, self._discarded)
+        if self._is_lost:
+            self._layout.write_running(self._damage_file, f"{LOST}\n".encode())
+            self._discarded.mkdir(mode=0o700)
+            self._is_lost = False
+            sync(self._layout.path)
+        else:
+            self._rename(self.damaged, self._discarded)
 
     def record_repair(self) -> None:
         """Remove all that belonged to the damaged store."""

@@ -63,8 +63,6 @@ class Triage:
         if self.files.has_unrecorded_repair:
             self.files.record_repair()
             self.scans_crash, self._failures = False, 0
-        if self.files.is_lost and not self.is_repairing:  # a new process looks whether the store is back
-            self.files.put_back()
         self.met, self.is_repairing = "", self.files.is_set_aside
         package = Blame.of(self._registry.storage(self._config.storage.name), self._registry, self._logger).package
         if self.is_repairing:

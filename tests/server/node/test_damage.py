@@ -20,7 +20,7 @@ from raftkv_core.interfaces.consensus import Member, Position, SurvivingLog
 from raftkv_server.fsm.storage.census import Census
 from raftkv_server.fsm.storage.scrub import Scrub
 from raftkv_server.node.damage.copies import TIMEOUT_S, Readability
-from raftkv_server.node.damage.files import RepairFiles
+from raftkv_server.node.damage.files import LOST, RepairFiles
 from raftkv_server.node.damage.repair import Repair
 from raftkv_server.node.damage.scrubber import DAY_S, Scrubber
 from raftkv_server.node.damage.stand_in import StandInMachine
@@ -210,3 +210,14 @@ def test_writes_wait_only_once_for_a_damaged_member_that_hangs(virtual):
             task.cancel()
 
     virtual(work())
+
+
+def test_a_lost_store_changes_no_file_until_it_is_repaired(tmp_path):
+    """Offline commands and release 0.1.5 find no `damaged/` beside a store that the operator puts back."""
+    files = RepairFiles(Layout(tmp_path), is_durable=True)
+    files.set_aside(LOST)
+    assert (files.is_set_aside, files.read_damage(), [*tmp_path.iterdir()]) == (True, LOST, [])
+    files.accept_copy()
+    assert (files.is_set_aside, files.has_unrecorded_repair) == (False, True)
+    RepairFiles(Layout(tmp_path), is_durable=True).record_repair()
+    assert {each.name: each.read_text() for each in tmp_path.iterdir()} == {"repaired": f"{LOST}\n"}
