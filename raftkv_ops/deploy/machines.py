@@ -75,14 +75,14 @@ def deploy_machines(
         rollout = Rollout(cluster, hosts)
         for host in reached:
             host.obstacle = _obstacle(draft, host, hosts, rollout.voters, start)
-        history = _plan(draft, hosts, wheels, reinstated)
+        history = _plan(draft, hosts, wheels, reinstated) if reached else None  # only hosts may have its key
         draft.print_notes()
         with rollout.reporting_interruption():
-            if rollout.confirm(dry_run=dry_run, yes=yes):
+            if rollout.confirm(dry_run=dry_run, yes=yes) and history:
                 _carry_out(draft, rollout, hosts, login, history)
             elif dry_run:
                 return _check_options(draft, [host for host in hosts if host.changes])
-            else:
+            elif history:
                 _record_secrets(history, reached)
             _record_members(draft, rollout, hosts)
             return rollout.finish()

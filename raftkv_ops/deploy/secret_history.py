@@ -9,6 +9,7 @@ from the cluster's secret of the first deployment, so the folder alone suffices 
 from __future__ import annotations
 
 import hmac
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
@@ -16,7 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftkv_core.errors import ConfigError
-from raftkv_ops.init.cluster import KEY, Files
+from raftkv_ops.init.cluster import CHAIN, KEY, Files
 from raftkv_ops.init.draft import Draft
 from raftkv_server.cli.config_text import SECRET_FILE
 
@@ -24,6 +25,8 @@ __all__ = ["SecretHistory"]
 
 _RECORD: Final = "hosts/fingerprints"
 _LINE_BYTES_MIN: Final = 8
+_TOKEN: Final = re.compile(rb"[\w.~+/=-]+")
+"""The characters of a bearer token. A file of tokens may have any name."""
 
 
 class _Version(NamedTuple):
@@ -61,7 +64,7 @@ class SecretHistory:
             for name, content in files.items():
                 if not (checksums := self._checksums(name, content)) <= self._known(f"{node_id}/{name}"):
                     self._add(f"{node_id}/{name}", checksums)  # it got there in another way
-                if not self._known(name):
+                if name != KEY and not self._known(name):
                     self._add(name, checksums)
         stale, newest = set(), defaultdict[str, set[str]](set)
         for node_id, files in wanted.items():
@@ -74,6 +77,7 @@ class SecretHistory:
                     stale.add(name)
         if stale:
             renew = f" For {KEY}, delete it and run `raftkv init --renew`." * (KEY in stale)
+            renew += " To keep the pods' certificates, delete kubernetes/tls.yaml." * (CHAIN in stale)
             raise ConfigError(
                 f"{self._draft.cluster.folder} lacks the newest {', '.join(sorted(stale))}: yours is empty, or has "
                 "a secret that was replaced; nothing was changed. Git carries no secrets, so get the newest from the "
@@ -89,7 +93,7 @@ class SecretHistory:
 
     def _is_older(self, name: str, content: bytes) -> bool:
         changed, known = self._checksums(name, content) - self._newest(name), self._known(name)
-        return bool(changed & known) or bool(changed and known and not content.strip())
+        return bool(changed & known) or bool(changed and known and not _lines(content))
 
     def _add(self, name: str, checksums: set[str]) -> None:
         if checksums != self._newest(name):
@@ -107,10 +111,14 @@ class SecretHistory:
 
     def _checksums(self, name: str, content: bytes) -> set[str]:
         """In a file of tokens or variables, each line counts too: a stale file stays stale after an edit."""
-        lines = [line for line in map(bytes.strip, content.splitlines()) if line and not line.startswith(b"#")]
-        is_list = "token" in name or name.endswith(".env")
+        lines = _lines(content)
+        is_list = "token" in name or name.endswith(".env") or all(map(_TOKEN.fullmatch, lines))
         parts = [repr(lines).encode(), *(line for line in lines if is_list and len(line) >= _LINE_BYTES_MIN)]
         return {_checksum(self._key, part) for part in parts}
+
+
+def _lines(content: bytes) -> list[bytes]:
+    return [line for line in map(bytes.strip, content.splitlines()) if line and not line.startswith(b"#")]
 
 
 def _checksum(key: bytes, part: bytes) -> str:

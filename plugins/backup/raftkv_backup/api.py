@@ -68,13 +68,15 @@ def list_epochs(address: str, credentials_file: Path | None = None) -> list[Epoc
     return read_epochs(Target(address, credentials_file))
 
 
-def find_unreadable(address: str, cluster: str, key_file: Path, credentials_file: Path | None) -> dict[str, str]:
-    """Say by epoch which kept backups of the named cluster the key file cannot read."""
+def find_unreadable(
+    address: str, cluster: str, key_file: Path, credentials_file: Path | None, *, silence_s: float = 0
+) -> dict[str, str]:
+    """Say by epoch which kept backups of the named cluster the key file cannot read. See `Target` for `silence_s`."""
     require_libraries()
     from raftkv_backup.target import Target
     from raftkv_backup.unreadable import describe_unreadable
 
-    return describe_unreadable(Target(address, credentials_file), cluster, key_file)
+    return describe_unreadable(Target(address, credentials_file, silence_s=silence_s), cluster, key_file)
 
 
 def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 __all__ = ["FIND_KEY", "check_current", "choose_own", "findings", "read_entries"]
 
 FIND_KEY: Final = "Append their key from another copy of that file. If it is lost, so are they; they expire as usual"
+SILENCE_S: Final = 3.0
+"""For each of the doctor's four attempts at a bucket. A bucket that hangs must not hold back the other findings."""
 
 
 def choose_own(epoch: str, at: str | None, epochs: Sequence[Epoch]) -> Epoch:
@@ -90,7 +92,9 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
 def _kept_findings(survey: Survey, address: str, key_file: Path) -> Iterator[Finding]:
     """Another epoch may be that of another cluster with the same name, so it gets only a note."""
     try:
-        unreadable = api.find_unreadable(address, survey.own["cluster_name"], key_file, _credentials_file())
+        unreadable = api.find_unreadable(
+            address, survey.own["cluster_name"], key_file, _credentials_file(), silence_s=SILENCE_S
+        )
     except RaftkvError as error:
         remedy = "Run `raftkv backups verify` where the target can be reached"
         yield Finding("backup_key", "note", None, f"the keys of the kept backups are not checked: {error}", remedy)

@@ -17,7 +17,7 @@ from typing import Final
 from obstore.exceptions import GenericError
 from obstore.store import LocalStore, ObjectStore
 
-from raftkv_backup.address import check_address, is_folder, read_credentials
+from raftkv_backup.address import check_address, is_folder, read_credentials, variable_prefix
 from raftkv_backup.bucket import open_bucket
 from raftkv_backup.errors import TargetError
 from raftkv_client.health import size
@@ -44,13 +44,16 @@ _PHRASES: Final = {
 class Target:
     """Objects by name, such as `a/b/c`. Methods raise TargetError."""
 
-    def __init__(self, address: str, credentials_file: Path | None = None) -> None:
-        """Makes no request. Raises ConfigError or TargetError."""
+    def __init__(self, address: str, credentials_file: Path | None = None, *, silence_s: float = 0) -> None:
+        """Makes no request. With `silence_s`, an attempt fails once a bucket has been silent that long, unless the
+        credentials file sets a read timeout. Raises ConfigError or TargetError."""
         self.address = address = check_address(address)
         self.reserve_bytes = 0
         """Space that `put` leaves free in a folder, which may share its disk with a node."""
         self._folder = Path(address) if is_folder(address) else None
         self._variables = read_credentials(address, credentials_file)
+        if silence_s and not self._folder:
+            self._variables.setdefault(f"{variable_prefix(address)}READ_TIMEOUT", f"{silence_s * 1000:.0f}ms")
         with self._asking("use"):
             self._store: ObjectStore = LocalStore(address) if self._folder else open_bucket(address, self._variables)
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from raftkv_core.errors import ConfigError
+from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_ops.deploy.host import Host
 from raftkv_ops.deploy.machines import deploy_machines
+from raftkv_ops.deploy.rollout import CommandFailed
 from raftkv_ops.deploy.ssh import Ssh
 from raftkv_ops.init.cluster import Cluster, Files
 from raftkv_ops.init.options import parse
@@ -86,3 +88,17 @@ def test_a_dry_run_finds_a_misspelt_option(plan: Plan, tmp_path: Path) -> None:
     (tmp_path / "raftkv.toml").write_text('[security]\naudit_prefixs = ["a"]\n')
     with pytest.raises(ConfigError, match=r"node1 would refuse.*Did you mean 'audit_prefixes'"):
         plan(0, {})
+
+
+@pytest.mark.parametrize("record", [b'[0,"",["of an earlier secret"]]\n', None], ids=["kept", "deleted"])
+def test_fingerprints_stay_as_they_are_while_no_host_is_reached(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, record: bytes | None
+) -> None:
+    """The error names the connection, and no new history begins that would replace the hosts' own."""
+    init(tmp_path, "--hosts", "kv1")
+    if record:
+        (tmp_path / "hosts/fingerprints").write_bytes(record)
+    monkeypatch.setattr(Ssh, "lock", Mock(side_effect=CommandFailed("Permission denied")))
+    with pytest.raises(RaftkvError, match="Permission denied"):
+        deploy_machines(Cluster.read(tmp_path), [], "", [], dry_run=False, yes=True)
+    assert contents(tmp_path / "hosts").get("fingerprints") == record

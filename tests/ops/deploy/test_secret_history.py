@@ -18,9 +18,9 @@ class Site:
         self.record = folder / "hosts/fingerprints"
         self.files, self.copies = {}, {}
 
-    def deploy(self, content, nodes=("node1", "node2"), reinstated=()):
+    def deploy(self, content, nodes=("node1", "node2"), reinstated=(), name=NAME):
         history = SecretHistory(draft := Draft(self.cluster), [self.copies.get(each, b"") for each in nodes])
-        wanted = {each: {NAME: content} for each in nodes}
+        wanted = {each: {name: content} for each in nodes}
         history.admit({each: self.files.get(each, {}) for each in nodes}, wanted, reinstated)
         self.files |= wanted
         self.copies |= dict.fromkeys(nodes, history.save())
@@ -84,3 +84,16 @@ def test_the_record_confirms_no_guess_and_does_not_grow(site, tmp_path):
     site.deploy(NEW)
     assert site.record.read_text() == before
     assert {*before.splitlines()}.isdisjoint(other.record.read_text().splitlines())
+
+
+def test_a_file_of_comments_counts_as_empty(site):
+    """The template of a credentials file, which was never deployed, does not replace the credentials."""
+    site.refuses(b"# AWS_ACCESS_KEY_ID=\n\n# AWS_SECRET_ACCESS_KEY=\n")
+
+
+def test_a_file_of_tokens_may_have_any_name(site):
+    """An admin who adds a token to a stale copy does not bring a removed one back."""
+    for content in (OLD + NEW, NEW):
+        site.deploy(content, name="clients.txt")
+    with pytest.raises(ConfigError, match=r"lacks the newest clients\.txt"):
+        site.deploy(OLD + NEW + b"another-token\n", name="clients.txt")

@@ -1,0 +1,110 @@
+"""Two admins deploy to a Kubernetes in memory."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from base64 import b64decode
+from copy import deepcopy
+
+import pytest
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.deploy import pods
+from raftkv_ops.init.cluster import Cluster
+from tests.ops.init.test_init import contents
+from tests.ops.init.test_restore import init
+
+pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.long]
+
+
+class Kubernetes:
+    """Answers in kubectl's place. A missing pod is made at once, and its node is ready."""
+
+    def __init__(self):
+        self.objects, self.starts = {}, 0
+
+    def run(self, command, stdin):
+        verb, name, *rest = command[2:]
+        if verb == "get":
+            return json.dumps(self.objects.get(name.lower(), {})).encode()
+        if verb == "exec":
+            if f"pod/{name}" not in self.objects:
+                raise pods.CommandFailed("no such pod")
+            members = [{"node_id": f"node{each}", "role": "follower"} for each in "123"]
+            return json.dumps({**members[int(name[-1])], "ready": True, "leader": "node1", "members": members})
+        if (verb, name) == ("delete", "pod"):
+            del self.objects[f"pod/{rest[0]}"]
+        elif verb != "delete":
+            for each in json.loads(stdin)["items"]:
+                each["metadata"]["generation"], each["status"] = 1, {"observedGeneration": 1, "phase": "Succeeded"}
+                self.objects[f"{each['kind']}/{each['metadata']['name']}".lower()] = each
+        for pod in {"pod/c-0", "pod/c-1", "pod/c-2"} - self.objects.keys():
+            if workload := self.objects.get("statefulset/c"):
+                self.starts += 1
+                about = {**workload["spec"]["template"]["metadata"], "uid": self.starts}
+                self.objects[pod] = {"metadata": about, "status": {"phase": "Running"}}
+        return b""
+
+    def file(self, secret, name):
+        return b64decode(self.objects[f"secret/c-{secret}"]["data"][name])
+
+
+def deploy(folder, *reinstated, dry_run=False):
+    pods.deploy_pods(Cluster.read(folder), reinstated, dry_run=dry_run, yes=True)
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    """A deployed cluster, and two copies of its folder."""
+    monkeypatch.setattr(pods, "run", (kubernetes := Kubernetes()).run)
+    init(first := tmp_path / "c", "--kubernetes")
+    deploy(first)
+    return kubernetes, first, shutil.copytree(first, tmp_path / "second")
+
+
+def test_a_replaced_token_comes_back_only_on_purpose(site):
+    """Kubernetes keeps the history, so even a copy that has not pulled is refused."""
+    kubernetes, first, second = site
+    (first / "admin.token").write_bytes(new := b"the-new-token-of-the-admin\n")
+    deploy(first)
+    with pytest.raises(ConfigError, match=r"lacks the newest admin\.token"):
+        deploy(second)
+    assert kubernetes.file("credentials", "admin.token") == new
+    deploy(second, "admin.token")
+    assert kubernetes.file("credentials", "admin.token") == (second / "admin.token").read_bytes()
+
+
+def test_a_second_admin_needs_no_keys(site):
+    """A copy without keys and Secrets changes no object."""
+    kubernetes, _first, second = site
+    for name in ("node.key", "ca.key", "kubernetes/tls.yaml", "kubernetes/credentials.yaml", "kubernetes/.written"):
+        (second / name).unlink()
+    before = deepcopy(kubernetes.objects)
+    deploy(second)
+    assert kubernetes.objects == before
+
+
+def test_a_dry_run_checks_options_and_changes_nothing(site):
+    """A good option passes, and a misspelt one is named."""
+    kubernetes, first, _second = site
+    (first / "raftkv.toml").write_text('[security]\naudit_prefixes = ["a"]\n')
+    before = deepcopy(kubernetes.objects), contents(first)
+    deploy(first, dry_run=True)
+    assert (kubernetes.objects, contents(first)) == before
+    (first / "raftkv.toml").write_text('[security]\naudit_prefixs = ["a"]\n')
+    with pytest.raises(ConfigError, match="Did you mean 'audit_prefixes'"):
+        deploy(first, dry_run=True)
+
+
+def test_stale_certificates_are_refused_with_a_remedy_that_works(site):
+    """The folder has no node.pem, so the refusal names the manifest."""
+    kubernetes, first, second = site
+    init(first, "--renew")
+    deploy(first)
+    renewed = kubernetes.file("tls", "node.pem")
+    with pytest.raises(ConfigError, match=r"delete kubernetes/tls\.yaml"):
+        deploy(second)
+    (second / "kubernetes/tls.yaml").unlink()
+    deploy(second)
+    assert kubernetes.file("tls", "node.pem") == renewed
