@@ -79,8 +79,9 @@ class WriteCheck(ABC):
     """Sees writes before they are proposed, and may refuse them. Each worker has one, on its event loop.
 
     It sees both branches of a transaction, and no claim of a lock or its release, unless a client of etcd gave the
-    claim a value, or it would replace a key that is no claim. `add` and etcd's `ignore_value` are refused on its
-    keys.
+    claim a value, or it would replace a key that has another lease or none. That key is read before the claim is
+    proposed, so one that is created in between is not protected. `add` and etcd's `ignore_value` are refused on the
+    check's keys.
     """
 
     prefixes: tuple[bytes, ...] = (b"",)

@@ -15,19 +15,26 @@ class Activity(NamedTuple):
     """One of its threads runs, or waits for a processor."""
     processor_s: float
     moved_bytes: int
-    """What it has read and written so far, plus its resident memory, which grows as it reads a mapped file."""
+    """What it has read and written so far."""
+    resident_bytes: int = 0
+    """Its memory, which grows as it reads a mapped file."""
+
+    def bytes_since(self, earlier: Activity) -> int:
+        """Return how much it has moved or loaded. Memory that it has freed takes nothing away from that."""
+        return self.moved_bytes - earlier.moved_bytes + max(0, self.resident_bytes - earlier.resident_bytes)
 
 
 def read_activity(pid: int) -> Activity:
     """Raises OSError if the process has ended."""
     folder = Path(f"/proc/{pid}")
     stat = _read_stat(folder)
-    moved_bytes = int(stat[21]) * os.sysconf("SC_PAGE_SIZE")
+    moved_bytes, resident_bytes = 0, int(stat[21]) * os.sysconf("SC_PAGE_SIZE")
     with suppress(OSError):  # not every kernel counts these
         counts = dict(line.split(": ") for line in (folder / "io").read_text().splitlines())
-        moved_bytes += sum(int(counts[name]) for name in ("rchar", "wchar", "read_bytes", "write_bytes"))
+        moved_bytes = sum(int(counts[name]) for name in ("rchar", "wchar", "read_bytes", "write_bytes"))
     is_runnable = any(_state(thread) == b"R" for thread in (folder / "task").iterdir())
-    return Activity(is_runnable, (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK"), moved_bytes)
+    processor_s = (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
+    return Activity(is_runnable, processor_s, moved_bytes, resident_bytes)
 
 
 def is_stopped(child_pid: int) -> bool:

@@ -14,8 +14,8 @@ import faulthandler
 import logging
 import os
 import signal
+import threading
 from collections.abc import Callable
-from contextlib import suppress
 from functools import cache
 from typing import Final
 
@@ -28,7 +28,7 @@ NODE_SILENCE_S: Final = 4.5
 """Workers send their clients elsewhere once the node process has been silent for this long."""
 FINDING_SILENCE_S: Final = 10.0
 FINDING_START_S: Final = 30.0
-"""For a process that has not beaten yet."""
+"""For a process that has beaten at most once, and may still be importing."""
 
 
 def start_heartbeat(name: str, *, is_worker: bool = False, is_node: bool = False) -> None:
@@ -50,27 +50,40 @@ async def keep_beating(note_node: Callable[[bool], None] = lambda _is_silent: No
     not called `start_heartbeat` is watched only meanwhile."""
     if (table := _table(os.getpid())) is None:
         return
+    ended = threading.Event()
     if is_temporary := not table.has_joined:
-        _join_while_loop_runs(table)
+        _join_while_loop_runs(table, ended)
     try:
         while True:
-            await asyncio.sleep(INTERVAL_S)
-            table.beat()
+            table.beat()  # at once, as the watchdog takes an endless loop before the first beat for a long start
             note_node(table.silence_s(Kind.NODE) > NODE_SILENCE_S)
+            await asyncio.sleep(INTERVAL_S)
     finally:
         if is_temporary:
+            ended.set()
             table.leave()
 
 
-def _join_while_loop_runs(table: HeartbeatTable) -> None:
-    """A plugin's own program may run its loop only during requests. It leaves when it is asked for its stack."""
-    loop, has_handler = asyncio.get_running_loop(), False
+def _join_while_loop_runs(table: HeartbeatTable, ended: threading.Event) -> None:
+    """A plugin's own program may run its loop only during requests. It leaves when it is asked for its stack. Only
+    the main thread can set that handler, so a loop in any other thread is polled until `ended`."""
+    loop, is_main = asyncio.get_running_loop(), threading.current_thread() is threading.main_thread()
+
+    def leave_if_idle(*_arguments: object) -> None:
+        if not loop.is_running():
+            table.leave()
+
+    def poll() -> None:
+        while table.has_joined and not ended.wait(INTERVAL_S):
+            leave_if_idle()
+
     faulthandler.unregister(STACK_SIGNAL)
-    with suppress(ValueError):  # the loop has a thread of its own
-        signal.signal(STACK_SIGNAL, lambda *_: None if loop.is_running() else table.leave())
-        has_handler = True
-    faulthandler.register(STACK_SIGNAL, table.descriptor, chain=has_handler)
+    if is_main:
+        signal.signal(STACK_SIGNAL, leave_if_idle)
+    faulthandler.register(STACK_SIGNAL, table.descriptor, chain=is_main)
     table.join(Kind.WORKER, "worker of a plugin")
+    if not is_main:
+        threading.Thread(target=poll, name="raftkv-heartbeat", daemon=True).start()
 
 
 def liveness_failure() -> str:
@@ -94,7 +107,7 @@ def hang_findings() -> list[Finding]:
             _remedy(table, each.kind),
         )
         for each in table.silent.values()
-        if each.seconds > (FINDING_SILENCE_S if each.beats else FINDING_START_S)
+        if each.seconds > (FINDING_SILENCE_S if each.beats > 1 else FINDING_START_S)
     ]
 
 

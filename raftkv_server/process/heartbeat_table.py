@@ -147,8 +147,8 @@ class HeartbeatTable:
         os.close(self.descriptor)
 
     def _write_row(self) -> None:
-        if self._own is not None:
-            row, kind, name = self._own
+        if (own := self._own) is not None:  # another thread may leave
+            row, kind, name = own
             os.pwrite(self.descriptor, _ROW.pack(self._beats, kind, name), row * _ROW.size)
             os.lseek(self.descriptor, _stack_offset(row), os.SEEK_SET)  # faulthandler writes there
 

@@ -21,6 +21,8 @@ __all__ = ["Watchdog"]
 
 PROGRESS_BYTES: Final = 256 << 10
 """Less than this is no progress: other threads of a hung process may still log, or answer pings."""
+FREED_BYTES: Final = 32 << 20
+"""Once a process has freed this much, its growth counts from there. An endless loop may free and refill less."""
 FACTOR_MAX: Final = 16
 """The timeout doubles for the successor of a hung process, up to this factor."""
 HEALTHY_TIMEOUTS: Final = 10
@@ -31,8 +33,10 @@ HEALTHY_TIMEOUTS: Final = 10
 class _Suspect:
     factor: int
     last: Activity
-    progress_at_bytes: int
+    at_progress: Activity
     hung_s: float = 0.0
+    computed_s: float = 0.0
+    """Processor time since the last beat; counted only for a worker."""
     was_asked: bool = False
     was_killed: bool = False
 
@@ -77,7 +81,7 @@ class Watchdog:
         """Take the next step with a silent process. Returns whether that was to kill it."""
         activity = self._read(process.pid)
         factor, until = self._factors.get(process.name, (1, now))
-        new = _Suspect(factor if now < until else 1, activity, activity.moved_bytes + PROGRESS_BYTES)
+        new = _Suspect(factor if now < until else 1, activity, activity)
         suspect = self._suspects.setdefault(process.pid, new)
         if suspect.was_killed:  # it waits for a disk, or for its parent
             return False
@@ -85,10 +89,16 @@ class Watchdog:
             self._kill(process, suspect, now)
             return True
         computed_s, suspect.last = activity.processor_s - suspect.last.processor_s, activity
-        if activity.moved_bytes >= suspect.progress_at_bytes or (is_starting and activity.is_runnable and computed_s):
-            suspect.hung_s, suspect.progress_at_bytes = 0.0, new.progress_at_bytes
+        if suspect.at_progress.resident_bytes - activity.resident_bytes >= FREED_BYTES:
+            suspect.at_progress = suspect.at_progress._replace(resident_bytes=activity.resident_bytes)
+        has_progressed = activity.bytes_since(suspect.at_progress) >= PROGRESS_BYTES
+        if has_progressed or (is_starting and activity.is_runnable and computed_s):
+            suspect.hung_s, suspect.at_progress = 0.0, activity
         else:
             suspect.hung_s += min(computed_s, INTERVAL_S) if activity.is_runnable else INTERVAL_S
+        if process.kind == Kind.WORKER and not is_starting:  # it has no long work, and an endless loop may log
+            suspect.computed_s += min(computed_s, INTERVAL_S)
+            suspect.hung_s = max(suspect.hung_s, suspect.computed_s)
         if suspect.hung_s >= self._table.timeout_s * suspect.factor / (2 if process.kind == Kind.WORKER else 1):
             self._ask_for_stack(process, suspect)
         return False

@@ -14,6 +14,7 @@ from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
 from tests.robustness.cluster import NAMES, Cluster
 from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, Run
+from tests.robustness.hangs import HANGS, SERVICE
 from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run
 
@@ -64,6 +65,16 @@ def test_engines_that_die_and_stand_still(tmp_path: Path, engine: str, report: R
     report(outcome)
     assert outcome.faults == []
     assert outcome.happened == dict.fromkeys(ENGINES, 1)
+
+
+@each_engine
+@pytest.mark.long
+def test_each_kind_of_process_hangs_briefly(tmp_path: Path, engine: str, report: Report) -> None:
+    """Watchers get every change all the same. Only a long run waits for the replacements."""
+    outcome = run(tmp_path, each_of(HANGS), engine=engine, environ=SERVICE)
+    report(outcome)
+    assert outcome.faults == []
+    assert outcome.happened == dict.fromkeys(HANGS, 1)
 
 
 @each_engine

@@ -52,7 +52,7 @@ class Rig:
         """Return None if the child survives. With `computed_s`, it is runnable and computes so long in each step."""
         for count in range(1, most + 1):
             self.now += step_s
-            _, processor_s, moved = self.activity
+            processor_s, moved = self.activity.processor_s, self.activity.moved_bytes
             self.activity = Activity(computed_s is not None, processor_s + (computed_s or 0), moved + moved_bytes)
             self.table.beat()
             if self.watchdog.check(self.now, self.children, starting):
@@ -139,3 +139,44 @@ def test_the_kernel_shows_sleep_and_work(rig, until):
     rig.tell(f"kept = open('/dev/urandom', 'rb').read({16 * PROGRESS_BYTES})")
     assert read_activity(rig.child.pid).moved_bytes > before.moved_bytes + PROGRESS_BYTES
     assert read_activity(os.getpid()).is_runnable
+
+
+def test_an_endless_loop_in_the_first_second_is_no_start(rig):
+    """A service that loops as soon as its event loop has turned is killed."""
+    rig.start("start_heartbeat('service'); loop = asyncio.new_event_loop(); task = loop.create_task(keep_beating())")
+    rig.tell("loop.run_until_complete(asyncio.sleep(0))")
+    assert rig.checks_until_kill(computed_s=1.0) is not None
+
+
+def test_freed_memory_does_not_hide_progress(rig, until):
+    """A process that frees much memory and then reads slowly is not killed."""
+    rig.watchdog = Watchdog(rig.table, lambda *_, **__: None)
+    rig.start(f"{WATCHED}; kept = b'x' * (64 << 20); zeros = open('/dev/zero', 'rb')")
+    for _ in range(3 * TIMEOUT_S):
+        until(lambda: not read_activity(rig.child.pid).is_runnable)
+        assert rig.checks_until_kill(1) is None
+        rig.tell(f"kept = zeros.read({PROGRESS_BYTES})")
+
+
+def test_a_plugin_may_stop_its_loop_in_another_thread(rig):
+    """A threaded program that runs its event loop only during requests is not killed while it is idle."""
+    rig.start("import threading; loop = asyncio.new_event_loop(); task = loop.create_task(keep_beating())")
+    rig.tell("request = threading.Thread(target=loop.run_until_complete, args=[asyncio.sleep(0)])")
+    rig.tell("request.start(); request.join()")
+    rig.tell("for each in threading.enumerate()[1:]: each.join()")
+    assert rig.checks_until_kill() is None
+
+
+def test_a_worker_that_loops_is_killed_although_it_moves_data(rig):
+    """A worker may wait for a slow disk, but not compute for its whole timeout while it logs or fills memory."""
+    rig.start("start_heartbeat('worker', is_worker=True); beat()")
+    assert rig.checks_until_kill(moved_bytes=PROGRESS_BYTES) is None
+    assert rig.checks_until_kill(computed_s=1.0, moved_bytes=PROGRESS_BYTES) == TIMEOUT_S / 2 + 1
+
+
+def test_a_process_may_load_a_store_in_place_of_another(rig):
+    """Loading counts as progress, also while the process has less memory than before."""
+    sizes = iter([1 << 30, *range(0, 1 << 30, PROGRESS_BYTES)])
+    rig.watchdog = Watchdog(rig.table, lambda *_, **__: None, lambda _: Activity(False, 0.0, 0, next(sizes)))
+    rig.start()
+    assert rig.checks_until_kill() is None
