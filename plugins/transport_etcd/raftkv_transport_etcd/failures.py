@@ -100,7 +100,7 @@ def failure_of(error: Exception, *, is_write: bool = False) -> Failure:
     any other. `is_write` says that the call changes the store with at most one command, which is its last step that
     can fail. Only then does `node_away` prove that the whole call may be repeated.
     """
-    if not isinstance(error, errors.RequestError):
+    if not isinstance(error, (errors.RequestError, errors.StorageDamaged)):  # the reader has reported the damage
         _logger.error("a request failed", exc_info=error)
     request_error = to_request_error(error)
     detail = str(request_error)[:TEXT_CHARACTERS_MAX]

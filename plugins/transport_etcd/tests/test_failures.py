@@ -1,12 +1,14 @@
-"""A defect in metrics or logging stops no connection."""
+"""Which failures are logged, and that a defect in metrics or logging stops no connection."""
 
 import logging
 from unittest.mock import Mock
 
 import pytest
+from raftkv_transport_etcd.failures import failure_of
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
+from raftkv_core.errors import StorageDamaged
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 
 
@@ -22,3 +24,11 @@ def test_failing_metrics_and_logging_stop_no_request(etcd, monkeypatch, capsys):
     assert raised.value.outcome == "unknown"
     assert etcd("KV/Range", key=b"a").kvs[0].value == b"1"
     assert "bad log" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("kind", "lines"), [(StorageDamaged, 0), (RuntimeError, 1)])
+def test_damage_is_not_logged_as_a_defect(monkeypatch, kind, lines):
+    """A read that meets damage logs no traceback, while an unexpected error does."""
+    monkeypatch.setattr(logging.getLogger("raftkv.transport"), "handle", logged := Mock())
+    failure_of(kind("a read failed"))
+    assert logged.call_count == lines

@@ -168,6 +168,10 @@ func (p *Port) locate(peer Address, places []string) (Process, error) {
 			return Process{peer.NodeID, process, places[i]}, nil
 		}
 	}
+	if configured := p.config.Members[peer.NodeID]; configured != "" && !slices.Contains(places, peer.HostPort) {
+		return Process{}, fmt.Errorf("%s cannot be called back at %s, where cluster.members of %s has it; if the member "+
+			"runs at %s, correct that setting", peer.NodeID, configured, p.config.NodeID, peer.HostPort)
+	}
 	return Process{}, fmt.Errorf("%s cannot be called back at %s; stop it if it is a clone, else check its "+
 		"node.raft_advertise, its certificate and the firewall", peer.NodeID, peer.HostPort)
 }

@@ -26,11 +26,26 @@ func (at membersAt) AddressOf(nodeID string) (peers.Address, bool) {
 // Behind a firewall that drops packets, calling back takes all of the handshake's time. The reason is still reported.
 func TestACallerWhoseAddressIsSilent(t *testing.T) {
 	t.Parallel()
+	checkSilentCaller(t, false, "cannot be called back")
+}
+
+// A stored address that cluster.members overrides is not called, so the reason names that setting.
+func TestACallerWhoseAddressIsOverridden(t *testing.T) {
+	t.Parallel()
+	checkSilentCaller(t, true, "where cluster.members of n2 has it; if the member runs at 127.0.0.1:0,")
+}
+
+func checkSilentCaller(t *testing.T, isOverridden bool, reason string) {
+	t.Helper()
 	silent, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
 	defer silent.Close()
 	caller, called := ends()
 	caller.config.Advertise, called.config.PeerTimeoutMS = silent.Addr().String(), 100
+	if isOverridden {
+		called.config.Members = map[string]string{caller.config.NodeID: silent.Addr().String()}
+		caller.config.Advertise = "127.0.0.1:0"
+	}
 	greeterOf := func(one *end) *peers.Greeter {
 		greeter, err := peers.NewGreeter(&one.config, one.known)
 		must(t, err)
@@ -48,7 +63,7 @@ func TestACallerWhoseAddressIsSilent(t *testing.T) {
 	go func() {
 		_, _ = calling.Greet(leavesAfterGreeting{here}, peers.Address{NodeID: "n2"}, peerpb.Kind_KIND_RAFT, deadline)
 	}()
-	if _, err := receiving.Receive(there, deadline); err == nil || !strings.Contains(err.Error(), "cannot be called back") {
+	if _, err := receiving.Receive(there, deadline); err == nil || !strings.Contains(err.Error(), reason) {
 		t.Fatal(err)
 	}
 }
