@@ -26,7 +26,7 @@ from raftkv_storage_memory.memory_storage import MemoryStorage
 from raftkv_core import commands
 from raftkv_core.commands import Outcome, Status
 from raftkv_core.commands.cluster_settings import DEFAULTS
-from raftkv_core.commands.decode import BadCommand, decode_sequenced
+from raftkv_core.commands.decode import BadCommand, decode_command
 from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.commands.principal import split_principal
 from raftkv_core.errors import InvalidRequest, Refused
@@ -215,8 +215,8 @@ class MachineStore:
         """Apply a command directly, without recording a request. Like a node, it first raises the store's limits if
         the command needs that."""
         with suppress(BadCommand):  # apply answers it
-            decoded, data, _sequence, _form = decode_sequenced(split_principal(command)[1])
-            if lacking := needed_by(decoded, len(data)) & ~self._machine.state.sizes:
+            decoded = decode_command(split_principal(command)[1])
+            if lacking := needed_by(decoded) & ~self._machine.state.sizes:
                 self.apply(commands.raise_limits(lacking))
         epoch = b"\x00" * 16 if self.index == 0 else _EPOCH
         self.index += 1

@@ -11,14 +11,15 @@ class TestMine(WriteCheckContract):
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import ClassVar, Final
 
 from raftkv_core import commands
-from raftkv_core.commands import Status
+from raftkv_core.commands import Outcome, Status
 from raftkv_core.errors import RequestError
 from raftkv_core.hookspecs import WriteCheckPlugin
+from raftkv_core.interfaces.extensions import WriteCheck
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import VALUE_BYTES_MAX
 from raftkv_server.frontend.write_checks import WriteChecks
@@ -28,6 +29,17 @@ from raftkv_testing.machine_store import MachineStore
 __all__ = ["WriteCheckContract"]
 
 _ODD_VALUES: Final = (b"", b"\xff\x00", b'"\\ud800"', b"1e999", b"[" * VALUE_BYTES_MAX)
+
+
+class _CheckedStore(MachineStore):
+    def __init__(self, name: str, make_check: Callable[[Store], WriteCheck], timeout_s: float) -> None:
+        super().__init__()
+        self.facts["write_checks"] = {name: ""}
+        self.check = make_check(self)
+        self.checks = WriteChecks(self, super().propose, {name: self.check}, self.recall, timeout_s=timeout_s)
+
+    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        return await self.checks.propose(command, timeout_s=timeout_s)
 
 
 class WriteCheckContract(ExtensionKit):
@@ -86,17 +98,13 @@ class WriteCheckContract(ExtensionKit):
     async def checked_store(self) -> AsyncIterator[Store]:
         """Give a store whose `propose` runs the check, also for tests of your own. `close` must end all tasks."""
         make, settings = self.load()
-        store = MachineStore()
-        check = make(store, settings)
+        store = _CheckedStore(self.plugin.name, lambda store: make(store, settings), self.deadline_s)
         for name, rule in self.rules.items():
-            store.put(check.rules_prefix + name, rule)
-        store.facts["write_checks"] = {self.plugin.name: ""}
-        checks = WriteChecks(store, {self.plugin.name: check}, store.recall, timeout_s=self.deadline_s)
-        vars(store)["propose"] = checks.propose
+            store.put(store.check.rules_prefix + name, rule)
         try:
             yield store
         finally:
-            await checks.close()
+            await store.checks.close()
         await self.cancel([])
 
     def _codes(self, proposed: Sequence[bytes]) -> list[str]:

@@ -4,48 +4,12 @@ A command is one msgpack array, `[op, idempotency key | nil, arguments …]`. On
 
     put("a", b"1")  →  b"\\x95\\x01\\xc0…"
 
-The encoding is part of the format, so the bytes are the same on every node. The rules in `arguments` check a command
-before it is proposed and again when it is applied, where an invalid command gets the outcome `INVALID`.
+The encoding is part of the format, so the bytes are the same on every node. The classes in `typed/` list each
+operation's arguments. They check a command before it is proposed and again when it is applied, where an invalid
+command gets the outcome `INVALID`.
 
-| op | arguments |
-|---|---|
-| PUT | key, value, lease (0), attributes (map or nil), want previous |
-| PUT_LEASED | key, value, lease, ttl (ms; 0: the lease exists), attributes (map or nil), want previous |
-| ADD | key, delta |
-| DELETE | key, end (nil: one key; b"": to the last key), want previous |
-| TXN, TXN_LEASED, TXN_WIDE, TXN_STRICT | compares, then-operations, else-operations |
-| LEASE_GRANT | lease, ttl (ms) |
-| LEASE_KEEPALIVE | array of leases |
-| LEASE_REVOKE | lease |
-| EXPIRE | lease, the expiry (by the cluster's clock) that the leader saw |
-| COMPACT, SKIP_REVISIONS | revision |
-| SETTINGS | map of name to integer |
-| GENESIS | cluster id, history id, format, settings, base revision, base (a `Base` as an array) |
-| REPORT | node id, readable formats, low space, gone |
-| ADVERTISE | node id, transport, array of URLs |
-| NAME_ADD | name, read rules, write rules, admin, metrics, subject, a token's SHA-256 or b"", its date (s) |
-| NAME_ADD_UNTIL | the same, and the date at which the token expires (s) |
-| NAME_REMOVE | name, read rules, write rules, admin, metrics, subject (a flag), a token's id or b"" |
-| NAME_ADD_EXCHANGED | those of NAME_ADD_UNTIL, and the token's issuer and person |
-| TOKENS_REVOKE | issuer, person; "" fits any |
-| NAME_ADD_BACKUP, NAME_REMOVE_BACKUP | those of NAME_ADD_UNTIL and NAME_REMOVE; they include the right `backup` |
-| NAME_LIMIT | name, map of a kind of limit to its number or nil |
-| NAMES_SEEN | node id, number of a change of users |
-| QUOTA_SET, QUOTA_REMOVE, QUOTA_COUNT | those of `quota_set`, `quota_remove` and `quota_count` |
-| TICK | term, interval (ms) |
-| SEAL | history id |
-| FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8 | none |
-| RAISE_LIMITS | sizes (1: long keys, 2: large values, 3: both) |
-| TIME | the revision before the first one with this time, the last one, the time (ms since 1970) |
-| CHECK | node id, index, digests (an array of the two) |
-
-A compare is `[key, target, operator, operand]`. An operation is `[PUT, key, value, lease, attributes, want]`,
-`[DELETE, key, end, want]` or `[GET, key, end, limit]`; TXN_LEASED also allows PUT_LEASED and ADD with their
-arguments. TXN_WIDE allows all these, the end of a range after a compare's operand, and `[TXN_WIDE, compares, then,
-else]`, `[RANGE, key, end, revision, limit or nil, keys only, count]`, `[DELETE_RANGE, key, end, want]` and
-`[PUT_KEEPING, key, value or nil, lease or nil, want]`. Operations have no idempotency keys of their own.
-`sequence_numbers.py` describes the prefix of a command whose idempotency key is a sequence number, and `principal.py`
-that of a user's.
+The operations inside a transaction have no idempotency keys of their own. `sequence_numbers.py` describes the prefix
+of a command whose idempotency key is a sequence number, and `principal.py` that of a user's.
 """
 
 from __future__ import annotations
@@ -55,30 +19,33 @@ from itertools import repeat
 from typing import Any, Final
 
 import msgpack
+from msgspec.structs import astuple
 
 from raftkv_core import limits
-from raftkv_core.commands.arguments import (
-    OPERATIONS,
-    OPERATIONS_LEASED,
-    OPERATIONS_WIDE,
-    are_plain,
-    check_arguments,
-    check_compare,
-    check_idempotency_key,
-    check_key,
-    check_operation,
-    check_part,
-    check_range,
-    check_wide,
-    is_plain_put,
-)
+from raftkv_core.commands.arguments import check_idempotency_key, check_key, check_range
 from raftkv_core.commands.cluster_settings import SETTINGS
 from raftkv_core.commands.entries import check_entry
 from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.commands.operations import NO_BASE, Base, Op, Operator, Target
+from raftkv_core.commands.plain_puts import are_plain, is_plain_put
 from raftkv_core.commands.records import decode_record
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.sequence_numbers import SEQUENCE_MARK, SEQUENCED_HEAD
+from raftkv_core.commands.typed import cluster, users
+from raftkv_core.commands.typed.base import TypedCompare, TypedOperation
+from raftkv_core.commands.typed.keys import (
+    Add,
+    Delete,
+    DeleteRange,
+    Get,
+    GetRange,
+    KeyWrite,
+    Put,
+    PutKeeping,
+    PutLeased,
+)
+from raftkv_core.commands.typed.leases import Expire, LeaseGrant, LeaseKeepalive, LeaseRevoke
+from raftkv_core.commands.typed.transactions import LeasedTxn, Txn, WideTxn, check_list
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.values import Outcome, Status
 
@@ -148,9 +115,9 @@ class Operation(tuple[Any, ...]):
 _pack: Final = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 
-def _command(op: Op, idempotency_key: bytes | None, *arguments: Any) -> bytes:
-    check_arguments(op, arguments)
-    return _encode(op, idempotency_key, *arguments)
+def _command(operation: TypedOperation, idempotency_key: bytes | None = None) -> bytes:
+    operation.check()
+    return _encode(operation.op, idempotency_key, *astuple(operation))
 
 
 def _encode(op: Op, idempotency_key: bytes | None, *arguments: Any) -> bytes:
@@ -185,8 +152,7 @@ def put(
     """
     if ttl_ms == 0 and is_plain_put(key, value, lease, attributes, want_previous):
         return _encode(Op.PUT, idempotency_key, key, value, 0, None, False)
-    op, *arguments = _put(key, value, lease, ttl_ms, attributes, want_previous, idempotency_key)
-    return _command(op, idempotency_key, *arguments)
+    return _command(_put(key, value, lease, ttl_ms, attributes, want_previous, idempotency_key), idempotency_key)
 
 
 def _put(  # noqa: PLR0917 - in the order of the encoding
@@ -197,13 +163,13 @@ def _put(  # noqa: PLR0917 - in the order of the encoding
     attributes: Mapping[str, str] | None,
     want_previous: bool,
     idempotency_key: bytes | None = None,
-) -> tuple[Any, ...]:
-    """Return operation and arguments. A put without a lease uses PUT, which members of every release know."""
+) -> KeyWrite:
+    """A put without a lease uses PUT, which members of every release know."""
     if lease == 0 and ttl_ms == 0:
-        return (Op.PUT, key, value, lease, _plain(attributes), want_previous)
+        return Put(key, value, lease, _plain(attributes), want_previous)
     if lease == 0:
         lease = LeaseIdGenerator(idempotency_key)()
-    return (Op.PUT_LEASED, key, value, lease, ttl_ms, _plain(attributes), want_previous)
+    return PutLeased(key, value, lease, ttl_ms, _plain(attributes), want_previous)
 
 
 def _plain(attributes: Mapping[str, str] | None) -> Any:
@@ -217,7 +183,7 @@ def _plain(attributes: Mapping[str, str] | None) -> Any:
 def add(key: bytes, delta: int, *, idempotency_key: bytes | None = None) -> bytes:
     """Add `delta` to the decimal number in a key's value, or to 0 if there is no key. Its lease and attributes
     stay."""
-    return _command(Op.ADD, idempotency_key, key, delta)
+    return _command(Add(key, delta), idempotency_key)
 
 
 def delete(
@@ -228,7 +194,7 @@ def delete(
     idempotency_key: bytes | None = None,
 ) -> bytes:
     """Delete one key, or with `end` all keys with key <= k < end (b"": to the last one)."""
-    return _command(Op.DELETE, idempotency_key, key, end, want_previous)
+    return _command(Delete(key, end, want_previous), idempotency_key)
 
 
 def compare(
@@ -243,15 +209,13 @@ def compare(
     for given, kind in ((target, Target), (operator, Operator)):
         if not isinstance(given, kind):
             raise kind.refusal(safe_repr(given))
-    made = key, int(target), int(operator), operand, *(() if end is None else (end,))
-    check_compare(made, is_wide=True)
-    return Compare(made)
+    TypedCompare(key, int(target), int(operator), operand, end).check()
+    return Compare((key, int(target), int(operator), operand, *(() if end is None else (end,))))
 
 
-def _operation(op: Op, *arguments: Any) -> Operation:
-    made = int(op), *arguments
-    check_operation(made, OPERATIONS_WIDE)
-    return Operation(made)
+def _operation(operation: TypedOperation) -> Operation:
+    operation.check()
+    return Operation((int(operation.op), *astuple(operation)))
 
 
 def op_put(
@@ -267,7 +231,7 @@ def op_put(
     `LeaseIdGenerator` for that key."""
     if ttl_ms == 0 and is_plain_put(key, value, lease, attributes, want_previous):
         return Operation((1, key, value, 0, None, False))
-    return _operation(*_put(key, value, lease, ttl_ms, attributes, want_previous))
+    return _operation(_put(key, value, lease, ttl_ms, attributes, want_previous))
 
 
 def op_puts(keys: Sequence[bytes], values: Sequence[bytes]) -> list[Operation]:
@@ -279,17 +243,17 @@ def op_puts(keys: Sequence[bytes], values: Sequence[bytes]) -> list[Operation]:
 
 def op_add(key: bytes, delta: int) -> Operation:
     """Build an addition like `add`."""
-    return _operation(Op.ADD, key, delta)
+    return _operation(Add(key, delta))
 
 
 def op_delete(key: bytes, end: bytes | None = None, *, want_previous: bool = False) -> Operation:
     """Build a delete like `delete`."""
-    return _operation(Op.DELETE, key, end, want_previous)
+    return _operation(Delete(key, end, want_previous))
 
 
 def op_get(key: bytes, end: bytes | None = None, *, limit: int = 0) -> Operation:
     """Build a read inside a transaction. A `limit` of 0 means as many keys as a command may touch."""
-    return _operation(Op.GET, key, end, limit)
+    return _operation(Get(key, end, limit))
 
 
 def op_range(
@@ -303,29 +267,29 @@ def op_range(
 ) -> Operation:
     """Build a read for a wide transaction: of the first `limit` keys (None: all), as they were at `revision` (0:
     now, after the earlier operations). `count` counts the whole range, which may be empty or inverted."""
-    return _operation(Op.RANGE, key, end, revision, limit, keys_only, count)
+    return _operation(GetRange(key, end, revision, limit, keys_only, count))
 
 
 def op_delete_range(key: bytes, end: bytes, *, want_previous: bool = False) -> Operation:
     """Build a delete of up to `WIDE_KEYS_MAX` keys, for a wide transaction. The range may be empty or inverted."""
-    return _operation(Op.DELETE_RANGE, key, end, want_previous)
+    return _operation(DeleteRange(key, end, want_previous))
 
 
 def op_put_keeping(key: bytes, value: bytes | None, *, lease: int | None, want_previous: bool = False) -> Operation:
     """Build a put of an existing key, for a wide transaction. None keeps the value with its attributes, or the
     lease."""
-    return _operation(Op.PUT_KEEPING, key, value, lease, want_previous)
+    return _operation(PutKeeping(key, value, lease, want_previous))
 
 
 def op_txn(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation] = ()) -> Operation:
     """Build a transaction within a wide one. Its compares see the keys as they were before the whole command."""
     _check_made(compares, then, otherwise)
-    return _operation(Op.TXN_WIDE, tuple(compares), tuple(then), tuple(otherwise))
+    return Operation((int(Op.TXN_WIDE), tuple(compares), tuple(then), tuple(otherwise)))
 
 
 def _check_made(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation]) -> None:
     for part, kind in ((compares, Compare), (then, Operation), (otherwise, Operation)):
-        check_part(part)
+        check_list(part)
         if not {kind}.issuperset(map(type, part)):
             raise InvalidRequest("a transaction is made of what compare() and op_…() return", code="bad_txn")
 
@@ -346,47 +310,47 @@ def txn(
     """
     _check_made(compares, then, otherwise)
     used = {operation[0] for operation in (*then, *otherwise)}
-    if not is_strict and used <= OPERATIONS_LEASED.keys() and max(map(len, compares), default=4) == 4:
-        op = Op.TXN if used <= OPERATIONS.keys() else Op.TXN_LEASED
+    if not is_strict and used <= LeasedTxn.allowed and max(map(len, compares), default=4) == 4:
+        op = Op.TXN if used <= Txn.allowed else Op.TXN_LEASED
         return _encode(op, idempotency_key, compares, then, otherwise)
-    check_wide(compares, then, otherwise)
+    WideTxn.parse((compares, then, otherwise))  # for the limits on all its levels together
     return _encode(Op.TXN_STRICT if is_strict else Op.TXN_WIDE, idempotency_key, compares, then, otherwise)
 
 
 def lease_grant(lease: int, ttl_ms: int, *, idempotency_key: bytes | None = None) -> bytes:
     """Create a lease. Keys that name it end with it. The caller chooses a random id from 1 to 2^63 - 1."""
-    return _command(Op.LEASE_GRANT, idempotency_key, lease, ttl_ms)
+    return _command(LeaseGrant(lease, ttl_ms), idempotency_key)
 
 
 def lease_keepalive(leases: Sequence[int]) -> bytes:
     """Restart the full time to live of each lease."""
-    return _command(Op.LEASE_KEEPALIVE, None, leases)
+    return _command(LeaseKeepalive(leases))
 
 
 def lease_revoke(lease: int, *, idempotency_key: bytes | None = None) -> bytes:
     """End a lease and delete its keys."""
-    return _command(Op.LEASE_REVOKE, idempotency_key, lease)
+    return _command(LeaseRevoke(lease), idempotency_key)
 
 
 def expire(lease: int, expiry_ms: int) -> bytes:
     """End an expired lease, unless it was kept alive after this expiry was read."""
-    return _command(Op.EXPIRE, None, lease, expiry_ms)
+    return _command(Expire(lease, expiry_ms))
 
 
 def compact(revision: int) -> bytes:
     """Remove history at or below `revision`."""
-    return _command(Op.COMPACT, None, revision)
+    return _command(cluster.Compact(revision))
 
 
 def skip_revisions(revision: int) -> bytes:
     """Let a store without keys continue at `revision` or above, with no history before that. It changes nothing if
     the history begins there or later already, so it may be repeated."""
-    return _command(Op.SKIP_REVISIONS, None, revision)
+    return _command(cluster.SkipRevisions(revision))
 
 
 def settings(changes: Mapping[str, int]) -> bytes:
     """Change replicated settings (`raftkv_core.commands.cluster_settings`)."""
-    return _command(Op.SETTINGS, None, _dictionary(changes))
+    return _command(cluster.Settings(_dictionary(changes)))
 
 
 def name_add(
@@ -403,20 +367,21 @@ def name_add(
     expires_s: int = 0,
 ) -> bytes:
     """Create a user or add to it. `digest` is the SHA-256 of a new token. See `raftkv_server.auth.Administration`."""
-    op = Op.NAME_ADD_BACKUP if backup else Op.NAME_ADD_UNTIL if expires_s else Op.NAME_ADD
-    dates_s = (now_s,) if op == Op.NAME_ADD else (now_s, expires_s)
-    return _command(op, None, name, read, write, admin, metrics, subject, digest, *dates_s)
+    arguments = name, read, write, admin, metrics, subject, digest, now_s
+    if not (backup or expires_s):
+        return _command(users.NameAdd(*arguments))
+    return _command((users.NameAddBackup if backup else users.NameAddUntil)(*arguments, expires_s))
 
 
 def name_add_exchanged(name: str, *, digest: bytes, now_s: int, expires_s: int, issuer: str, person: str) -> bytes:
     """Give a user a token that was exchanged for a sign-in's credential."""
     no_rights = (), (), False, False, ""
-    return _command(Op.NAME_ADD_EXCHANGED, None, name, *no_rights, digest, now_s, expires_s, issuer, person)
+    return _command(users.NameAddExchanged(name, *no_rights, digest, now_s, expires_s, issuer, person))
 
 
 def tokens_revoke(issuer: str = "", person: str = "") -> bytes:
     """Remove, from all users, the exchanged tokens of an issuer, of a person, or of that issuer's person."""
-    return _command(Op.TOKENS_REVOKE, None, issuer, person)
+    return _command(users.TokensRevoke(issuer, person))
 
 
 def name_remove(
@@ -431,33 +396,33 @@ def name_remove(
     token_id: bytes = b"",
 ) -> bytes:
     """Take rules, rights or credentials from a user; without any, remove the user."""
-    op = Op.NAME_REMOVE_BACKUP if backup else Op.NAME_REMOVE
-    return _command(op, None, name, read, write, admin, metrics, subject, token_id)
+    kind = users.NameRemoveBackup if backup else users.NameRemove
+    return _command(kind(name, read, write, admin, metrics, subject, token_id))
 
 
 def name_limit(name: str, limits: Mapping[str, int | None]) -> bytes:
     """Change some limits of a user, by their kinds in `rules.LIMITS`. None lifts one."""
-    return _command(Op.NAME_LIMIT, None, name, dict(limits))
+    return _command(users.NameLimit(name, dict(limits)))
 
 
 def names_seen(node_id: str, number: int) -> bytes:
     """Report that all workers of a member enforce the changes of users up to `number`."""
-    return _command(Op.NAMES_SEEN, None, node_id, number)
+    return _command(users.NamesSeen(node_id, number))
 
 
 def quota_set(prefix: bytes, keys_max: int | None = None, bytes_max: int | None = None) -> bytes:
     """Create a quota, or change its limits. None keeps a limit as it is, and -1 lifts it."""
-    return _command(Op.QUOTA_SET, None, prefix, keys_max, bytes_max)
+    return _command(cluster.QuotaSet(prefix, keys_max, bytes_max))
 
 
 def quota_remove(prefix: bytes) -> bytes:
     """Remove a quota. It is refused if there is none."""
-    return _command(Op.QUOTA_REMOVE, None, prefix)
+    return _command(cluster.QuotaRemove(prefix))
 
 
 def quota_count(prefix: bytes) -> bytes:
     """Count the next keys of a new quota."""
-    return _command(Op.QUOTA_COUNT, None, prefix)
+    return _command(cluster.QuotaCount(prefix))
 
 
 def _dictionary(settings: Mapping[str, int]) -> Any:
@@ -480,62 +445,62 @@ def genesis(
     """
     if type(base) is not Base:
         raise InvalidRequest(f"the base of a history is a Base, not {safe_repr(base)}", code="bad_base")
-    return _command(Op.GENESIS, None, cluster_id, history_id, limits.FORMAT, _dictionary(values), base_revision, base)
+    return _command(cluster.Genesis(cluster_id, history_id, limits.FORMAT, _dictionary(values), base_revision, base))
 
 
 def report(node_id: str, formats: Sequence[int], *, low_space: bool, gone: bool = False) -> bytes:
     """Report a member's formats and whether it is low on space. The leader reports for members that are away. `gone`
     removes a report; no node proposes that, because the member's formats would then be unknown."""
-    return _command(Op.REPORT, None, node_id, formats, low_space, gone)
+    return _command(cluster.Report(node_id, formats, low_space, gone))
 
 
 def advertise(node_id: str, transport: str, urls: Sequence[str]) -> bytes:
     """Add the URLs at which clients reach a member's transport to its report. No URLs withdraw them."""
-    return _command(Op.ADVERTISE, None, node_id, transport, urls)
+    return _command(cluster.Advertise(node_id, transport, urls))
 
 
 def check(node_id: str, index: int, digests: tuple[int, int]) -> bytes:
     """Report a member's digests (`digest`, `digest_local`) right after the entry at `index`."""
-    return _command(Op.CHECK, None, node_id, index, digests)
+    return _command(cluster.DigestReport(node_id, index, digests))
 
 
 def seal(history_id: bytes) -> bytes:
     """End the store's epoch: later commands are refused. `history_id` is a new id of 16 bytes for the epoch that
     `raftkv migrate` begins afterwards."""
-    return _command(Op.SEAL, None, history_id)
+    return _command(cluster.Seal(history_id))
 
 
 def format_5() -> bytes:
     """Raise the store's format to 5, so that later commands follow the rules of that format."""
-    return _command(Op.FORMAT_5, None)
+    return _command(cluster.Format5())
 
 
 def format_6() -> bytes:
     """Raise the store to format 6. Releases before 0.1.4 cannot open it afterwards."""
-    return _command(Op.FORMAT_6, None)
+    return _command(cluster.Format6())
 
 
 def format_7() -> bytes:
     """Raise the store to format 7. Releases before 0.1.5 cannot open it afterwards."""
-    return _command(Op.FORMAT_7, None)
+    return _command(cluster.Format7())
 
 
 def format_8() -> bytes:
     """Raise the store to format 8, which finishes an upgrade. Releases before 0.1.6 cannot open it afterwards."""
-    return _command(Op.FORMAT_8, None)
+    return _command(cluster.Format8())
 
 
 def raise_limits(sizes: int) -> bytes:
     """Let later commands have long keys, large values or both."""
-    return _command(Op.RAISE_LIMITS, None, sizes)
+    return _command(cluster.RaiseLimits(sizes))
 
 
 def time(after: int, revision: int, time_ms: int) -> bytes:
     """Note that the store was at `revision` at this time, and that the revisions above `after` were made just
     before it."""
-    return _command(Op.TIME, None, after, revision, time_ms)
+    return _command(cluster.Time(after, revision, time_ms))
 
 
 def tick(term: int, interval_ms: int) -> bytes:
     """Advance the cluster's clock by the interval that the proposer waited, if `term` is the entry's own term."""
-    return _command(Op.TICK, None, term, interval_ms)
+    return _command(cluster.Tick(term, interval_ms))

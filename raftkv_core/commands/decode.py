@@ -1,60 +1,91 @@
-"""Decodes bytes into a command that can be executed, or raises `BadCommand`.
+"""Decodes bytes into a command with a typed operation.
 
-This module and the rules in `arguments` check everything that could make apply fail. So an invalid command gives the
-same outcome on every node, and never an exception on just one.
+`decode_command` checks everything that could make apply fail. So an invalid command gives the same outcome on every
+node, and never an exception on just one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 import msgpack
+from msgspec import Struct
 
-from raftkv_core.commands.arguments import check_arguments, check_idempotency_key
+from raftkv_core.commands.arguments import check_idempotency_key
 from raftkv_core.commands.operations import Op, format_of
-from raftkv_core.commands.sequence_numbers import INNER_OFFSET, SEQUENCED_HEAD, split_sequence_number
+from raftkv_core.commands.safe_repr import safe_repr
+from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD, split_sequence_number
+from raftkv_core.commands.typed import COMMANDS
+from raftkv_core.commands.typed.base import TypedOperation
 from raftkv_core.errors import InvalidRequest
 
-__all__ = ["BadCommand", "decode_command", "decode_sequenced"]
+__all__ = ["MALFORMED", "WRONG_TYPE", "BadCommand", "DecodedCommand", "decode_command", "parse_command"]
+
+MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError)
+"""What the methods of an operation may raise if it was only parsed."""
+WRONG_TYPE: Final = "an argument has the wrong type"
+_SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)
+
+Amend = Callable[[Sequence[Any]], Sequence[Any]]
 
 
-class BadCommand(ValueError):
-    """The command is malformed. The message is written for users."""
+class BadCommand(InvalidRequest):
+    """The command is malformed."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"malformed command: {reason}", code="malformed")
+        self.reason = reason
 
 
-def decode_command(data: bytes, amend: Callable[[list[Any]], None] | None = None) -> list[Any]:
-    """Return `[op, idempotency key | None, arguments …]`, with the number and types of the arguments checked.
+class DecodedCommand(Struct, gc=False):
+    operation: TypedOperation
+    idempotency_key: bytes | None
+    data: bytes
+    """Its encoding, without `SEQUENCED_HEAD`."""
+    sequence: int
+    """Its sequence number; 0 if it has none."""
+    form: int
+    """The entry format that it needs."""
 
-    `amend` converts a command encoded by an earlier release to today's form, before its arguments are checked.
+
+def decode_command(data: bytes, amend: Amend | None = None) -> DecodedCommand:
+    """Decode and check a command without a principal. Raises BadCommand.
+
+    `amend` converts the array of a command that an earlier release encoded to today's form.
     """
+    inner = data.removeprefix(SEQUENCED_HEAD)
+    operation, key = _parse(inner, amend)
     try:
-        decoded = msgpack.unpackb(data, use_list=False)  # tuples take less memory, which matters with many operations
-    except (ValueError, TypeError, RecursionError, msgpack.exceptions.UnpackException) as error:
-        raise BadCommand("the command is not well-formed msgpack") from error
-    if type(decoded) is not tuple or len(decoded) < 2:
-        raise BadCommand("a command is an array of an operation, an idempotency key and arguments")
-    command = [*decoded]
-    if type(command[0]) is not int:
-        raise BadCommand("an operation is an integer")
-    if amend is not None:
-        amend(command)
-    try:
-        check_idempotency_key(command[1])
-        check_arguments(command[0], command[2:])
+        check_idempotency_key(key)
+        operation.check()
     except InvalidRequest as error:
         raise BadCommand(str(error)) from error
-    return command
+    if len(inner) == len(data):
+        return DecodedCommand(operation, key, data, 0, operation.form)
+    sequence = split_sequence_number(key or b"")[1]
+    return DecodedCommand(operation, key, inner, sequence, max(_SEQUENCES_FORMAT, operation.form))
 
 
-def decode_sequenced(
-    data: bytes, amend: Callable[[list[Any]], None] | None = None
-) -> tuple[list[Any], bytes, int, int]:
-    """Return the command, its own bytes, its sequence number (0 if it has none), and the format that introduced
-    it."""
-    if data[:INNER_OFFSET] != SEQUENCED_HEAD:
-        command = decode_command(data, amend)
-        return command, data, 0, format_of(command[0])
-    data = data[INNER_OFFSET:]
-    command = decode_command(data, amend)
-    return command, data, split_sequence_number(command[1] or b"")[1], format_of(max(Op.IN_TURN, command[0]))
+def parse_command(data: bytes) -> tuple[TypedOperation, bytes | None]:
+    """Return operation and idempotency key without checking the arguments, as the node does that. Raises
+    BadCommand."""
+    return _parse(data.removeprefix(SEQUENCED_HEAD), None)
+
+
+def _parse(data: bytes, amend: Amend | None) -> tuple[TypedOperation, bytes | None]:
+    try:
+        array = msgpack.unpackb(data, use_list=False)  # tuples take less memory, which matters with many operations
+    except (ValueError, TypeError, RecursionError, msgpack.exceptions.UnpackException) as error:
+        raise BadCommand("the command is not well-formed msgpack") from error
+    if type(array) is not tuple or len(array) < 2:
+        raise BadCommand("a command is an array of an operation, an idempotency key and arguments")
+    op, key, *arguments = array if amend is None else amend(array)
+    if type(op) is not int:
+        raise BadCommand("an operation is an integer")
+    if (kind := COMMANDS.get(op)) is None:
+        raise BadCommand(f"there is no operation {safe_repr(op)}")
+    try:
+        return kind.parse(arguments), key
+    except InvalidRequest as error:
+        raise BadCommand(str(error)) from error

@@ -2,7 +2,7 @@
 
 | field | bytes | |
 |---|---|---|
-| format, kind | 1, 1 | see `FORMAT`; 1 is the first release's (`fsm/format_1.py`); kind 0: commands |
+| format, kind | 1, 1 | see `NEWEST_FORMAT`; 1 is the first release's (`fsm/format_1.py`); kind 0: commands |
 | flags | 2 | none defined |
 | history id | 16 | an entry of another epoch is refused |
 | incarnation, sequence | 8, 8 | with the node id: the proposal id |
@@ -17,10 +17,10 @@ from collections.abc import Sequence
 from operator import itemgetter
 from struct import Struct
 from struct import error as StructError
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from zlib import crc32
 
-from raftkv_core.commands.operations import WIDE, Op, format_of, transactions
+from raftkv_core.commands.operations import Op, format_of
 from raftkv_core.commands.principal import PRINCIPAL_OFFSET
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import MachineFault
@@ -31,11 +31,11 @@ __all__ = [
     "COMMAND_OVERHEAD_BYTES",
     "COMMAND_WEIGHT_MAX",
     "ENTRY_WEIGHT_MAX",
+    "NEWEST_FORMAT",
     "WIDE_WEIGHT_MAX",
     "DecodedEntry",
     "ProposalId",
     "check_entry",
-    "command_weight",
     "decode_entry",
     "encode_entry",
     "entry_header_bytes",
@@ -52,9 +52,9 @@ _BY: Final = int(Op.BY)
 _FORMATS: Final = bytes(map(format_of, range(256)))
 _BODY: Final = _HEAD.size + _CRC.size
 
-FORMAT: Final = 8
-"""The newest format. An entry uses the lowest format that its commands need, so that members of older releases can
-read it if possible."""
+NEWEST_FORMAT: Final = 8
+"""An entry uses the lowest format that its commands need, so that members of older releases can read it if
+possible."""
 
 COMMAND_OVERHEAD_BYTES: Final = _LENGTH.size
 
@@ -121,9 +121,9 @@ def check_entry(data: bytes) -> None:
         (crc,) = _CRC.unpack_from(data, _HEAD.size)
     except StructError as error:
         raise MachineFault(f"an entry of {len(data)} bytes is too short to be one") from error
-    if not 1 <= data[0] <= FORMAT or data[1] or data[2] or data[3]:
+    if not 1 <= data[0] <= NEWEST_FORMAT or data[1] or data[2] or data[3]:
         raise MachineFault(
-            f"an entry of format {data[0]} is unknown to this release (it reads 1 to {FORMAT}); upgrade raftkv"
+            f"an entry of format {data[0]} is unknown to this release (it reads 1 to {NEWEST_FORMAT}); upgrade raftkv"
         )
     view = memoryview(data)
     if crc32(view[_BODY:], crc32(view[: _HEAD.size])) != crc:
@@ -149,43 +149,3 @@ def decode_entry(data: bytes) -> DecodedEntry:
     if at != len(data) or not commands:
         raise MachineFault("an entry's length does not match its commands: a proposer's bug")
     return new(DecodedEntry, (form, history, proposal, commands))
-
-
-def command_weight(command: Sequence[Any]) -> int:
-    """Return an upper limit for the records that a decoded command may replace or compare, in units of the largest
-    value (1 to 16; up to 48 for a wide transaction or the end of a lease)."""
-    op = command[0]
-    if op in (Op.LEASE_REVOKE, Op.EXPIRE):
-        return WIDE_WEIGHT_MAX
-    if op == Op.DELETE:
-        return 1 if command[3] is None else COMMAND_WEIGHT_MAX
-    if op in (Op.TXN, Op.TXN_LEASED):
-        compares = min(COMMAND_WEIGHT_MAX, len(command[2]))
-        return max(compares, _operations_weight(command[3]), _operations_weight(command[4]))
-    if op in WIDE:
-        weight = sum(
-            _wide_weight(each) for _compares, operations in transactions(*command[2:]) for each in operations
-        )
-        return max(1, min(WIDE_WEIGHT_MAX, weight))
-    return 1
-
-
-def _wide_weight(operation: Sequence[Any]) -> int:
-    """Weigh only what stays in memory. `node/writes/costly.py` weighs the time for compares and counts."""
-    op = operation[0]
-    if op == Op.TXN_WIDE:
-        return 0
-    if op == Op.PUT_KEEPING:
-        return 2
-    if op not in (Op.DELETE, Op.GET, Op.RANGE, Op.DELETE_RANGE) or operation[2] is None:
-        return 1
-    limit: int | None = operation[4] if op == Op.RANGE else None
-    return WIDE_WEIGHT_MAX if limit is None else limit
-
-
-def _operations_weight(operations: Sequence[Sequence[object]]) -> int:
-    if len(operations) >= COMMAND_WEIGHT_MAX or any(
-        operation[0] in (Op.DELETE, Op.GET) and operation[2] is not None for operation in operations
-    ):
-        return COMMAND_WEIGHT_MAX
-    return max(1, len(operations))

@@ -1,15 +1,14 @@
-"""The numbers used in encoded commands. All of them are part of the format."""
+"""The numbers used in encoded commands. All of them are part of the format. `typed/` describes each operation."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
 from enum import EnumMeta, IntEnum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftkv_core.errors import InvalidRequest
 
-__all__ = ["NO_BASE", "WIDE", "Base", "Op", "Operator", "Target", "count_parts", "format_of", "transactions"]
+__all__ = ["NO_BASE", "Base", "Op", "Operator", "Target", "format_of"]
 
 
 class Op(IntEnum):
@@ -30,21 +29,15 @@ class Op(IntEnum):
     LEASE_REVOKE = 13
     EXPIRE = 14
     GET = 15
-    """Only allowed inside a transaction."""
     ADD = 16
     PUT_LEASED = 17
-    """A put that names or creates a lease."""
     TXN_LEASED = 18
-    """A transaction with operations that TXN does not support."""
     IN_TURN = 19
     """Wraps another command of a client that sends one write after another: see `sequence_numbers.py`."""
     TXN_WIDE = 20
-    """A transaction that may be nested and may cover large ranges: see `fsm/keys/wide.py`. Only it may contain the
-    next three."""
     RANGE = 21
     DELETE_RANGE = 22
     PUT_KEEPING = 23
-    """A put that keeps the key's value, its lease, or both."""
     ADVERTISE = 24
     BY = 25
     """Wraps another command with the user who sent it: see `principal.py`."""
@@ -52,17 +45,11 @@ class Op(IntEnum):
     NAME_REMOVE = 27
     NAMES_SEEN = 28
     FORMAT_5 = 29
-    """Only raises the store's format, which changes the rules of some older operations: see
-    `node/writes/formats.py`."""
     TIME = 30
-    """Gives revisions a time of day: see `fsm/times.py`."""
     TXN_STRICT = 31
-    """A wide transaction whose compares of `MOD` also see deleted keys, with the revision of their deletion."""
     NAME_ADD_UNTIL = 32
     RAISE_LIMITS = 33
-    """Lets the store take long keys, large values or both: see `fsm/sizes.py`."""
     FORMAT_6 = 34
-    """Only raises the store's format. Later operations are refused until then."""
     QUOTA_SET = 35
     QUOTA_REMOVE = 36
     QUOTA_COUNT = 37
@@ -70,17 +57,11 @@ class Op(IntEnum):
     NAME_ADD_BACKUP = 39
     NAME_REMOVE_BACKUP = 40
     FORMAT_7 = 41
-    """Only raises the store's format. From then on, rows get checksums: see `fsm/storage/checksums.py`."""
     SKIP_REVISIONS = 42
     FORMAT_8 = 43
-    """Only raises the store's format."""
     NAME_ADD_EXCHANGED = 44
     TOKENS_REVOKE = 45
 
-
-WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))
-"""The commands that are wide transactions."""
-_MADE_OF_LISTS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.LEASE_KEEPALIVE))
 
 _LAST_OPERATIONS: Final = (
     Op.CHECK,
@@ -96,26 +77,6 @@ _LAST_OPERATIONS: Final = (
 def format_of(op: int) -> int:
     """Return the entry format that a command needs. Members that read only older formats do not know the command."""
     return 2 + bisect_left(_LAST_OPERATIONS, op)
-
-
-def transactions(
-    compares: Sequence[Any], then: Sequence[Any], otherwise: Sequence[Any]
-) -> Iterator[tuple[Sequence[Any], Sequence[Any]]]:
-    """Yield the compares and the operations of both branches, for a checked transaction and each one nested in it."""
-    operations = (*then, *otherwise)
-    yield compares, operations
-    for operation in operations:
-        if operation[0] == Op.TXN_WIDE:
-            yield from transactions(*operation[1:])
-
-
-def count_parts(command: Sequence[Any]) -> int:
-    """Return the number of compares, operations or leases in a checked command, at least 1. The time to check and to
-    apply it grows with them."""
-    op = command[0]
-    if op in WIDE:
-        return 1 + sum(len(compares) + len(operations) for compares, operations in transactions(*command[2:]))
-    return 1 + sum(map(len, command[2:])) if op in _MADE_OF_LISTS else 1
 
 
 class Base(NamedTuple):

@@ -10,23 +10,13 @@ from __future__ import annotations
 import re
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
 
-__all__ = [
-    "LIMITS",
-    "Rules",
-    "check_name_add",
-    "check_name_add_exchanged",
-    "check_name_limit",
-    "check_name_remove",
-    "check_origin",
-    "check_rules",
-    "rule_for",
-]
+__all__ = ["DIGEST_BYTES", "LIMITS", "TOKEN_ID_BYTES", "Rules", "check_rules", "rule_for"]
 
 DIGEST_BYTES: Final = 32
 TOKEN_ID_BYTES: Final = 4
@@ -34,11 +24,8 @@ TOKEN_ID_BYTES: Final = 4
 LIMITS: Final = {"writes": 1, "write_bytes": 1, "reads": 1, "watches": 0, "leases": 0}
 """The kinds of a user's limits, with the lowest number of each. The first three are per second."""
 
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 _LETTER: Final = r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff*]"
 _RULE: Final = re.compile(rf"{_LETTER}+\*?|\*")
-_ORIGIN: Final = re.compile(r"[^\ud800-\udfff]{0,1024}")
-_SUBJECT: Final = re.compile(rf"(?:{_LETTER}|\*){{0,128}}")
 
 
 class Rules:
@@ -94,9 +81,6 @@ def rule_for(start: bytes, end: bytes | None) -> str:
     return prefix + "*"
 
 
-# -------------------------------------------------------------------- arguments of commands, as in `arguments`
-
-
 def check_rules(rules: Sequence[str]) -> None:
     """Raise InvalidRequest unless all rules are valid."""
     if type(rules) not in (list, tuple):
@@ -108,68 +92,3 @@ def check_rules(rules: Sequence[str]) -> None:
                 f"{KEY_BYTES_MAX} bytes and no control characters. Got {safe_repr(rule)}",
                 code="bad_rule",
             )
-
-
-def _check_rights(name: str, read: Sequence[str], write: Sequence[str], *flags: bool) -> None:
-    if type(name) is not str or not _NAME.fullmatch(name):
-        raise InvalidRequest(
-            f"a name has 1 to 64 letters, digits and . _ @ -, and begins with a letter or digit; "
-            f"got {safe_repr(name)}",
-            code="bad_name",
-        )
-    check_rules(read)
-    check_rules(write)
-    for flag in flags:
-        if type(flag) is not bool:
-            raise InvalidRequest(f"expected true or false, not {safe_repr(flag)}", code="bad_type")
-
-
-def check_name_add(  # noqa: PLR0917 - in the order of the encoding
-    name: str,
-    read: Sequence[str],
-    write: Sequence[str],
-    admin: bool,
-    metrics: bool,
-    subject: str,
-    digest: bytes,
-    *dates_s: int,
-) -> None:
-    _check_rights(name, read, write, admin, metrics)
-    if type(subject) is not str or not _SUBJECT.fullmatch(subject):
-        raise InvalidRequest(
-            f"a subject is a certificate's common name, of at most 128 characters; got {safe_repr(subject)}",
-            code="bad_subject",
-        )
-    if type(digest) is not bytes or len(digest) not in (0, DIGEST_BYTES):
-        raise InvalidRequest(f"a token is stored as its SHA-256, not as {safe_repr(digest)}", code="bad_token")
-    if not all(type(date_s) is int and 0 <= date_s < 1 << 63 for date_s in dates_s):
-        raise InvalidRequest(f"a token's dates are in seconds since 1970, not {safe_repr(dates_s)}", code="bad_token")
-
-
-def check_name_add_exchanged(*arguments: Any) -> None:
-    check_name_add(*arguments[:-2])
-    check_origin(*arguments[-2:])
-
-
-def check_origin(issuer: str, person: str) -> None:
-    is_text = all(type(each) is str and _ORIGIN.fullmatch(each) for each in (issuer, person))
-    if not (is_text and (issuer or person)):
-        raise InvalidRequest("give an issuer or a person, of at most 1,024 characters", code="bad_token")
-
-
-def check_name_remove(  # noqa: PLR0917 - in the order of the encoding
-    name: str, read: Sequence[str], write: Sequence[str], admin: bool, metrics: bool, subject: bool, token_id: bytes
-) -> None:
-    _check_rights(name, read, write, admin, metrics, subject)
-    if type(token_id) is not bytes or len(token_id) not in (0, TOKEN_ID_BYTES):
-        raise InvalidRequest(f"a token's id has {TOKEN_ID_BYTES} bytes, not {safe_repr(token_id)}", code="bad_token")
-
-
-def check_name_limit(name: str, limits: dict[str, int | None]) -> None:
-    _check_rights(name, (), ())
-    if type(limits) is not dict or not limits or not limits.keys() <= LIMITS.keys():
-        raise InvalidRequest(f"give one or more of the limits {', '.join(LIMITS)}", code="bad_limit")
-    for kind, most in limits.items():
-        if most is not None and not (type(most) is int and LIMITS[kind] <= most <= 1 << 40):
-            wanted = f"a whole number from {LIMITS[kind]} to 2**40, or none"
-            raise InvalidRequest(f"the limit on {kind} is {wanted}, not {safe_repr(most)}", code="bad_limit")

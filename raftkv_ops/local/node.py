@@ -26,7 +26,7 @@ from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_server._util.threads import thread_pool
-from raftkv_server.frontend.worker import add_checks
+from raftkv_server.frontend.write_checks import selected_checks
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.storage.log_retention import growing_segment_bytes
 from raftkv_server.process.datadir import DataDirectory
@@ -57,23 +57,16 @@ class _Runtime(NodeRuntime):
 
     def __init__(self, config: Config, registry: Registry, data: DataDirectory, *, listens: bool) -> None:
         super().__init__(config, registry, data, logger=_Logger())
-        self._env = replace(self._env, is_guest=True)
+        self._env = replace(self._env, is_guest=True, make_checks=selected_checks(config, registry))
         self._listens = listens
         if reserve_bytes := config.storage.settings.get("reserve_bytes"):
             fitting = growing_segment_bytes(config.log, self._env.used_bytes(data.path))
             config.storage.settings["reserve_bytes"] = min(reserve_bytes, fitting // 2)
 
     async def _start_transports(self) -> None:
-        self._checks = add_checks(self.parts.store, self._env.config, self._env.registry)
         self.http = InProcessHttp(self.store, self._env.config, listens=self._listens)
         await self.http.start()
         self._transports.append(self.http)
-
-    async def _stop_transports(self, deadline_s: float) -> None:
-        has_started = bool(self._transports)
-        await super()._stop_transports(deadline_s)
-        if has_started and self._checks is not None:
-            await self._checks.close()
 
 
 class NodeThread:

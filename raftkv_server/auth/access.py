@@ -19,7 +19,7 @@ from raftkv_server._util.resolved import own_config
 from raftkv_server.auth.callers import Caller, Unauthorized, Validity
 from raftkv_server.auth.checks import checks_of
 from raftkv_server.auth.exchange import Exchanged, exchange
-from raftkv_server.auth.limited import LimitedStore
+from raftkv_server.auth.limited import LimitedStore, OpenStore
 from raftkv_server.auth.sign_ins import SignIns, require_unexpired, selected_sign_ins
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.auth.tokens import TOKEN_PREFIX, is_current_exchange
@@ -89,7 +89,8 @@ class Access:
     def door(self, *, token_file: str = "", names: bool = False) -> Authenticator:
         """Make the authenticator of one listener. It is open to everybody unless it has a `token_file`, or `names` is
         set. Raises ConfigError for an unusable file."""
-        limit = partial(LimitedStore, self._store, self._users, self._claims, meter=self._meter)
+        kind = LimitedStore if token_file or names else OpenStore
+        limit = partial(kind, self._store, self._users, self._claims, meter=self._meter)
         file = TokenFile(Path(token_file), may_be_empty=names) if token_file else None
         self._files += [file] if file else []
         label = config.security.audit_admin_name if (config := own_config()) else ""

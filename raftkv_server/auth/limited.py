@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
-from math import inf
 from typing import Any, Final, Literal, TypeVar, cast
 
 from raftkv_core.commands.operations import Op
@@ -34,7 +33,7 @@ from raftkv_server._util.prefixes import above_prefix
 from raftkv_server._util.renamed import renamed_arguments
 from raftkv_server.auth.callers import Caller, Forbidden, Right, SignInPending
 from raftkv_server.auth.checks import checks_of
-from raftkv_server.auth.required_rights import check_command, key_of_put, ranges_of
+from raftkv_server.auth.required_rights import check_command, key_of_put
 from raftkv_server.auth.user_cache import UserCache
 from raftkv_server.fsm.keys.query import only_reads
 from raftkv_server.fsm.parts import Command
@@ -45,8 +44,9 @@ from raftkv_server.rates.meter import Meter
 from raftkv_server.rates.metered_store import SKIPPED_PER_READ, begin_request
 from raftkv_server.rates.top import top_of
 from raftkv_server.rates.watch_count import OpenWatch
+from raftkv_server.reads.status import Audience, visible_to
 
-__all__ = ["LimitedStore", "await_new_rights"]
+__all__ = ["LimitedStore", "OpenStore", "await_new_rights"]
 
 NEW_RIGHTS_TIMEOUT_S: Final = 1.0
 """How long to wait for the new rights to reach this process, after apply refused a command under the old ones."""
@@ -59,8 +59,6 @@ ResultT = TypeVar("ResultT")
 
 _FORBIDDEN: Final = int(Status.FORBIDDEN)
 _PUT_HEADS: Final = (bytes((0x97, Op.PUT)), SEQUENCED_HEAD + bytes((0x97, Op.PUT)))
-_UNCHECKED: Final = ("get", "get_many", "range", "lease", "leases", "changes", "watch")
-"""The methods that an open listener does not check."""
 
 
 class _CheckedSnapshot:
@@ -112,8 +110,6 @@ class LimitedStore:
         self._claims = claims
         self._find = find
         self.refresh_caller()
-        if self.trust.until == inf and not self.name:
-            vars(self).update({method: getattr(self._metered, method) for method in _UNCHECKED}, follow=store.watch)
 
     def refresh_caller(self) -> None:
         """Read the caller's rights again. Raises Unauthorized or Unavailable."""
@@ -142,7 +138,7 @@ class LimitedStore:
             return self
         if not self._by_address:
             self._addresses_until = boottime() + ADDRESSES_KEEP_S
-        store = LimitedStore(self._store, self._users, self._claims, self._find, meter=self._meter, address=address)
+        store = type(self)(self._store, self._users, self._claims, self._find, meter=self._meter, address=address)
         store.common, self._by_address[address] = self, store
         return store
 
@@ -404,7 +400,7 @@ class LimitedStore:
         """Raise what the write checks would for a command, and write nothing. It needs only the right to read the
         command's keys. Returns the names of the selected checks."""
         decoded = Command(command, self._current().head)
-        for start, end in ranges_of(decoded.decoded):
+        for start, end in decoded.operation.ranges():
             self.require_range("read", start, end)
         cost = cost_of(decoded)
         reads = cost.writes + len(command) // BYTES_PER_READ
@@ -448,28 +444,11 @@ class LimitedStore:
         await self._store.scrub()
 
     def _visible(self, status: dict[str, Any]) -> dict[str, Any]:
-        """Only admins get the digest, as it would let a caller test guesses at other values, and the warnings and
-        listeners, which name ports that ask for no token. Findings other than alarms may name files and keys, so
-        their alert gets only check and severity."""
         caller = self._current()
-        status.pop("usage", None)  # that is for `top`
-        if caller.is_admin:
-            return status
-        status.pop("shared_options", None)
-        hidden = {"digest": "", "warnings": [], "exposed_listeners": []}
-        findings = status.get("findings", ())
-        alarms = [each for each in findings if each.get("listed_in") == "alarms"]
-        if "scrub" in status:
-            status = {**status, "scrub": {**status["scrub"], "miscount": ""}}
-        if not caller.sees_metrics:
-            return {**status, **hidden, "figures": {}, "findings": alarms, "limited_names": []}
-        unnamed = {"remedy": "Only an admin may see more; use an admin's token", "command": "raftkv doctor"}
-        others = [
-            {**each, **unnamed, "summary": f"the check `{each['check']}` has a finding"}
-            for each in findings
-            if not each.get("listed_in")
-        ]
-        return {**status, **hidden, "findings": alarms + others}
+        audience = (
+            Audience.ADMINS if caller.is_admin else Audience.MONITORS if caller.sees_metrics else Audience.USERS
+        )
+        return visible_to(audience, status)
 
     def standing(self) -> Standing:
         return self._store.standing()
@@ -543,6 +522,30 @@ class LimitedStore:
 
     async def close(self) -> None:
         """Do nothing: other callers use the same store."""
+
+
+class OpenStore(LimitedStore):
+    """The store of a listener that admits everybody. There is no right to lose, so its reads skip the checks."""
+
+    def get(self, key: bytes, **options: Any) -> Coroutine[Any, Any, tuple[Record | None, ReadInfo]]:
+        return self._metered.get(key, **options)
+
+    def get_many(
+        self, keys: Sequence[bytes], **options: Any
+    ) -> Coroutine[Any, Any, tuple[list[Record | None], ReadInfo]]:
+        return self._metered.get_many(keys, **options)
+
+    def range(self, start: bytes, end: bytes | None, **options: Any) -> Coroutine[Any, Any, Range]:
+        return self._metered.range(start, end, **options)
+
+    def changes(self, after: int, **options: Any) -> Coroutine[Any, Any, ChangesPage]:
+        return self._metered.changes(after, **options)
+
+    def watch(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:
+        return self._metered.watch(after, **options)
+
+    def follow(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:
+        return self._store.watch(after, **options)
 
 
 async def await_new_rights(caller: Caller, look_up: Callable[[], Caller]) -> None:

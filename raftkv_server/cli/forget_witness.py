@@ -14,7 +14,7 @@ from raftkv_core.interfaces.consensus import Refusal
 from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.parts import OfflineParts
 from raftkv_server.cli.terminal import confirm_by_name
-from raftkv_server.node.assembly import NodeEnvironment
+from raftkv_server.node.assembly.environment import NodeEnvironment
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.observability import configure_logging, get_logger
 
@@ -62,7 +62,7 @@ async def _forget(env: NodeEnvironment, *, yes: bool) -> Refusal | None:
             err=True,
         )
         confirm_by_name(env.config.cluster.name, yes=yes)
-        audit = opened.parts.audit
+        audit = opened.parts.state.audit
         audit.write({"event": "forget_witness", **refusal._asdict()})
         if audit.lines_lost:
             raise ConfigError("security.audit_file cannot be written; nothing was changed. Make room for it")

@@ -42,7 +42,8 @@ from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server._util.resolved import node_registry, resolved_config
 from raftkv_server._util.threads import switch_threads_often
 from raftkv_server.auth import Administration
-from raftkv_server.frontend.write_checks import WriteChecks
+from raftkv_server.auth.checks import Checks, MakeChecks, NoChecks, Propose
+from raftkv_server.frontend.write_checks import selected_checks
 from raftkv_server.fsm.storage.checksums import CheckedReader
 from raftkv_server.ipc import calls
 from raftkv_server.ipc.client import NodeClient
@@ -99,7 +100,6 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     config = resolved_config(resolved_path)
     registry = node_registry(config.disabled)
     store = _open(config, registry)
-    add_checks(store, config, registry)
     await store.start()
     store.start_beating()
     return store
@@ -109,11 +109,12 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
 async def local_store(config: Config) -> AsyncIterator[Store]:
     """Use a running node through its socket. Only the node's own account can open it, so this needs no token.
     Requests raise Unavailable if the node is not running."""
-    store = SocketStore(config, Layout(config.node.data_dir))
+    make_checks: MakeChecks = NoChecks
     if "write_check" in config.extensions:
         registry = Registry.discover(config.disabled)
         registry.add_files(config.plugin_files)
-        add_checks(store, config, registry)
+        make_checks = selected_checks(config, registry)
+    store = SocketStore(config, Layout(config.node.data_dir), make_checks)
     await store.start()
     try:
         yield store
@@ -128,27 +129,18 @@ async def administration(config: Config) -> AsyncIterator[Administration]:
         yield Administration(store)
 
 
-def add_checks(store: Any, config: Config, registry: Registry) -> WriteChecks | None:
-    """Make a worker's or a node's store run the selected write checks, and return them, to be closed."""
-    if selected := config.extensions_of("write_check", registry):
-        checks = {plugin.name: registry.load(plugin)(store, settings) for plugin, settings in selected}
-        running = WriteChecks(store, checks, store.recall, timeout_s=config.limits.request_timeout_s)
-        store.checks, store.propose = running, running.propose
-        return running
-    return None
-
-
 def _open(config: Config, registry: Registry) -> SharedStore | SocketStore:
-    layout = Layout(config.node.data_dir)
+    layout, make_checks = Layout(config.node.data_dir), selected_checks(config, registry)
     plugin = registry.storage(config.storage.name)
     settings = registry.settings(plugin, config.storage.settings)
     if "shared_readers" not in plugin.capabilities(settings):
-        return SocketStore(config, layout)
+        return SocketStore(config, layout, make_checks)
     engine = registry.load(plugin)
     return SharedStore(
         config,
         layout,
         lambda: CheckedReader(engine.open_reader(layout.storage, settings), _report_damage, layout.read_hiding()),
+        make_checks,
     )
 
 
@@ -211,6 +203,10 @@ class _Counted:
 class WorkerStore:
     """The operations that always go to the node."""
 
+    checks: Checks
+    propose: Propose
+    """A subclass makes both last, as a check's constructor gets the whole store."""
+
     def __init__(self, config: Config, layout: Layout) -> None:
         self._client = NodeClient(
             layout.node_socket,
@@ -220,8 +216,6 @@ class WorkerStore:
             protocol=PROTOCOL,
         )
         self._timeout_s = config.limits.request_timeout_s
-        self.propose = self._client.propose
-        self.checks: WriteChecks | None = None
         self._beating: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -309,8 +303,7 @@ class WorkerStore:
         await self._call(calls.TransferLeadershipCall(node_id), timeout_s)
 
     async def close(self) -> None:
-        if self.checks is not None:
-            await self.checks.close()
+        await self.checks.close()
         self._client.news.fail(node_stopping())
         self._client.feed.fail(node_stopping())
         self._client.feed.close()
@@ -326,7 +319,9 @@ class WorkerStore:
 class SharedStore(ReadingStore, WorkerStore):
     """Reads storage in this process."""
 
-    def __init__(self, config: Config, layout: Layout, open_reader: Callable[[], StorageReader]) -> None:
+    def __init__(
+        self, config: Config, layout: Layout, open_reader: Callable[[], StorageReader], make_checks: MakeChecks
+    ) -> None:
         WorkerStore.__init__(self, config, layout)
         self._reader = SharedReader(open_reader)
         self._client.on_other_store = self._close_reader
@@ -345,6 +340,8 @@ class SharedStore(ReadingStore, WorkerStore):
             node_id=config.node.id,
             timeout_s=config.limits.request_timeout_s,
         )
+        self.checks = make_checks(self, self._client.propose)
+        self.propose = self.checks.propose
 
     def _close_reader(self) -> None:
         """Close the reader of a store that the node has replaced."""
@@ -361,12 +358,14 @@ class SharedStore(ReadingStore, WorkerStore):
 class SocketStore(WorkerStore):
     """Lets the node read storage."""
 
-    def __init__(self, config: Config, layout: Layout) -> None:
+    def __init__(self, config: Config, layout: Layout, make_checks: MakeChecks) -> None:
         super().__init__(config, layout)
         self._client.feed.changes = self.changes
         self.progress = self._client.feed.progress
         self.quiet_until = self._client.feed.quiet_until
         self._gets = _Gets(self._get_rows, config.limits.queue_commands)
+        self.checks = make_checks(self, self._client.propose)
+        self.propose = self.checks.propose
 
     async def _get_rows(
         self, keys: list[bytes], level: Level, timeout_s: float

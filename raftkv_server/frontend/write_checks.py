@@ -1,7 +1,6 @@
 """Runs the selected write checks before a worker's store proposes a command.
 
-    checks = WriteChecks(store, {"schema": SchemaCheck(store, settings)}, recall, timeout_s=5.0)
-    store.propose = checks.propose
+    store = SocketStore(config, layout, selected_checks(config, registry))
 
 `LimitedStore` calls `submit` with a decoded command. Services and plugins' own stores come through `propose`.
 DESIGN.md has the reasons.
@@ -18,34 +17,45 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv_core import commands
-from raftkv_core.commands import Op, Outcome, Status
+from raftkv_core.commands import Outcome, Status
+from raftkv_core.commands.decode import MALFORMED, WRONG_TYPE, BadCommand
 from raftkv_core.commands.principal import PRINCIPAL_HEAD, PRINCIPAL_OFFSET, as_principal, split_user, user_of
+from raftkv_core.commands.typed.base import KeyOperation
+from raftkv_core.commands.typed.keys import KeyWrite
+from raftkv_core.config import Config
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.extensions import WriteCheck
 from raftkv_core.interfaces.transport import Store
+from raftkv_core.registry import Registry
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth import Forbidden
+from raftkv_server.auth.checks import MakeChecks, NoChecks, Propose
 from raftkv_server.auth.required_rights import key_of_put
 from raftkv_server.frontend.check_rules import CheckRules
-from raftkv_server.fsm.parts import DELETES, MALFORMED, PUTS, Command, leaves_nothing, malformed, operations_of
+from raftkv_server.fsm.parts import Command, leaves_nothing
 from raftkv_server.fsm.users import decode_users
 from raftkv_server.locks.layout import end_of, is_bare_claim
 
-__all__ = ["WriteChecks"]
+__all__ = ["WriteChecks", "selected_checks"]
 
 REASON_CHARACTERS_MAX: Final = 1_000
 CONCURRENT_PUTS_MAX: Final = 64
 """The puts of one transaction that are checked at the same time."""
 
-_WITHOUT_VALUE: Final = {
-    Op.ADD: "add cannot be checked; put the new number, with a condition on the key's revision",
-    Op.PUT_KEEPING: "a put that keeps the value (ignore_value) cannot be checked; send the value too",
-}
-"""The reasons to refuse operations whose value only apply knows."""
-
 _ENDS_WITH_LEASE: Final = re.compile(rb"/[0-9a-f]{1,16}\Z")
 
 _logger = logging.getLogger("raftkv.transport")
+
+
+def selected_checks(config: Config, registry: Registry) -> MakeChecks:
+    """Return what makes the write checks that the configuration selects, for the constructor of a store."""
+    selected = config.extensions_of("write_check", registry)
+
+    def make(store: Any, send: Propose) -> WriteChecks:
+        checks = {plugin.name: registry.load(plugin)(store, settings) for plugin, settings in selected}
+        return WriteChecks(store, send, checks, store.recall, timeout_s=config.limits.request_timeout_s)
+
+    return make if selected else NoChecks
 
 
 class WriteChecks:
@@ -54,6 +64,7 @@ class WriteChecks:
     def __init__(
         self,
         store: Store,
+        send: Propose,
         checks: Mapping[str, WriteCheck],
         recall: Callable[[bytes], Awaitable[Outcome | None]],
         *,
@@ -61,7 +72,7 @@ class WriteChecks:
     ) -> None:
         """`recall` is the node's function of that name. Raises PluginError for a check with unusable prefixes."""
         self._store = store
-        self._propose = store.propose
+        self._send = send
         self._checks = checks
         self._recall = recall
         self._timeout_s = timeout_s
@@ -84,7 +95,7 @@ class WriteChecks:
         rules = self._rules
         prefixes = rules.prefixes
         if key and not key.startswith(prefixes[bisect_right(prefixes, key) - 1]) and boottime() < rules.renew_at:
-            return self._propose(command, timeout_s=timeout_s)
+            return self._send(command, timeout_s=timeout_s)
         return self.submit(Command(command[inner:], command[:inner]), timeout_s)
 
     async def submit(self, command: Command, timeout_s: float | None) -> Outcome:
@@ -100,10 +111,10 @@ class WriteChecks:
                 refusal, changes_rules = await self._refuse_rules(name, its_writes), True
         if writes and refusal is None:
             refusal = await self._refuse_writes(user, writes, began, timeout_s)
-        if refusal is not None and not (leaves_nothing(command.decoded) and await self._is_empty()):
-            return await self._refuse(refusal, sent, command.decoded[1], timeout_s)
+        if refusal is not None and not (leaves_nothing(command.operation) and await self._is_empty()):
+            return await self._refuse(refusal, sent, command.idempotency_key, timeout_s)
         spent_s = int((boottime() - began) * 10) / 10  # only commands with equal timeouts are sent together
-        outcome = await self._propose(sent, timeout_s=timeout_s - spent_s)
+        outcome = await self._send(sent, timeout_s=timeout_s - spent_s)
         if outcome.status == Status.OK and changes_rules:
             await self._rules.spread()
         return outcome
@@ -115,18 +126,17 @@ class WriteChecks:
             raise refusal
         return [*self._checks]
 
-    def _writes_of(self, command: Command) -> tuple[list[Any], dict[str, list[Any]]]:
+    def _writes_of(self, command: Command) -> tuple[list[KeyOperation], dict[str, list[KeyOperation]]]:
         """Return the operations that checks may want to see, and those that may change each check's rules."""
-        seen = PUTS | DELETES if self._seeing_deletes else PUTS
         try:
-            operations = operations_of(command.decoded)
-            return [each for each in operations if each[0] in seen], {
+            writes = [each for each in command.operation.key_operations() if each.writes]
+            return [each for each in writes if self._seeing_deletes or isinstance(each, KeyWrite)], {
                 name: found
                 for name, prefix in self._rule_prefixes.items()
-                if (found := [each for each in operations if _writes_below(prefix, each)])
+                if (found := [each for each in writes if _writes_below(prefix, each)])
             }
         except MALFORMED as error:
-            raise malformed() from error
+            raise BadCommand(WRONG_TYPE) from error
 
     async def _is_empty(self) -> bool:
         return not (await self._store.get_many([]))[1].revision
@@ -137,7 +147,7 @@ class WriteChecks:
         if key is None or refusal.retryable:
             raise refusal
         empty = as_principal(split_user(command)[0], commands.txn([], [], idempotency_key=key))
-        outcome = await self._propose(empty, timeout_s=timeout_s)
+        outcome = await self._send(empty, timeout_s=timeout_s)
         if outcome.status == Status.OK:
             raise refusal
         if outcome.status != Status.IDEMPOTENCY_MISMATCH:
@@ -164,17 +174,17 @@ class WriteChecks:
         error.name, error.right = user, "admin"
         return error
 
-    async def _changes_rules(self, name: str, writes: Sequence[Any]) -> bool:
+    async def _changes_rules(self, name: str, writes: Sequence[KeyOperation]) -> bool:
         prefix = self._rule_prefixes[name]
-        return any(each[0] in PUTS for each in writes) or bool(
+        return any(isinstance(each, KeyWrite) for each in writes) or bool(
             (await self._store.range(prefix, end_of(prefix), limit=1, keys_only=True)).rows
         )
 
-    async def _refuse_rules(self, name: str, writes: Sequence[Any]) -> RequestError | None:
+    async def _refuse_rules(self, name: str, writes: Sequence[KeyOperation]) -> RequestError | None:
         """A rule has no lease, whose end would remove it, and changes only while every member runs the check. A
         member that is away does not prevent a delete, as a wrong rule must not outlast an outage."""
-        puts = [each for each in writes if each[0] in PUTS]
-        if leased := [each[1] for each in puts if each[0] != Op.ADD and each[3]]:
+        puts = [each for each in writes if isinstance(each, KeyWrite)]
+        if leased := [each.key for each in puts if each.named_lease()]:
             message = f"{_quoted(leased[0])} holds a rule of a write check; put it without a lease or time to live"
             return InvalidRequest(message, code="check_refused")
         statuses = await self._store.statuses()
@@ -193,7 +203,7 @@ class WriteChecks:
     # ---------------------------------------------------------------- puts and deletes
 
     async def _refuse_writes(
-        self, user: str, writes: Sequence[Any], began: float, timeout_s: float
+        self, user: str, writes: Sequence[KeyOperation], began: float, timeout_s: float
     ) -> RequestError | None:
         """Return the first refusal."""
         try:
@@ -202,9 +212,11 @@ class WriteChecks:
             raise Unavailable("the rules of the write checks could not be read in time; retry") from None
         prefixes, deadline = self._rules.prefixes, began + timeout_s
         judgements = [
-            partial(self._judge_delete if each[0] in DELETES else self._judge_put, user, each, deadline)
+            partial(self._judge_put, user, each, deadline)
+            if isinstance(each, KeyWrite)
+            else partial(self._judge_delete, user, each, deadline)
             for each in writes
-            if each[0] in DELETES or each[1].startswith(prefixes[bisect_right(prefixes, each[1]) - 1])
+            if each.is_range() or each.key.startswith(prefixes[bisect_right(prefixes, each.key) - 1])
         ]
         if len(judgements) == 1:
             return await judgements[0]()
@@ -214,32 +226,31 @@ class WriteChecks:
                 return refusal
         return None
 
-    async def _judge_put(self, user: str, put: Sequence[Any], deadline: float) -> RequestError | None:
-        op, key, value, *rest = put
-        has_value = op != Op.ADD and value is not None
-        if has_value and is_bare_claim(key, value, rest[0] or 0):
+    async def _judge_put(self, user: str, put: KeyWrite, deadline: float) -> RequestError | None:
+        key, value, lease = put.key, put.new_value(), put.named_lease()
+        if value is not None and is_bare_claim(key, value, lease):
             record, _info = await self._store.get(key, timeout_s=max(0.001, deadline - boottime()))
-            if record is None or record.lease == rest[0]:  # any other key would be emptied, and end with the lease
+            if record is None or record.lease == lease:  # any other key would be emptied, and end with the lease
                 return None
         for name, check in self._checks.items():
             is_its_rule = check.rules_prefix and key.startswith(check.rules_prefix)
             if not (is_its_rule or key.startswith(self._rules.keys[name])):
                 continue
-            if not has_value:
-                return _refusal(name, key, _WITHOUT_VALUE[op])
+            if value is None:
+                return _refusal(name, key, put.unchecked_reason)
             if name in self._rules.broken and self._holds_only_rules(key, key + b"\0"):
                 continue
             if refusal := await self._ask(name, key, partial(check.check, user, key, value), deadline):
                 return refusal
         return None
 
-    async def _judge_delete(self, user: str, delete: Sequence[Any], deadline: float) -> RequestError | None:
-        start, end = delete[1], delete[1] + b"\0" if delete[2] is None else delete[2] or None
+    async def _judge_delete(self, user: str, delete: KeyOperation, deadline: float) -> RequestError | None:
+        start, end = delete.bounds()
         keys = self._rules.keys
         names = [name for name in self._seeing_deletes if any(_writes_below(each, delete) for each in keys[name])]
         if not names or self._holds_only_rules(start, end):
             return None
-        if delete[2] is None and _ENDS_WITH_LEASE.search(start):  # it may be the release of a lock
+        if not delete.is_range() and _ENDS_WITH_LEASE.search(start):  # it may be the release of a lock
             record, _info = await self._store.get(start)
             if record is not None and is_bare_claim(start, record.value, record.lease):
                 return None
@@ -281,11 +292,10 @@ def _refusal(name: str, key: bytes, reason: str) -> InvalidRequest:
     return InvalidRequest(f"the check {name!r} refuses {_quoted(key)}: {reason}", code="check_refused")
 
 
-def _writes_below(prefix: bytes, operation: Sequence[Any]) -> bool:
-    """Return whether an operation may set or delete a key that begins with `prefix`."""
-    if operation[0] in DELETES and (end := operation[2]) is not None and operation[1] < prefix:
-        return bool(not end or end > prefix)
-    return (operation[0] in PUTS or operation[0] in DELETES) and bool(operation[1].startswith(prefix))
+def _writes_below(prefix: bytes, write: KeyOperation) -> bool:
+    """Return whether a write may set or delete a key that begins with `prefix`."""
+    start, end = write.bounds()
+    return start.startswith(prefix) or (start < prefix and (end is None or end > prefix))
 
 
 def _quoted(key: bytes) -> str:

@@ -8,16 +8,15 @@ key, a transaction without writes), or is refused and has no effect.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from inspect import isgeneratorfunction
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgpack
 
-from raftkv_core.commands.arguments import plain_puts
-from raftkv_core.commands.decode import BadCommand, decode_sequenced
-from raftkv_core.commands.entries import FORMAT as NEWEST_FORMAT
-from raftkv_core.commands.operations import NO_BASE, Base, Op, count_parts, format_of
+from raftkv_core.commands.decode import BadCommand, DecodedCommand, decode_command
+from raftkv_core.commands.entries import NEWEST_FORMAT
+from raftkv_core.commands.operations import NO_BASE, Base, Op, format_of
 from raftkv_core.commands.principal import LABELS_FORMAT, split_principal, split_user, user_of
 from raftkv_core.commands.records import (
     CHANGE_DELETE,
@@ -36,8 +35,18 @@ from raftkv_core.commands.records import (
     table_key,
     user_key,
 )
+from raftkv_core.commands.typed import TYPES, cluster, keys, leases, users
+from raftkv_core.commands.typed.base import KeyOperation, TypedCompare, TypedOperation
+from raftkv_core.commands.typed.transactions import LeasedTxn, PlainPuts, StrictTxn, Txn, WideTxn
 from raftkv_core.errors import MachineFault, StreamNeeded
-from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT, WIDE_BYTES_MAX, WIDE_KEYS_MAX
+from raftkv_core.limits import (
+    COMMAND_KEYS_MAX,
+    COMMAND_REPLACED_BYTES_MAX,
+    FORMAT,
+    VALUE_BYTES_MAX,
+    WIDE_BYTES_MAX,
+    WIDE_KEYS_MAX,
+)
 from raftkv_core.values import WRITER, Outcome, Position, Status
 from raftkv_server.fsm.format_1 import upgrade
 from raftkv_server.fsm.idempotency import IdempotencyTable
@@ -47,7 +56,7 @@ from raftkv_server.fsm.keys.puts import apply_put_run, remove_tombstone
 from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps, WideExecutor, holds
 from raftkv_server.fsm.leases import LEASE_RULES_FORM, Leases
 from raftkv_server.fsm.quotas import Quotas
-from raftkv_server.fsm.sizes import LONG_KEYS, check_held, check_taken
+from raftkv_server.fsm.sizes import LONG_KEYS, check_held, check_taken, largest
 from raftkv_server.fsm.storage.aux_rows import AuxRows
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.compaction import HistoryBound
@@ -107,6 +116,25 @@ class FormatRaise(NamedTuple):
     op: int | None
     """None if the raise came with a snapshot, which tells neither command nor user. `at` is then its label."""
     name: str
+
+
+HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
+_HANDLERS: Final[dict[int, Callable[..., Any]]] = {}
+_PAUSING: Final[set[int]] = set()
+
+
+def _applies(*kinds: type[TypedOperation]) -> Callable[[HandlerT], HandlerT]:
+    """Mark the method of `Applier` that executes these operations and returns their payload. It may raise
+    CommandRefused at any point, which undoes its rows. If it is a generator, apply may pause wherever it yields."""
+
+    def register(handler: HandlerT) -> HandlerT:
+        for kind in kinds:
+            _HANDLERS[kind.op] = handler
+            if isgeneratorfunction(handler):
+                _PAUSING.add(kind.op)
+        return handler
+
+    return register
 
 
 class Applier:
@@ -216,14 +244,14 @@ class Applier:
         split = split_user if state.form >= LABELS_FORMAT else split_principal
         principal_id, data = split(data) if self._form >= _USERS_FORMAT else (b"", data)
         try:
-            command, data, sequence, form = decode_sequenced(data, self._upgrade if self._is_format_1 else None)
-            check_taken(command, len(data), state.sizes)
+            command = decode_command(data, self._upgrade if self._is_format_1 else None)
+            check_taken(command, state.sizes)
         except BadCommand as error:
-            return Outcome(Status.INVALID, state.revision, str(error))
-        op = command[0]
-        self._work += (len(self.users.principals) if op in _USER_OPERATIONS else count_parts(command)) + len(
-            data
-        ) // ROW_BYTES
+            return Outcome(Status.INVALID, state.revision, error.reason)
+        operation = command.operation
+        op = operation.op
+        parts = len(self.users.principals) if isinstance(operation, users.UserChange) else operation.count_parts()
+        self._work += parts + len(command.data) // ROW_BYTES
         if not self.history_id and op != Op.GENESIS:
             return Outcome(Status.NO_GENESIS, state.revision, "the store has no history yet")
         self._principal = principal = self.users.principals.get(principal_id)
@@ -232,19 +260,18 @@ class Applier:
             return Outcome(
                 Status.RIGHTS_CHANGED, state.revision, f"the rights of {user_of(principal_id)} have changed"
             )
-        if principal is not None and command[1] is not None:
-            command[1] = principal.scope + command[1]
-        idempotency_key = command[1]
-        if idempotency_key is not None and not sequence:
-            sequence = self.idempotency.sequence_of(idempotency_key)
+        if command.idempotency_key is not None:
+            if principal is not None:
+                command.idempotency_key = principal.scope + command.idempotency_key
+            command.sequence = command.sequence or self.idempotency.sequence_of(command.idempotency_key)
         if self.is_sealed:
-            return self._refuse_after_seal(idempotency_key, data, sequence)
-        if idempotency_key is not None:
+            return self._refuse_after_seal(command)
+        if command.idempotency_key is not None:
             idempotency = self.idempotency.answer(
-                idempotency_key,
-                data,
+                command.idempotency_key,
+                command.data,
                 self.settings,
-                sequence=sequence,
+                sequence=command.sequence,
                 is_format_1=self._is_format_1,
                 principal=principal,
             )
@@ -252,31 +279,30 @@ class Applier:
                 return idempotency
         self._buffer.begin_command()
         quotas = self.quotas
-        saved = state.copy() if op in _PARTLY_REFUSABLE or idempotency_key is not None or quotas.prefixes else None
+        saved = state.copy()
         self._at = at
         self._revision = state.revision + 1
         self._touched_max, self._touched_bytes_max = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
         try:
-            if form > max(2, self._form):
-                raise CommandRefused(Status.UNSUPPORTED, f"an entry of format {self._form} has no {Op(op).name}")
-            if op in _PAUSING_HANDLERS:
-                return self._execute_in_steps(command, data, sequence, form)
-            payload = _HANDLERS[op](self, *command[2:])
+            if command.form > max(2, self._form):
+                raise CommandRefused(Status.UNSUPPORTED, f"an entry of format {self._form} has no {op.name}")
+            if op in _PAUSING:
+                return self._execute_in_steps(command)
+            payload = _HANDLERS[op](self, operation)
             self.leases.check_limit()
             quotas.settle()
         except CommandRefused as refusal:
             self.leases.forget()
             quotas.forget()
             self._buffer.roll_back()
-            if saved is not None:
-                state.become(saved)
+            state.become(saved)
             return Outcome(refusal.status, self.state.revision, str(refusal))
-        return self._succeed(command, data, sequence, form, payload)
+        return self._succeed(command, payload)
 
-    def _execute_in_steps(self, command: Sequence[Any], data: bytes, sequence: int, form: int) -> Steps[Outcome]:
+    def _execute_in_steps(self, command: DecodedCommand) -> Steps[Outcome]:
         saved = self.state.copy()
         try:
-            payload = yield from _PAUSING_HANDLERS[command[0]](self, *command[2:])
+            payload = yield from _HANDLERS[command.operation.op](self, command.operation)
             self.leases.check_limit()
             self.quotas.settle()
         except CommandRefused as refusal:
@@ -285,7 +311,7 @@ class Applier:
             yield from self._wide.roll_back()
             self.state.become(saved)
             return Outcome(refusal.status, saved.revision, str(refusal))
-        return self._succeed(command, data, sequence, form, payload)
+        return self._succeed(command, payload)
 
     def _pause(self) -> Steps[None]:
         self._work = 0
@@ -296,9 +322,9 @@ class Applier:
         outcome = self.execute(data, at)
         return outcome if isinstance(outcome, Outcome) else (yield from outcome)
 
-    def _succeed(self, command: Sequence[Any], data: bytes, sequence: int, form: int, payload: Any) -> Outcome:
+    def _succeed(self, command: DecodedCommand, payload: Any) -> Outcome:
         """Finish a command that was not refused."""
-        state, op, idempotency_key = self.state, command[0], command[1]
+        state, op, form = self.state, command.operation.op, command.form
         if self._sub:
             state.revision = self._revision
         self.others += not self._sub
@@ -309,56 +335,58 @@ class Applier:
         if self._sub or op in (Op.SETTINGS, Op.COMPACT):
             state.compacted = self._bound.compacted(state, self.settings)
         outcome = Outcome(Status.OK, state.revision, payload)
-        if idempotency_key is not None:
-            self.idempotency.remember(idempotency_key, data, outcome, self.settings, sequence=sequence)
+        if (key := command.idempotency_key) is not None:
+            self.idempotency.remember(key, command.data, outcome, self.settings, sequence=command.sequence)
         return outcome
 
-    def _upgrade(self, command: list[Any]) -> None:
-        upgrade(command, self.state, self.settings)
+    def _upgrade(self, command: Sequence[Any]) -> Sequence[Any]:
+        return upgrade(command, self.state, self.settings)
 
     # ---------------------------------------------------------------- keys
 
-    def _put(self, key: bytes, value: bytes, lease: int, attributes: Mapping[str, str] | None, want: bool) -> Any:
-        if lease:
-            raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}")
-        old = self._buffer.get("kv", table_key(key))
-        self._write(key, old, value, 0, attributes)
-        return old if want else None
+    @_applies(keys.Put)
+    def _put(self, put: keys.Put) -> Any:
+        if put.lease:
+            raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {put.lease}")
+        old = self._buffer.get("kv", table_key(put.key))
+        self._write(put.key, old, put.value, 0, put.attributes)
+        return old if put.want_previous else None
 
-    def _put_leased(  # noqa: PLR0917 - in the order of the encoding
-        self, key: bytes, value: bytes, lease: int, ttl_ms: int, attributes: Mapping[str, str] | None, want: bool
-    ) -> Any:
-        if ttl_ms:
-            self.leases.own(lease, key, ttl_ms, self.settings["tick_ms"])
+    @_applies(keys.PutLeased)
+    def _put_leased(self, put: keys.PutLeased) -> Any:
+        if put.ttl_ms:
+            self.leases.own(put.lease, put.key, put.ttl_ms, self.settings["tick_ms"])
         else:
-            self.leases.attach(lease, key)
-        old = self._buffer.get("kv", table_key(key))
-        self._write(key, old, value, lease, attributes)
-        return old if want else None
+            self.leases.attach(put.lease, put.key)
+        old = self._buffer.get("kv", table_key(put.key))
+        self._write(put.key, old, put.value, put.lease, put.attributes)
+        return old if put.want_previous else None
 
-    def _put_keeping(self, key: bytes, value: bytes | None, lease: int | None, want: bool) -> Any:
-        old = self._buffer.get("kv", table_key(key))
+    @_applies(keys.PutKeeping)
+    def _put_keeping(self, put: keys.PutKeeping) -> Any:
+        old = self._buffer.get("kv", table_key(put.key))
         if old is None:
             raise CommandRefused(Status.KEY_NOT_FOUND, "the key does not exist, so it has no value or lease to keep")
         record = decode_record(old)
-        if lease:
-            self.leases.attach(lease, key)
-        attributes = None
+        if put.lease:
+            self.leases.attach(put.lease, put.key)
+        value, attributes = put.value, None
         if value is None:
             value, attributes = record.value, record.attributes
             self._touched_bytes += len(value)
-        self._write(key, old, value, record.lease if lease is None else lease, attributes)
-        return old if want else None
+        self._write(put.key, old, value, record.lease if put.lease is None else put.lease, attributes)
+        return old if put.want_previous else None
 
-    def _add(self, key: bytes, delta: int) -> int:
-        old = self._buffer.get("kv", table_key(key))
+    @_applies(keys.Add)
+    def _add(self, add: keys.Add) -> int:
+        old = self._buffer.get("kv", table_key(add.key))
         record = None if old is None else decode_record(old)
         if record is None:
-            total = add_decimal(key, b"0", delta)
-            self._write(key, old, b"%d" % total, 0, None)
+            total = add_decimal(add.key, b"0", add.delta)
+            self._write(add.key, old, b"%d" % total, 0, None)
         else:
-            total = add_decimal(key, record.value, delta)
-            self._write(key, old, b"%d" % total, record.lease, record.attributes)
+            total = add_decimal(add.key, record.value, add.delta)
+            self._write(add.key, old, b"%d" % total, record.lease, record.attributes)
         return total
 
     def _write(
@@ -366,6 +394,8 @@ class Applier:
     ) -> None:
         """Write the key's next record, replacing `old`. The key leaves its previous lease unless it is the same."""
         buffer, state = self._buffer, self.state
+        if len(value) > VALUE_BYTES_MAX and len(value) > (most := largest(state.sizes)["value_bytes"]):
+            raise CommandRefused(Status.TOO_LARGE, f"the value would have {len(value)} bytes; the store takes {most}")
         tkey = KEY_PREFIX + key
         revision, sub = self._revision, self._sub
         if self._principal is not None:
@@ -392,16 +422,13 @@ class Applier:
         buffer.put("kv", tkey, row)
         self._record_change(CHANGE_PUT, key, prev, old)
 
-    def _delete(self, key: bytes, end: bytes | None, want: bool) -> Any:
-        if end is None:
-            row = self._buffer.get("kv", table_key(key))
-            rows = [] if row is None else [(table_key(key), row)]
-        else:
-            rows = self._range(key, end)
+    @_applies(keys.Delete)
+    def _delete(self, delete: keys.Delete) -> Any:
+        rows = self._rows(delete.key, delete.end)
         for tkey, row in rows:
             self.touch(len(row))
             self.remove(tkey, row)
-        return [len(rows), [[user_key(tkey), row] for tkey, row in rows] if want else None]
+        return [len(rows), [[user_key(tkey), row] for tkey, row in rows] if delete.want_previous else None]
 
     def remove(self, tkey: bytes, old: bytes) -> None:
         """Implement `wide.Keys`."""
@@ -442,13 +469,16 @@ class Applier:
                 Status.TOO_LARGE, f"the command touches more than {self._touched_bytes_max} bytes of records"
             )
 
-    def execute_operation(self, op: int, arguments: Sequence[Any]) -> Any:
+    def execute_operation(self, operation: KeyOperation) -> Any:
         """Implement `wide.Keys`."""
-        return _HANDLERS[op](self, *arguments)
+        return _HANDLERS[operation.op](self, operation)
 
-    def _range(self, start: bytes, end: bytes, limit: int = COMMAND_KEYS_MAX + 1) -> list[tuple[bytes, bytes]]:
-        """Return the rows of a range. It reads only one row more than the limits allow, so that the next check
-        refuses the command."""
+    def _rows(self, start: bytes, end: bytes | None, limit: int = COMMAND_KEYS_MAX + 1) -> list[tuple[bytes, bytes]]:
+        """Return the rows of a key or a range. It reads only one row more than the limits allow, so that the next
+        check refuses the command."""
+        if end is None:
+            found = self._buffer.get("kv", table_key(start))
+            return [] if found is None else [(table_key(start), found)]
         rows: list[tuple[bytes, bytes]] = []
         size = self._touched_bytes
         stop = table_key(end) if end else KEYS_END
@@ -467,58 +497,61 @@ class Applier:
 
     # ---------------------------------------------------------------- transactions
 
-    def _txn(self, compares: Sequence[Any], then: Sequence[Any], otherwise: Sequence[Any]) -> Any:
-        succeeded = all(self._holds(*compare) for compare in compares)
-        operations = then if succeeded else otherwise
-        puts = plain_puts(operations)
-        tag = self._principal.tag if self._principal else b""
-        if puts is not None and bulk_put(*puts, self._buffer, self.state, self.leases, self.quotas, tag):
-            self._sub = len(operations)
-            return [succeeded, [None] * len(operations)]
-        return [succeeded, [_HANDLERS[op](self, *arguments) for op, *arguments in operations]]
+    @_applies(Txn, LeasedTxn)
+    def _txn(self, txn: Txn) -> Any:
+        succeeded = all(map(self._holds, txn.compares))
+        branch = txn.then if succeeded else txn.otherwise
+        if isinstance(branch, PlainPuts):
+            tag = self._principal.tag if self._principal else b""
+            if bulk_put(branch.keys, branch.values, self._buffer, self.state, self.leases, self.quotas, tag):
+                self._sub = len(branch)
+                return [succeeded, [None] * len(branch)]
+        return [succeeded, [_HANDLERS[each.op](self, each) for each in branch]]
 
-    def _txn_wide(self, *transaction: Sequence[Any], is_strict: bool = False) -> Steps[Any]:
+    @_applies(WideTxn, StrictTxn)
+    def _txn_wide(self, txn: WideTxn) -> Steps[Any]:
         self._touched_max, self._touched_bytes_max = WIDE_KEYS_MAX, WIDE_BYTES_MAX
-        return self._wide.execute(self, *transaction, is_strict=is_strict)
+        return (yield from self._wide.execute(self, txn))
 
-    def _holds(self, key: bytes, target: int, operator: int, operand: Any) -> bool:
-        row = self._buffer.get("kv", table_key(key))
+    def _holds(self, compare: TypedCompare) -> bool:
+        row = self._buffer.get("kv", table_key(compare.key))
         if row is not None:
             self._compared_bytes += len(row)  # storage reads the whole record, whatever part is compared
             if self._compared_bytes > COMMAND_REPLACED_BYTES_MAX and not self._is_format_1:
                 raise CommandRefused(
                     Status.TOO_LARGE, f"the command compares more than {COMMAND_REPLACED_BYTES_MAX} bytes of records"
                 )
-        return holds(row, target, operator, operand)
+        return holds(row, compare)
 
-    def _get(self, key: bytes, end: bytes | None, limit: int) -> Any:
-        if end is None:
-            row = self._buffer.get("kv", table_key(key))
-            rows = [] if row is None else [(table_key(key), row)]
-        else:
-            rows = self._range(key, end, limit or COMMAND_KEYS_MAX + 1)
+    @_applies(keys.Get)
+    def _get(self, get: keys.Get) -> Any:
+        rows = self._rows(get.key, get.end, get.limit or COMMAND_KEYS_MAX + 1)
         for _tkey, row in rows:
             self.touch(len(row))
         return [[user_key(tkey), row] for tkey, row in rows]
 
     # ---------------------------------------------------------------- leases
 
-    def _grant(self, lease: int, ttl_ms: int) -> None:
-        self.leases.grant(lease, ttl_ms, self.settings["tick_ms"])
+    @_applies(leases.LeaseGrant)
+    def _grant(self, grant: leases.LeaseGrant) -> None:
+        self.leases.grant(grant.lease, grant.ttl_ms, self.settings["tick_ms"])
 
-    def _keep_alive(self, leases: Sequence[int]) -> list[int]:
-        return self.leases.keep_alive(leases, self.settings["tick_ms"])
+    @_applies(leases.LeaseKeepalive)
+    def _keep_alive(self, keepalive: leases.LeaseKeepalive) -> list[int]:
+        return self.leases.keep_alive(keepalive.leases, self.settings["tick_ms"])
 
-    def _revoke(self, lease: int) -> Steps[int]:
-        if not self.leases.exists(lease):
-            raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
-        self.leases.check_revoke(lease)
-        return (yield from self._end(lease))
+    @_applies(leases.LeaseRevoke)
+    def _revoke(self, revoke: leases.LeaseRevoke) -> Steps[int]:
+        if not self.leases.exists(revoke.lease):
+            raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {revoke.lease}: it ended, or never was")
+        self.leases.check_revoke(revoke.lease)
+        return (yield from self._end(revoke.lease))
 
-    def _expire(self, lease: int, seen_expiry_ms: int) -> Steps[int]:
-        if not self.leases.is_over(lease, seen_expiry_ms, self.settings["tick_ms"]):
+    @_applies(leases.Expire)
+    def _expire(self, expire: leases.Expire) -> Steps[int]:
+        if not self.leases.is_over(expire.lease, expire.expiry_ms, self.settings["tick_ms"]):
             return 0
-        return (yield from self._end(lease))
+        return (yield from self._end(expire.lease))
 
     def _end(self, lease: int) -> Steps[int]:
         """Remove the lease and its keys, or as many keys as one command may remove. Returns their number."""
@@ -537,10 +570,37 @@ class Applier:
         self.leases.drop(lease)
         return self._sub
 
+    # ---------------------------------------------------------------- users
+
+    @_applies(users.NameAdd, users.NameAddUntil, users.NameAddBackup, users.NameAddExchanged)
+    def _add_to_user(self, change: users.NameAdd) -> int:
+        return self.users.add(change)
+
+    @_applies(users.NameRemove, users.NameRemoveBackup)
+    def _remove_from_user(self, change: users.NameRemove) -> int:
+        return self.users.remove(change)
+
+    @_applies(users.TokensRevoke)
+    def _revoke_tokens(self, revoke: users.TokensRevoke) -> int:
+        return self.users.revoke(revoke.issuer, revoke.person)
+
+    @_applies(users.NameLimit)
+    def _limit_user(self, change: users.NameLimit) -> int:
+        return self.users.limit(change.name, change.limits)
+
+    @_applies(users.NamesSeen)
+    def _note_users_seen(self, seen: users.NamesSeen) -> None:
+        self.users_seen[seen.node_id] = seen.number
+
     # ---------------------------------------------------------------- the store itself
 
-    def _compact(self, revision: int) -> None:
-        state = self.state
+    @_applies(cluster.Format5, cluster.Format6, cluster.Format7, cluster.Format8)
+    def _raise_format(self, _raise: cluster.RaiseFormat) -> None:
+        """Do nothing: `_succeed` raises the format."""
+
+    @_applies(cluster.Compact)
+    def _compact(self, compact: cluster.Compact) -> None:
+        state, revision = self.state, compact.revision
         if revision > state.revision:
             raise CommandRefused(Status.FUTURE_REVISION, f"the store is at revision {state.revision}")
         if revision < state.compacted:
@@ -548,8 +608,9 @@ class Applier:
         state.compacted = revision
         self.times.trim(self.identity.base_revision)
 
-    def _skip_revisions(self, revision: int) -> None:
-        state = self.state
+    @_applies(cluster.SkipRevisions)
+    def _skip_revisions(self, skip: cluster.SkipRevisions) -> None:
+        state, revision = self.state, skip.revision
         if revision <= state.compacted:
             return
         if state.keys:
@@ -558,49 +619,48 @@ class Applier:
         self.identity = EpochIdentity(self.identity.cluster_id, self.history_id, state.revision)
         self._buffer.put("meta", IDENTITY_KEY, self.identity.encode())
 
-    def _raise_limits(self, sizes: int) -> None:
+    @_applies(cluster.RaiseLimits)
+    def _raise_limits(self, limits: cluster.RaiseLimits) -> None:
         """A member that cannot follow, because it was added meanwhile, stops here."""
-        check_held(sizes, self.held_sizes)
-        self.state.sizes |= sizes
+        check_held(limits.sizes, self.held_sizes)
+        self.state.sizes |= limits.sizes
 
-    def _set_quota(self, prefix: bytes, keys_max: int | None, bytes_max: int | None) -> None:
-        self._work += self.quotas.set(prefix, keys_max, bytes_max)
+    @_applies(cluster.QuotaSet)
+    def _set_quota(self, quota: cluster.QuotaSet) -> None:
+        self._work += self.quotas.set(quota.prefix, quota.keys_max, quota.bytes_max)
 
-    def _remove_quota(self, prefix: bytes) -> None:
-        self._work += self.quotas.remove(prefix)
+    @_applies(cluster.QuotaRemove)
+    def _remove_quota(self, quota: cluster.QuotaRemove) -> None:
+        self._work += self.quotas.remove(quota.prefix)
 
-    def _count_quota(self, prefix: bytes) -> None:
-        self._work += self.quotas.count(prefix)
+    @_applies(cluster.QuotaCount)
+    def _count_quota(self, quota: cluster.QuotaCount) -> None:
+        self._work += self.quotas.count(quota.prefix)
 
-    def _note_time(self, after: int, revision: int, time_ms: int) -> None:
-        self.times.add(after, revision, time_ms)
+    @_applies(cluster.Time)
+    def _note_time(self, time: cluster.Time) -> None:
+        self.times.add(time.after, time.revision, time.time_ms)
         self.times.trim(self.identity.base_revision)
 
-    def _change_settings(self, changes: Mapping[str, int]) -> None:
-        self.settings = {**self.settings, **changes}
+    @_applies(cluster.Settings)
+    def _change_settings(self, settings: cluster.Settings) -> None:
+        self.settings = {**self.settings, **settings.changes}
         self.state.tick_max_ms = min(self.state.tick_max_ms, self.settings["tick_ms"])
         self._buffer.put("meta", SETTINGS_KEY, encode_settings(self.settings))
 
-    def _genesis(
-        self,
-        cluster_id: bytes,
-        history_id: bytes,
-        _format: int,
-        settings: Mapping[str, int],
-        base_revision: int,
-        base: Sequence[int],
-    ) -> None:
+    @_applies(cluster.Genesis)
+    def _genesis(self, genesis: cluster.Genesis) -> None:
         state = self.state
         if self.history_id:
             raise CommandRefused(Status.NO_GENESIS, "the store has a history; a second genesis is refused")
-        self._check_base(Base(*base))
+        self._check_base(Base(*genesis.base))
         is_new = state.base == NO_BASE and state.form < TIMES_FORM  # a backup keeps its format, even an empty one
         self.new_cluster_format = NEWEST_FORMAT if is_new and not self._is_format_1 else 0
-        self.identity = EpochIdentity(cluster_id, history_id, base_revision)
+        self.identity = EpochIdentity(genesis.cluster_id, genesis.history_id, genesis.base_revision)
         self._buffer.put("meta", IDENTITY_KEY, self.identity.encode())
-        self._change_settings(settings)
-        state.tick_max_ms = settings["tick_ms"]
-        state.revision = state.compacted = base_revision
+        self._change_settings(cluster.Settings(genesis.settings))
+        state.tick_max_ms = genesis.settings["tick_ms"]
+        state.revision = state.compacted = genesis.base_revision
         if state.leases:
             state.lease_grace_ms = state.clock_ms
         state.history_total = 0  # `base` does not contain the old total, but every later history row depends on it
@@ -625,54 +685,58 @@ class Applier:
             "Otherwise stop all members, empty every data directory, and restore the same backup on each"
         )
 
-    def _seal(self, next_history_id: bytes) -> None:
+    @_applies(cluster.Seal)
+    def _seal(self, seal: cluster.Seal) -> None:
         """End this epoch. Another engine may continue from this position, under the new id. Every member then holds
         exactly the entries up to here, so no later command may change anything."""
-        if next_history_id == self.history_id:
+        if seal.next_history_id == self.history_id:
             raise CommandRefused(Status.INVALID, "a history is not sealed for itself; draw a new id")
         self.state.sealed_index, self.state.sealed_term = self._at
-        self.next_history_id = next_history_id
-        self._buffer.put("meta", SEAL_KEY, encode_seal(next_history_id))
+        self.next_history_id = seal.next_history_id
+        self._buffer.put("meta", SEAL_KEY, encode_seal(seal.next_history_id))
         self._refresh_epoch()
 
-    def _refuse_after_seal(self, idempotency_key: bytes | None, data: bytes, sequence: int) -> Outcome:
+    def _refuse_after_seal(self, command: DecodedCommand) -> Outcome:
         """Refuse a command after the seal. A retry of a command that was applied before still gets the original
         outcome."""
-        if idempotency_key is not None and self.idempotency.knows(idempotency_key, sequence):
-            idempotency = self.idempotency.answer(idempotency_key, data, self.settings, sequence=sequence)
+        if (key := command.idempotency_key) is not None and self.idempotency.knows(key, command.sequence):
+            idempotency = self.idempotency.answer(key, command.data, self.settings, sequence=command.sequence)
             assert idempotency is not None
             return idempotency
         return Outcome(Status.SEALED, self.state.revision, SEALED)
 
-    def _report(self, node_id: str, formats: Sequence[int], low_space: bool, gone: bool) -> None:
-        known = self.members.get(node_id)
-        while self.new_cluster_format and self.new_cluster_format not in formats:
+    @_applies(cluster.Report)
+    def _report(self, report: cluster.Report) -> None:
+        known = self.members.get(report.node_id)
+        while self.new_cluster_format and self.new_cluster_format not in report.formats:
             self.new_cluster_format -= 1
-        if gone:
-            self.members.pop(node_id, None)
-            self._aux.put("members", node_id.encode(), None)
+        if report.gone:
+            self.members.pop(report.node_id, None)
+            self._aux.put("members", report.node_id.encode(), None)
         else:
-            self._set_member(node_id, MemberReport(tuple(formats), low_space, known.urls if known else {}))
+            urls = known.urls if known else {}
+            self._set_member(report.node_id, MemberReport(tuple(report.formats), report.low_space, urls))
 
-    def _advertise(self, node_id: str, transport: str, urls: Sequence[str]) -> None:
-        known = self.members.get(node_id)
+    @_applies(cluster.Advertise)
+    def _advertise(self, advertise: cluster.Advertise) -> None:
+        known = self.members.get(advertise.node_id)
         if known is None:
-            raise CommandRefused(Status.INVALID, f"{node_id} has not reported yet")
-        wanted = sorted({**known.urls, transport: tuple(urls)}.items())
-        self._set_member(node_id, known._replace(urls={name: each for name, each in wanted if each}))
+            raise CommandRefused(Status.INVALID, f"{advertise.node_id} has not reported yet")
+        wanted = sorted({**known.urls, advertise.transport: tuple(advertise.urls)}.items())
+        self._set_member(advertise.node_id, known._replace(urls={name: each for name, each in wanted if each}))
 
     def _set_member(self, node_id: str, report: MemberReport) -> None:
         self.members[node_id] = report
         fields = report if report.urls else report[:2]  # older releases read exactly two
         self._aux.put("members", node_id.encode(), bytes((FORMAT, 0)) + msgpack.packb(fields))
 
-    def _note_users_seen(self, node_id: str, number: int) -> None:
-        self.users_seen[node_id] = number
+    @_applies(cluster.DigestReport)
+    def _note_check(self, report: cluster.DigestReport) -> None:
+        digest, local_digest = report.digests
+        self.checks.append(Check(report.node_id, report.index, (digest, local_digest)))
 
-    def _note_check(self, node_id: str, index: int, digests: Sequence[int]) -> None:
-        self.checks.append(Check(node_id, index, (digests[0], digests[1])))
-
-    def _tick(self, term: int, interval_ms: int) -> None:
+    @_applies(cluster.Tick)
+    def _tick(self, tick: cluster.Tick) -> None:
         """Advance the clock if the proposer still led when its entry was appended, and remove expired idempotency
         keys.
 
@@ -681,68 +745,18 @@ class Applier:
         """
         state = self.state
         self.tick_allowed_ms = None
-        if term == self._at.term:
+        if tick.term == self._at.term:
             self.tick_allowed_ms = state.tick_max_ms
-            state.clock_ms += min(interval_ms, state.tick_max_ms)
+            state.clock_ms += min(tick.interval_ms, state.tick_max_ms)
             state.tick_max_ms = self.settings["tick_ms"]
             self.idempotency.forget_expired()
 
 
-_HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
-    Op.PUT: Applier._put,
-    Op.DELETE: Applier._delete,
-    Op.TXN: Applier._txn,
-    Op.GET: Applier._get,
-    Op.COMPACT: Applier._compact,
-    Op.SKIP_REVISIONS: Applier._skip_revisions,
-    Op.SETTINGS: Applier._change_settings,
-    Op.GENESIS: Applier._genesis,
-    Op.REPORT: Applier._report,
-    Op.TICK: Applier._tick,
-    Op.SEAL: Applier._seal,
-    Op.CHECK: Applier._note_check,
-    Op.NAME_ADD: lambda applier, *arguments: applier.users.add(*arguments),
-    Op.NAME_ADD_UNTIL: lambda applier, *arguments: applier.users.add(*arguments),
-    Op.NAME_REMOVE: lambda applier, *arguments: applier.users.remove(*arguments),
-    Op.NAME_ADD_BACKUP: lambda applier, *arguments: applier.users.add(*arguments, backup=True),
-    Op.NAME_REMOVE_BACKUP: lambda applier, *arguments: applier.users.remove(*arguments, backup=True),
-    Op.NAME_ADD_EXCHANGED: lambda applier, *arguments: applier.users.add(*arguments),
-    Op.TOKENS_REVOKE: lambda applier, *arguments: applier.users.revoke(*arguments),
-    Op.NAME_LIMIT: lambda applier, *arguments: applier.users.limit(*arguments),
-    Op.NAMES_SEEN: Applier._note_users_seen,
-    Op.LEASE_GRANT: Applier._grant,
-    Op.LEASE_KEEPALIVE: Applier._keep_alive,
-    Op.ADD: Applier._add,
-    Op.PUT_LEASED: Applier._put_leased,
-    Op.TXN_LEASED: Applier._txn,
-    Op.PUT_KEEPING: Applier._put_keeping,
-    Op.ADVERTISE: Applier._advertise,
-    Op.FORMAT_5: lambda _applier: None,  # `_succeed` raises the format
-    Op.FORMAT_6: lambda _applier: None,
-    Op.FORMAT_7: lambda _applier: None,
-    Op.FORMAT_8: lambda _applier: None,
-    Op.TIME: Applier._note_time,
-    Op.RAISE_LIMITS: Applier._raise_limits,
-    Op.QUOTA_SET: Applier._set_quota,
-    Op.QUOTA_REMOVE: Applier._remove_quota,
-    Op.QUOTA_COUNT: Applier._count_quota,
-}
-
-_PAUSING_HANDLERS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {
-    Op.TXN_WIDE: Applier._txn_wide,
-    Op.TXN_STRICT: partial(Applier._txn_wide, is_strict=True),
-    Op.LEASE_REVOKE: Applier._revoke,
-    Op.EXPIRE: Applier._expire,
-}
-_USER_OPERATIONS: Final = frozenset(
-    (Op.NAME_ADD, Op.NAME_ADD_UNTIL, Op.NAME_ADD_BACKUP, Op.NAME_REMOVE, Op.NAME_REMOVE_BACKUP, Op.NAME_LIMIT)
-) | {Op.NAME_ADD_EXCHANGED, Op.TOKENS_REVOKE}
-"""Operations that encode all users again."""
+if _missing := TYPES.keys() - _HANDLERS.keys() - {Op.RANGE, Op.DELETE_RANGE}:  # `wide.py` executes these two
+    raise TypeError(f"nothing applies {TYPES[min(_missing)].__name__}; mark a method of Applier with @_applies")
 
 _SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)
 _USERS_FORMAT: Final = format_of(Op.BY)
-_PARTLY_REFUSABLE: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.PUT_LEASED, Op.ADD, Op.LEASE_GRANT))
-"""Operations that may be refused after they have changed something."""
 
 
 def _decode_member(row: bytes) -> MemberReport:

@@ -18,7 +18,7 @@ from typing import Final
 import msgpack
 import xxhash
 
-from raftkv_core.commands.arguments import decode_sequenced_put
+from raftkv_core.commands.plain_puts import decode_sequenced_put
 from raftkv_core.commands.records import ROW_OVERHEAD, check_head
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET, split_sequence_number
 from raftkv_core.limits import FORMAT

@@ -21,12 +21,13 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from struct import Struct
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
 from raftkv_core.commands.operations import Op, format_of
 from raftkv_core.commands.principal import user_of
 from raftkv_core.commands.records import RECORD_HEAD, check_head, table_key
+from raftkv_core.commands.typed.base import TypedCompare
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
 from raftkv_core.values import Status
@@ -273,7 +274,7 @@ class Leases:
             return False
 
     def weight(self, lease: int) -> int:
-        """Return the weight of a command that ends the lease, like `entries.command_weight`: one for each key, up to
+        """Return the weight of a command that ends the lease, like `TypedOperation.weight`: one for each key, up to
         the maximum.
 
         Keys attached before that command is applied were written by commands with a weight of their own.
@@ -320,10 +321,10 @@ class Leases:
         row = self._row(lease)
         return row.ttl_ms if row is not None and row.expiry_ms and user_of(row.principal_id) == name else 0
 
-    def of_key(self, key: bytes, compares: Sequence[Sequence[Any]] = ()) -> int:
+    def of_key(self, key: bytes, compares: Sequence[TypedCompare] = ()) -> int:
         """Return the lease of a key; 0 if it has none, does not exist, or fails one of these compares of it."""
         record = self._buffer.get("kv", table_key(key))
-        if record is None or not all(holds(record, *compare[1:]) for compare in compares):
+        if record is None or not all(holds(record, compare) for compare in compares):
             return 0
         return int(RECORD_HEAD.unpack_from(record)[5])
 

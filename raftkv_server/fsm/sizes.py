@@ -9,13 +9,12 @@ data. They are never lowered.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import itemgetter
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftkv_core import limits
-from raftkv_core.commands.arguments import BULK_OPERATIONS_MIN
-from raftkv_core.commands.decode import BadCommand
-from raftkv_core.commands.operations import WIDE, Op
+from raftkv_core.commands.decode import BadCommand, DecodedCommand
+from raftkv_core.commands.typed.base import TypedOperation
+from raftkv_core.commands.typed.keys import KeyWrite
 from raftkv_core.errors import PluginError
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
 from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -32,6 +31,7 @@ __all__ = [
     "describe",
     "held_by",
     "largest",
+    "largest_value",
     "needed_by",
     "reported",
     "to_report",
@@ -53,13 +53,6 @@ _LIMITS: Final = {
     LONG_KEYS: _Limit("key", KEY_BYTES_MAX, limits.LONG_KEY_BYTES_MAX),
     LARGE_VALUES: _Limit("value", VALUE_BYTES_MAX, limits.LARGE_VALUE_BYTES_MAX),
 }
-_PUTS: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING))
-_ON_ONE_KEY: Final = _PUTS | {Op.ADD}
-_ON_KEYS: Final = _ON_ONE_KEY | {Op.DELETE}
-_TRANSACTIONS: Final = WIDE | {Op.TXN, Op.TXN_LEASED}
-_NESTED: Final = int(Op.TXN_WIDE)
-_OP: Final = itemgetter(0)
-_KEY: Final = itemgetter(1)
 
 
 class StorageTooSmall(PluginError):
@@ -112,54 +105,26 @@ def cannot_exist(txn: ReadTransaction, key: bytes) -> bool:
     return len(key) > KEY_BYTES_MAX and not read_state(txn).sizes & LONG_KEYS
 
 
-def check_taken(command: Sequence[Any], length_bytes: int, sizes: int) -> None:
-    """Raise BadCommand if a checked command needs more than `sizes`."""
-    if sizes != ALL_SIZES and (lacking := needed_by(command, length_bytes) & ~sizes):
+def check_taken(command: DecodedCommand, sizes: int) -> None:
+    """Raise BadCommand if a command needs more than `sizes`."""
+    if sizes != ALL_SIZES and (lacking := needed_by(command) & ~sizes):
         raise BadCommand(f"the store does not take {describe(lacking)}")
 
 
-def needed_by(command: Sequence[Any], length_bytes: int) -> int:
-    """Return the sizes that a checked command needs: 0 exactly if its keys, bounds and values are within the limits
-    of the released formats. `length_bytes` is the length of its encoding."""
-    if length_bytes <= KEY_BYTES_MAX:
+def needed_by(command: DecodedCommand) -> int:
+    """Return the sizes that a command needs: 0 exactly if its keys, bounds and values are within the limits of the
+    released formats."""
+    if len(command.data) <= KEY_BYTES_MAX:
         return 0
-    op = command[0]
-    if op in _TRANSACTIONS:
-        return _needed_by_parts(command[2], (*command[3], *command[4]), length_bytes)
-    return _needed_by_parts((), ((op, *command[2:]),), length_bytes) if op in _ON_KEYS else 0
-
-
-def _needed_by_parts(compares: Sequence[Any], operations: Sequence[Any], length_bytes: int) -> int:
-    """Parts with one short key, as nearly all are, cost no further call."""
-    needed = 0
-    for each in compares:
-        if len(each[0]) > KEY_BYTES_MAX or len(each) > 4:
-            needed |= LONG_KEYS * _is_long_place(each[0], each[4] if len(each) > 4 else None)
-    is_bulk = len(operations) >= BULK_OPERATIONS_MIN and _ON_ONE_KEY.issuperset(map(_OP, operations))
-    if is_bulk:
-        needed |= LONG_KEYS * (max(map(len, map(_KEY, operations))) > KEY_BYTES_MAX)
-    for each in () if is_bulk else operations:
-        if each[0] == _NESTED:
-            needed |= _needed_by_parts(each[1], (*each[2], *each[3]), length_bytes)
-        elif len(each[1]) > KEY_BYTES_MAX or (each[2] and each[0] not in _ON_ONE_KEY):
-            needed |= LONG_KEYS * _is_long(each)
-    if length_bytes > VALUE_BYTES_MAX:
-        values = (each[2] or b"" for each in operations if each[0] in _PUTS)
-        needed |= LARGE_VALUES * (max(map(len, values), default=0) > VALUE_BYTES_MAX)
+    operation = command.operation
+    needed = LONG_KEYS * (operation.key_length() > KEY_BYTES_MAX)
+    if len(command.data) > VALUE_BYTES_MAX and largest_value(operation) > VALUE_BYTES_MAX:
+        needed |= LARGE_VALUES
     return needed
 
 
-def _is_long(operation: Sequence[Any]) -> bool:
-    op, key, end = operation[:3]
-    if op in _ON_ONE_KEY:
-        return len(key) > KEY_BYTES_MAX
-    if op in (Op.DELETE, Op.GET):
-        return max(len(key), len(end or b"")) > KEY_BYTES_MAX
-    return _is_long_place(key, end)
-
-
-def _is_long_place(key: bytes, end: bytes | None) -> bool:
-    """A bound in a wide transaction may be the longest key followed by a zero byte."""
-    if end is None:
-        return len(key) > KEY_BYTES_MAX
-    return any(bound[KEY_BYTES_MAX:] not in (b"", b"\0") for bound in (key, end))
+def largest_value(operation: TypedOperation) -> int:
+    """Return the length of the largest value that an operation carries."""
+    return max(
+        (len(each.sent_value()) for each in operation.key_operations() if isinstance(each, KeyWrite)), default=0
+    )

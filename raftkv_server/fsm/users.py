@@ -6,7 +6,7 @@ members write them, and a new table would break released storage engines. The ro
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -14,6 +14,7 @@ import msgpack
 from raftkv_core.commands.principal import encode_principal
 from raftkv_core.commands.records import check_head, encode_attributes, row_hash
 from raftkv_core.commands.rules import LIMITS, TOKEN_ID_BYTES, Rules
+from raftkv_core.commands.typed.users import NameAdd, NameRemove
 from raftkv_core.limits import FORMAT, VALUE_BYTES_MAX
 from raftkv_core.values import WRITER, Status
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
@@ -137,36 +138,26 @@ class Users:
         ends = [token.expires_s for known in admins for token in known.tokens]
         return max(ends) if ends and all(ends) and not any(known.subject for known in admins) else None
 
-    def add(  # noqa: PLR0917 - in the order of the encoding
-        self,
-        name: str,
-        read: Sequence[str],
-        write: Sequence[str],
-        admin: bool,
-        metrics: bool,
-        subject: str,
-        digest: bytes,
-        *token_fields: int | str,
-        backup: bool = False,
-    ) -> int:
+    def add(self, change: NameAdd) -> int:
         """Create a user, or add to it. A subject replaces the one that it had. Returns the number of the change."""
+        name, subject = change.name, change.subject
         old = self._users.get(name) or User(self.number + 1)
         for other, known in self._users.items():
             if subject and known.subject == subject and other != name:
                 raise CommandRefused(
                     Status.INVALID, f"the subject {subject!r} leads to {other}; remove it there first"
                 )
-        is_new_token = digest and all(token.digest != digest for token in old.tokens)
+        is_new_token = change.digest and all(token.digest != change.digest for token in old.tokens)
         new = User(
             self.number + 1 if subject and old.subject not in ("", subject) else old.rights_version,
-            tuple(sorted({*old.read, *read})),
-            tuple(sorted({*old.write, *write})),
-            old.admin or admin,
-            old.metrics or metrics,
+            tuple(sorted({*old.read, *change.read})),
+            tuple(sorted({*old.write, *change.write})),
+            old.admin or change.admin,
+            old.metrics or change.metrics,
             subject or old.subject,
-            (*old.token_rows, (digest, *token_fields)) if is_new_token else old.token_rows,
+            (*old.token_rows, change.token_row()) if is_new_token else old.token_rows,
             old.limit_rows,
-            old.backup or backup,
+            old.backup or change.backup,
         )
         if len(new.read) + len(new.write) > RULES_MAX:
             raise CommandRefused(
@@ -174,31 +165,22 @@ class Users:
             )
         return self._set({name: new}, grows=True)
 
-    def remove(  # noqa: PLR0917 - in the order of the encoding
-        self,
-        name: str,
-        read: Sequence[str],
-        write: Sequence[str],
-        admin: bool,
-        metrics: bool,
-        subject: bool,
-        token_id: bytes,
-        *,
-        backup: bool = False,
-    ) -> int:
+    def remove(self, change: NameRemove) -> int:
         """Take something from a user, or remove the user if nothing is given. Returns the number of the change.
 
         Removing something that the user does not have is refused, so that a typing error cannot pass for a withdrawn
         right.
         """
+        name, read, write, subject, token_id = change.name, change.read, change.write, change.subject, change.token_id
         old = self._existing(name)
-        if not (read or write or admin or metrics or backup or subject or token_id):
+        if not (read or write or change.admin or change.metrics or change.backup or subject or token_id):
             return self._set({name: None})
         tokens = tuple(token for token in old.token_rows if token[0][:TOKEN_ID_BYTES] != token_id)
         missing = [f"read rule {rule!r}" for rule in read if rule not in old.read]
         missing += [f"write rule {rule!r}" for rule in write if rule not in old.write]
-        missing += ["right admin"] * (admin and not old.admin) + ["right metrics"] * (metrics and not old.metrics)
-        missing += ["right backup"] * (backup and not old.backup)
+        missing += ["right admin"] * (change.admin and not old.admin)
+        missing += ["right metrics"] * (change.metrics and not old.metrics)
+        missing += ["right backup"] * (change.backup and not old.backup)
         missing += ["subject"] * (subject and not old.subject)
         missing += [f"token {token_id.hex()}"] * (bool(token_id) and tokens == old.token_rows)
         if missing:
@@ -209,12 +191,12 @@ class Users:
             self.number + 1,
             tuple(sorted({*old.read} - {*read})),
             tuple(sorted({*old.write} - {*write})),
-            old.admin and not admin,
-            old.metrics and not metrics,
+            old.admin and not change.admin,
+            old.metrics and not change.metrics,
             "" if subject else old.subject,
             tokens,
             old.limit_rows,
-            old.backup and not backup,
+            old.backup and not change.backup,
         )
         return self._set({name: new})
 

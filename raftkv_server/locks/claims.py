@@ -15,11 +15,11 @@ import msgspec
 from raftkv_core import commands
 from raftkv_core.commands import Operator, Outcome, Status, Target
 from raftkv_core.commands.lease_ids import LeaseIdGenerator
+from raftkv_core.commands.typed.keys import CLAIM_BYTES_MAX
 from raftkv_core.errors import NotApplied, OutcomeUnknown, Overloaded, RaftkvError, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Range, Record, Store
 from raftkv_core.values import raise_for_status
-from raftkv_server.fsm.parts import CLAIM_BYTES_MAX
 from raftkv_server.locks.layout import (
     LEASE_DIGITS_MAX,
     Claim,

@@ -11,10 +11,10 @@ from msgspec import Struct
 
 from raftkv_core import commands, limits
 from raftkv_core.commands import Operation, Outcome, decode_record
+from raftkv_core.commands.typed.keys import is_claim
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.transport import Record
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
-from raftkv_server.fsm.parts import is_claim
 
 __all__ = [
     "Claim",

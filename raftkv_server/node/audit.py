@@ -15,12 +15,13 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-import msgpack
-
+from raftkv_core.commands.decode import parse_command
 from raftkv_core.commands.entries import DecodedEntry, operation_of
 from raftkv_core.commands.operations import Op, format_of
 from raftkv_core.commands.principal import person_of, split_principal, user_of
-from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules
+from raftkv_core.commands.rules import Rules
+from raftkv_core.commands.typed import TYPES
+from raftkv_core.commands.typed.cluster import RaiseFormat
 from raftkv_core.config import SecuritySettings
 from raftkv_core.errors import ConfigError
 from raftkv_core.values import Finding, Outcome
@@ -41,34 +42,7 @@ PART_EVENTS: Final = 1_100
 UNLABELLED_MAX: Final = 100_000
 """Commands whose label is remembered until they are applied. Those that failed are never applied."""
 
-_RIGHTS: Final = ("target", "read", "write", "admin", "metrics", "subject", "token_id")
-_FIELDS: Final[dict[int, tuple[str, ...]]] = {
-    Op.NAME_ADD: _RIGHTS,
-    Op.NAME_ADD_UNTIL: (*_RIGHTS, "created", "expires"),
-    Op.NAME_ADD_BACKUP: (*_RIGHTS, "created", "expires"),
-    Op.NAME_REMOVE: _RIGHTS,
-    Op.NAME_REMOVE_BACKUP: _RIGHTS,
-    Op.NAME_ADD_EXCHANGED: (*_RIGHTS, "created", "expires", "issuer"),
-    Op.TOKENS_REVOKE: ("issuer", "target"),
-    Op.NAME_LIMIT: ("target", "limits"),
-    Op.SETTINGS: ("settings",),
-    Op.QUOTA_SET: ("prefix", "keys_max", "bytes_max"),
-    Op.QUOTA_REMOVE: ("prefix",),
-    Op.COMPACT: ("up_to",),
-    Op.SKIP_REVISIONS: ("up_to",),
-    Op.SEAL: (),
-}
-"""The operations that are logged, and the names of their arguments."""
-_CAUSES: Final[dict[int, str]] = {
-    Op.RAISE_LIMITS: "a request with a long key or a large value",
-    Op.NAME_ADD_UNTIL: "a token that expires",
-    Op.TXN_STRICT: "a revert",
-    Op.FORMAT_5: "the end of a lease with many or foreign keys, or finish-upgrade of 0.1.3",
-    Op.FORMAT_6: "finish-upgrade",
-    Op.FORMAT_7: "finish-upgrade",
-    Op.FORMAT_8: "finish-upgrade",
-}
-"""Why an operation that raised the store's format was proposed."""
+_LOGGED: Final = frozenset(op for op, kind in TYPES.items() if kind.audit_name)
 
 Event = Mapping[str, Any]
 
@@ -142,7 +116,7 @@ class AuditLog:
     def _may_log(self, commands: Sequence[bytes]) -> bool:
         """Implement `StateMachine.is_reported`."""
         if not self._keys.bounds:
-            return not _FIELDS.keys().isdisjoint(map(operation_of, commands))
+            return not _LOGGED.isdisjoint(map(operation_of, commands))
         keys = (key_of_put(split_principal(data)[1]) for data in commands)
         return any(not key or key in self._keys for key in keys)
 
@@ -207,10 +181,10 @@ class AuditLog:
     def _describe(self, raised: FormatRaise) -> Event:
         if raised.op is None:
             cause = "a copy of the store from another member"
-        elif raised.op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8) and self._is_of_new_cluster(raised):
+        elif issubclass(TYPES[raised.op], RaiseFormat) and self._is_of_new_cluster(raised):
             cause = "a new cluster"
         else:
-            cause = _CAUSES.get(raised.op) or f"the first {Op(raised.op).name.lower()}"
+            cause = TYPES[raised.op].raise_cause or f"the first {Op(raised.op).name.lower()}"
         return {"event": "format_raise", "name": raised.name, "from": raised.old, "to": raised.new, "cause": cause}
 
     def _events(self, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Iterator[Event]:
@@ -220,7 +194,7 @@ class AuditLog:
             if outcome.status or outcome.replayed:
                 continue
             principal_id, command = split_principal(data)
-            op, sender = command[1], {"name": user_of(principal_id), **label}
+            op, sender = operation_of(command), {"name": user_of(principal_id), **label}
             if person := person_of(data):
                 sender["person"] = person
             if outcome.revision > revision and self._keys.bounds:
@@ -229,16 +203,12 @@ class AuditLog:
                     event = "expire" if op == Op.EXPIRE else "put" if is_put else "delete"
                     is_logged = key in self._keys
                     yield {"event": event, **sender, **_key(key), "revision": revision} if is_logged else {}
-            if op in _FIELDS:
-                facts = dict(zip(_FIELDS[op], msgpack.unpackb(command)[2:], strict=False))
-                if "token_id" in facts:
-                    facts["token_id"] = facts["token_id"][:TOKEN_ID_BYTES].hex()
-                if "prefix" in facts:
-                    facts = {**_key(facts.pop("prefix"), "prefix"), **facts}
-                if op in (Op.NAME_ADD_BACKUP, Op.NAME_REMOVE_BACKUP):
-                    facts["backup"] = True
-                event = Op(op).name.lower().removesuffix("_until").removesuffix("_backup").removesuffix("_exchanged")
-                yield {"event": event, **sender, **facts}
+            if op in _LOGGED:
+                operation, _idempotency_key = parse_command(command)
+                line = {"event": operation.audit_name, **sender}
+                for name, fact in operation.audit_facts().items():
+                    line |= _key(fact, name) if isinstance(fact, bytes) else {name: fact}
+                yield line
 
 
 def _after(line: Event, events: Iterator[Event]) -> Iterator[Event]:

@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.consensus import Clock, Consensus
-from raftkv_server.node.survey import Status, ask_others
+from raftkv_server.node.survey import ask_others
+from raftkv_server.reads.status import NodeFacts
 
 __all__ = ["PreferredLeader"]
 
@@ -55,11 +56,11 @@ class PreferredLeader:
         except OSError as error:  # a bad disk may be the reason for the transfer
             self._logger.warning("a restart will forget that an operator chose the leader", reason=str(error))
 
-    def status(self) -> dict[str, int]:
-        held_s = round(max(0, self._held_until - self._clock.monotonic()))
-        return {"leader_priority": self._priority, "leader_held_s": held_s}
+    def held_s(self) -> int:
+        """Return how long an operator's choice still stands."""
+        return round(max(0, self._held_until - self._clock.monotonic()))
 
-    async def run(self, own: Callable[[], Status]) -> None:
+    async def run(self, own: Callable[[], NodeFacts]) -> None:
         while self._priority:
             await self._clock.sleep(POLL_INTERVAL_S)
             standing = self._engine.status()
@@ -68,9 +69,12 @@ class PreferredLeader:
             if standing.role == "follower" and standing.term != self._settled_term:
                 await self._look(own())
 
-    async def _look(self, own: Status) -> None:
+    async def _look(self, own: NodeFacts) -> None:
         me, members = own["node_id"], [member.node_id for member in self._engine.members()]
-        statuses = {**await ask_others(self._engine, [each for each in members if each != me]), me: own}
+        statuses: dict[str, Mapping[str, Any]] = {
+            **await ask_others(self._engine, [each for each in members if each != me]),
+            me: own,
+        }
         now = self._clock.monotonic()
         # It is remembered here too, because the member that the operator asked may be removed.
         self._others_hold_until = max(
@@ -78,7 +82,7 @@ class PreferredLeader:
         )
         healthy = {each: status for each, status in statuses.items() if _is_healthy(status)}
         priorities = {each: status.get("leader_priority", 0) for each, status in sorted(healthy.items())}
-        if priorities.get(own["leader"], 0) >= self._priority:
+        if priorities.get(own["leader"] or "", 0) >= self._priority:
             self._settled_term = own["term"]
             return
         calm_s = min([self._calm_for_s((own["term"], priorities)), *(each["uptime_s"] for each in healthy.values())])

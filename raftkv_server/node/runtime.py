@@ -35,7 +35,9 @@ from raftkv_core.errors import (
 from raftkv_core.interfaces.transport import Finding, InProcessTransport, Store
 from raftkv_core.registry import Registry
 from raftkv_server._util.threads import switch_threads_often
-from raftkv_server.node.assembly import Assembly, EngineFactory, NodeEnvironment
+from raftkv_server.node.assembly import Assembly
+from raftkv_server.node.assembly.consensus import EngineFactory
+from raftkv_server.node.assembly.environment import NodeEnvironment
 from raftkv_server.node.damage.triage import Triage
 from raftkv_server.node.faults import Blame
 from raftkv_server.node.join import Joiner
@@ -165,11 +167,11 @@ class NodeRuntime:
             self._check_failure()
             self._spawn(self._poll(), "poll")
             self._spawn(self._housekeeping(), "housekeeping")
-            self._spawn(self.parts.lag_monitor.run(), "catching up")
-            self._spawn(self.parts.catch_up.run(), "members that are behind")
-            self._spawn(self.parts.scrubber.run(), "scrub")
+            self._spawn(self.parts.reads.lag_monitor.run(), "catching up")
+            self._spawn(self.parts.status.catch_up.run(), "members that are behind")
+            self._spawn(self.parts.damage.scrubber.run(), "scrub")
             self._spawn(self._repair(), "repair")
-            self._spawn(self.parts.compare_digests(), "comparing digests")
+            self._spawn(self.parts.reads.compare_digests(), "comparing digests")
             self._spawn(self.parts.status.preferred_leader.run(self.parts.status), "preferred leader")
             await self._start_transports()
             await self._settle()
@@ -199,42 +201,42 @@ class NodeRuntime:
             self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine, triage=self._triage
         )
         parts.status.tls.poll(self._logger)  # now, as a bootstrap waits for members that may refuse the certificate
-        parts.admission.on_unlabelled = parts.audit.note_unlabelled
-        parts.status.findings.watch(parts.audit.findings, parts.quota_monitor.findings, hang_findings)
+        parts.writes.admission.on_unlabelled = parts.state.audit.note_unlabelled
+        parts.status.findings.watch(parts.state.audit.findings, parts.writes.quota_monitor.findings, hang_findings)
         if socket is not None:
             await self._listen(parts, socket)
             self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")
         if self._triage.is_repairing:
             await self._start_for_repair(parts)
             return
-        with parts.consensus_blame.refusing("start"):
-            await parts.bootstrap_if_configured()
+        with parts.consensus.blame.refusing("start"):
+            await parts.consensus.bootstrap_if_configured()
             if make_engine is None and await parts.surviving_log() is None:
                 self._logger.warning(HIDDEN_LOG.summary)
                 parts.status.findings.tell("engine", [HIDDEN_LOG])
             await parts.engine.start(parts.node_machine)
-            parts.digest_check.begin()
+            parts.reads.digest_check.begin()
         await self._wait_for_replay_commit(parts)
         if make_engine is None:
             self._join_if_configured(parts)
-        parts.space.measure()
+        parts.writes.space.measure()
         parts.status.restart_check.note_data()
-        parts.started = True
+        parts.consensus.started = True
         if make_engine is None and not self._failed.is_set():
-            parts.trim_after_start()
+            parts.consensus.trim_after_start(parts.writes.space.used_bytes)
         self._logger.info("started", index=parts.machine.applied.index, revision=parts.machine.revision)
 
     async def _start_for_repair(self, parts: Assembly) -> None:
         """Let the engine vote and keep its log, without a store. Raises StorageDamaged if no repair is possible."""
-        with parts.consensus_blame.refusing("start"):
-            await parts.engine.start(parts.repair.machine_for(await parts.surviving_log()))
-            parts.digest_check.begin()
+        with parts.consensus.blame.refusing("start"):
+            await parts.engine.start(parts.damage.repair.machine_for(await parts.surviving_log()))
+            parts.reads.digest_check.begin()
         if len(parts.engine.members()) == 1:
-            raise self._triage.refusal(parts.repair.damage)
-        parts.started = True
+            raise self._triage.refusal(parts.damage.repair.damage)
+        parts.consensus.started = True
 
     async def _repair(self) -> None:
-        self._restart.set_result(await self.parts.repair.run())
+        self._restart.set_result(await self.parts.damage.repair.run())
 
     def _join_if_configured(self, parts: Assembly) -> None:
         """Ask to join, if the configuration says so. A node that has its data but no vote yet asks again, because a
@@ -252,7 +254,9 @@ class NodeRuntime:
 
         if is_member():
             data.end_joining()
-        elif config.node.join_addr and (data.joining_file.exists() or (parts.is_new and not parts.engine.members())):
+        elif config.node.join_addr and (
+            data.joining_file.exists() or (parts.consensus.is_new and not parts.engine.members())
+        ):
             joiner = Joiner(config, data, self._logger, is_member=is_member, held_sizes=parts.machine.held_sizes)
             data.begin_joining()
             parts.status.why_not_joined = lambda: joiner.refusal
@@ -264,7 +268,7 @@ class NodeRuntime:
     async def _wait_for_replay_commit(self, parts: Assembly) -> None:
         """Wait until storage has committed the replayed entries, so that a full disk is noticed before clients are
         served."""
-        committed = asyncio.ensure_future(parts.committer.visible(parts.machine.applied.index))
+        committed = asyncio.ensure_future(parts.state.committer.visible(parts.machine.applied.index))
         failed = asyncio.ensure_future(self._failed.wait())
         await asyncio.wait((committed, failed), return_when=asyncio.FIRST_COMPLETED)
         failed.cancel()
@@ -297,7 +301,7 @@ class NodeRuntime:
         """Wait until the node is ready, has failed, or has had no leader for so long that it must be waiting for
         other members."""
         deadline = self._env.clock.monotonic() + LEADER_WAIT_S
-        while not (self.ready or self._read_only or self.parts.repair.damage or self._failure is not None):
+        while not (self.ready or self._read_only or self.parts.damage.repair.damage or self._failure is not None):
             if self._env.clock.monotonic() >= deadline:
                 self._logger.info("waiting", reasons=self.parts.status.reasons())
                 return
@@ -338,7 +342,7 @@ class NodeRuntime:
         parts = self.parts
         self._logger.info("stopping")
         await self._stop_transports(STEP_S)
-        parts.timekeeper.poll(is_stopping=True)
+        parts.writes.timekeeper.poll(is_stopping=True)
         await parts.server.stop_accepting()
         await parts.proposer.drain(STEP_S)
         await self._stop_engine(transfer=True)
@@ -373,7 +377,7 @@ class NodeRuntime:
         self._transports.clear()
 
     async def _stop_engine(self, *, transfer: bool) -> None:
-        self.parts.stopping = True
+        self.parts.consensus.stopping = True
         try:
             await self.parts.engine.stop(transfer=transfer, deadline_s=STEP_S)
         except Exception as error:  # noqa: BLE001 - everything else must still be closed
@@ -383,17 +387,17 @@ class NodeRuntime:
         """Answer all waiting clients truthfully, and close the connections."""
         parts = self.parts
         await parts.proposer.stop()
-        await parts.revokes.close()
-        await parts.barrier.close()
+        await parts.writes.revokes.close()
+        await parts.reads.barrier.close()
         await parts.store.close()
         await parts.server.close()
 
     async def _close(self, *, durable: bool) -> None:
         parts = self.parts
         await self._cancel_tasks()
-        await parts.member_service.drop_copy()
+        await parts.damage.member_service.drop_copy()
         await parts.node_machine.restored()
-        await parts.committer.close(durable=durable and self._failure is None)
+        await parts.state.committer.close(durable=durable and self._failure is None)
         parts.close_storage()
         self._parts = None
 
@@ -415,13 +419,13 @@ class NodeRuntime:
                     self._env.data.mark_unrestored()
                 reason += f". {RESTORE_HERE}"
             self._failure = reason
-            self._cause = error or (self._parts.committer.failure if self._parts else None)
+            self._cause = error or (self._parts.state.committer.failure if self._parts else None)
             self._logger.error("the node cannot go on", reason=reason)
             self._failed.set()
 
     def _describe_fault(self, error: BaseException, name: str) -> str:
         parts = self._parts
-        blames = () if parts is None else (parts.storage_blame, parts.consensus_blame)
+        blames = () if parts is None else (parts.state.blame, parts.consensus.blame)
         return next((blame.line(error, name) for blame in blames if blame.touches(error)), repr(error))
 
     def _check_failure(self) -> None:
@@ -447,41 +451,41 @@ class NodeRuntime:
     async def _poll(self) -> None:
         while True:
             self.parts.pause_detector.check()
-            self.parts.ticker.poll()
-            self.parts.timekeeper.poll()
-            if self.parts.timekeeper.leads:
+            self.parts.writes.ticker.poll()
+            self.parts.writes.timekeeper.poll()
+            if self.parts.writes.timekeeper.leads:
                 await self._env.clock.sleep(POLL_INTERVAL_S)
             else:
-                await self.parts.timekeeper.wait_for_lead()
+                await self.parts.writes.timekeeper.wait_for_lead()
 
     async def _housekeeping(self) -> None:
         maintained = self._env.clock.monotonic()
         while True:
             parts = self.parts
             parts.note_space()
-            parts.genesis.poll()
-            parts.advertiser.poll()
-            parts.users.poll()
+            parts.writes.genesis.poll()
+            parts.writes.advertiser.poll()
+            parts.reads.users.poll()
             parts.status.recent_syncs.poll()
-            parts.token_expirer.poll()
-            parts.quota_monitor.poll()
-            parts.audit.poll()
+            parts.writes.token_expirer.poll()
+            parts.writes.quota_monitor.poll()
+            parts.state.audit.poll()
             parts.status.tls.poll(self._logger)
             if (pipe := inherited_pipe()) is not None and (incidents := [*pipe.read()]):
                 parts.status.findings.take_incidents(incidents)
                 if any(each.check in SUSPICIOUS for each in incidents):
-                    parts.scrubber.suspect()
-            parts.scrubber.poll()
-            parts.repair.poll()
-            await parts.member_service.drop_if_abandoned()
+                    parts.damage.scrubber.suspect()
+            parts.damage.scrubber.poll()
+            parts.damage.repair.poll()
+            await parts.damage.member_service.drop_if_abandoned()
             if self._read_only and self._has_room(parts):
                 self._fatal("there is space again: starting anew to replay the log")
-            if parts.maintenance_due or self._env.clock.monotonic() - maintained >= MAINTAIN_S:
+            if parts.state.maintenance_due or self._env.clock.monotonic() - maintained >= MAINTAIN_S:
                 maintained = self._env.clock.monotonic()
-                await parts.maintain()
+                await parts.state.maintain()
             await self._env.clock.sleep(HOUSEKEEPING_S)
 
     def _has_room(self, parts: Assembly) -> bool:
         """Return whether a restart may succeed now. It may need a new log segment, whatever the space threshold
         is."""
-        return not parts.space.low and parts.space.free_bytes >= self._env.config.log.segment_bytes
+        return not parts.writes.space.low and parts.writes.space.free_bytes >= self._env.config.log.segment_bytes

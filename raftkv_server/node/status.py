@@ -1,4 +1,4 @@
-"""Reports a node's status: the dictionary behind `/v1/status`, and whether the node is ready."""
+"""Reports a node's status: the fields of `reads/status.py`, and whether the node is ready."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ from raftkv_server.node.storage.sync_times import RecentSyncs
 from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
 from raftkv_server.rates.ledger import Ledger
+from raftkv_server.reads.status import ClusterStatus, NodeFacts, StoreStatus
 from raftkv_server.tls.monitor import TlsMonitor
 
 __all__ = ["NodeStatus", "exposed_listeners", "needs_named_admin"]
@@ -226,17 +227,17 @@ class NodeStatus:
         # A member of 0.1.3 would pass the prefixes on to users who may only monitor.
         return self.extended(self(), with_prefixes=not self._older_members(LABELS_FORMAT))
 
-    def extended(self, status: dict[str, Any], *, with_prefixes: bool = True) -> dict[str, Any]:
+    def extended(self, status: NodeFacts, *, with_prefixes: bool = True) -> dict[str, Any]:
         """Add what only a look at the whole cluster needs."""
         if status["ready"]:
             status["findings"] += [each._asdict() for each in self.unenforced_rules()]
-        return {
-            **status,
-            "usage": self.ledger.usage(with_prefixes=with_prefixes),
-            "shared_options": self.shared_options,
-        }
+        more = ClusterStatus(usage=self.ledger.usage(with_prefixes=with_prefixes), shared_options=self.shared_options)
+        return {**status, **more}
 
-    def __call__(self) -> dict[str, Any]:
+    def for_store(self) -> StoreStatus:
+        return {**self(), "limited_names": self.ledger.limited_names()}
+
+    def __call__(self) -> NodeFacts:
         machine, status, config = self.machine, self.engine.status(), self.config
         reasons = self.reasons()
         findings = [*status.findings, *self.findings()]
@@ -248,7 +249,8 @@ class NodeStatus:
             "role": status.role,
             "leader": status.leader,
             "term": status.term,
-            **self.preferred_leader.status(),
+            "leader_priority": config.node.leader_priority,
+            "leader_held_s": self.preferred_leader.held_s(),
             "zone": config.node.zone,
             "commit_index": status.commit_index,
             "applied_index": machine.applied.index,

@@ -13,6 +13,7 @@ from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberSta
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.interfaces.transport import Finding, ReadInfo, Standing
 from raftkv_server._util.pause_detector import PauseDetector
+from raftkv_server.auth.checks import MakeChecks
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.history import history_room, revision_at
 from raftkv_server.node.audit import AuditLog
@@ -79,6 +80,7 @@ class LocalStore(ReadingStore):
         users: UserPublisher,
         waivers: Waivers,
         audit: AuditLog,
+        make_checks: MakeChecks,
         timeout_s: float,
     ) -> None:
         self._feed = Feed(lambda *subscription: watched.subscribe(self._feed, *subscription), notifier.hurry)
@@ -112,6 +114,8 @@ class LocalStore(ReadingStore):
         self._pause_detector = pause_detector
         self._now_s = now_s
         self._leader_monitor = Monitor()
+        self.checks = make_checks(self, self._admit)
+        self.propose = self.checks.propose
 
     def acknowledged(self, index: int) -> None:
         """Like `NodeServer.acknowledged`, for a node without workers."""
@@ -139,7 +143,7 @@ class LocalStore(ReadingStore):
     async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
         return await self._read_slowly(lambda txn: history_room(txn, revision), timeout_s)
 
-    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+    async def _admit(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         now = self._pause_detector.check()
         if now < self._pause_detector.distrusted_until:
             raise self._pause_detector.refusal()
@@ -151,10 +155,10 @@ class LocalStore(ReadingStore):
         return self._admission.recall(command)
 
     async def status(self) -> dict[str, Any]:
-        return {**self._status(), "limited_names": self._status.ledger.limited_names()}
+        return dict(self._status.for_store())
 
     async def _extended_status(self) -> dict[str, Any]:
-        return self._status.extended(await self.status())
+        return self._status.extended(self._status.for_store())
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
         self._status.restart_check.ask()
@@ -209,5 +213,6 @@ class LocalStore(ReadingStore):
         await self._engine.transfer_leadership(node_id, self._resolve_timeout(timeout_s))
 
     async def close(self) -> None:
+        await self.checks.close()
         self._feed.close()
         await self._reading.close()

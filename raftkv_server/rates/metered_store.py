@@ -12,12 +12,13 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.typed.keys import PutLeased
+from raftkv_core.commands.typed.leases import LeaseKeepalive, LeaseRevoke
 from raftkv_core.errors import OutcomeUnknown, RequestError
 from raftkv_core.interfaces.transport import ChangesPage, History, Lease, Range, ReadInfo, Record, Store
 from raftkv_core.limits import WIDE_EXAMINED_ROWS_MAX
 from raftkv_core.values import Outcome, Status
-from raftkv_server.fsm.parts import Command, operations_of
+from raftkv_server.fsm.parts import Command
 from raftkv_server.rates.allowance import Allowance, RateLimited
 from raftkv_server.rates.costs import Cost, cost_of, reads_of_page, reads_of_values, release_of, rows_examined
 from raftkv_server.rates.messages import Accountant
@@ -98,7 +99,7 @@ class MeteredStore:
             reading = {"scans" if cost.is_scan else "reads"} - (admitted or set()) if cost.has_ranges else ()
             refusal = await allowance.check(*_WRITING, *reading)
             if refusal is not None:
-                if cost.decoded[0] == Op.LEASE_KEEPALIVE:  # a free one may be due long before the debt is paid
+                if isinstance(command.operation, LeaseKeepalive):  # a free one may be due before the debt is paid
                     refusal.retry_after_s = min(refusal.retry_after_s, YIELD_S)
                 if answer := await self._unless_retry(allowance, refusal, cost, sent):
                     return answer
@@ -119,7 +120,7 @@ class MeteredStore:
         if outcome.status == Status.TOO_MANY_LEASES:
             await self._refuse(self.allowance)
         elif (cost.has_ranges or cost.reads) and not outcome.status:
-            rows = rows_examined(cost.decoded, outcome.payload)
+            rows = rows_examined(cost.command.operation, outcome.payload)
             self.charge(cost.key, **{"scans" if cost.is_scan else "reads": rows})
         await self._charge_if_too_large(cost, outcome)
 
@@ -132,8 +133,8 @@ class MeteredStore:
             refusal.hold_s = allowance.choose_hold_s()
         else:
             await allowance.hold_refusal()
-        may_be_claim = any(each[0] == Op.PUT_LEASED for each in operations_of(cost.decoded))
-        if cost.decoded[1] is not None or may_be_claim or _may_be_free(cost):
+        may_be_claim = any(isinstance(each, PutLeased) for each in cost.command.operation.key_operations())
+        if cost.command.idempotency_key is not None or may_be_claim or _may_be_free(cost):
             await self._store.get_many([])  # now this node knows the attempts and claims that others have applied
             waiver = await self._accountant.waive(sent)
             if waiver.remembered is not None or waiver.charged is not None:
@@ -184,7 +185,11 @@ class MeteredStore:
         cost, query = cost_of(command), partial(self._store.query, command.data, timeout_s=timeout_s)
         if not cost.has_ranges:
             outcome = await self.read_keys(cost.key, cost.reads or 1, query)
-            if self.tally.name and not outcome.status and (reads := rows_examined(cost.decoded, outcome.payload)):
+            if (
+                self.tally.name
+                and not outcome.status
+                and (reads := rows_examined(cost.command.operation, outcome.payload))
+            ):
                 self.charge(cost.key, reads=reads)
             return outcome
 
@@ -195,7 +200,7 @@ class MeteredStore:
             return outcome
 
         def rows_of(outcome: Outcome) -> int:
-            return cost.reads + (0 if outcome.status else rows_examined(cost.decoded, outcome.payload))
+            return cost.reads + (0 if outcome.status else rows_examined(cost.command.operation, outcome.payload))
 
         return await self.scan(cost.key, read, rows_of)
 
@@ -283,7 +288,8 @@ class MeteredStore:
 
 
 def _may_be_free(cost: Cost) -> bool:
-    return cost.decoded[0] in (Op.LEASE_KEEPALIVE, Op.LEASE_REVOKE) or release_of(cost.decoded) is not None
+    operation = cost.command.operation
+    return isinstance(operation, LeaseKeepalive | LeaseRevoke) or release_of(operation) is not None
 
 
 async def _admit_read(allowance: Allowance, kind: str) -> RateLimited | None:

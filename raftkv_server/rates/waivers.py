@@ -6,13 +6,14 @@ be used for a flood.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Hashable
+from typing import Final
 
-from raftkv_core.commands.decode import BadCommand, decode_sequenced
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.decode import DecodedCommand, decode_command
 from raftkv_core.commands.principal import split_user, user_of, without_person
-from raftkv_core.errors import InvalidRequest
+from raftkv_core.commands.typed.keys import Get, PutLeased
+from raftkv_core.commands.typed.leases import LeaseKeepalive, LeaseRevoke
+from raftkv_core.commands.typed.transactions import LeasedTxn, Txn
 from raftkv_core.values import Outcome
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.rates.costs import release_of
@@ -47,35 +48,33 @@ class Waivers:
     async def waive(self, command: bytes) -> Waiver:
         """Implement `Accountant.waive`."""
         principal, inner = split_user(command)
-        try:
-            decoded = decode_sequenced(inner)[0]
-        except BadCommand as error:
-            raise InvalidRequest(f"malformed command: {error}", code="malformed") from error
+        decoded = decode_command(inner)
         charged = self._charge_for(user_of(principal), decoded)
-        if charged is not None or decoded[1] is None:
+        if charged is not None or decoded.idempotency_key is None:
             return Waiver(charged)
         is_in_flight = any(map(self._is_in_flight, {command, without_person(command)}))  # older formats have none
         return Waiver(None, self._recall(command), is_in_flight)
 
-    def _charge_for(self, name: str, decoded: Sequence[Any]) -> int | None:
+    def _charge_for(self, name: str, command: DecodedCommand) -> int | None:
         leases = self._machine.leases
-        match decoded:
-            case (Op.LEASE_KEEPALIVE, _, renewed):  # the others ride along: clients renew all their leases together
+        match command.operation, command.idempotency_key:
+            case LeaseKeepalive(renewed), _:  # the others ride along: clients renew all their leases together
                 ttls_s = {lease: leases.ttl_ms_of(lease, name) / 1_000 for lease in renewed}
                 free = sum(self._spend(lease, ttl_s / FREE_PER_TTL) for lease, ttl_s in ttls_s.items() if ttl_s)
                 return len(renewed) - free if free else None
-            case (Op.LEASE_REVOKE, _, lease):
+            case LeaseRevoke(lease), _:
                 is_free = leases.ttl_ms_of(lease, name) and self._spend((lease, b""))
-            case (Op.TXN, bytes(), (), (), ()):  # gives up a write, as our client must before it releases a lock
+            case Txn([], [], []), bytes():  # gives up a write, as our client must before it releases a lock
                 is_free = self._spend(name)
-            case (Op.TXN_LEASED, None, (), ((Op.PUT_LEASED, key, _, lease, ttl_ms, *_), (Op.GET, *_)), ()) if ttl_ms:
+            case LeasedTxn([], [PutLeased(key=key, lease=lease, ttl_ms=ttl_ms), Get()], []), None if ttl_ms:
                 # The retry of a claim that was made. Apply refuses it, and the worker then continues that claim.
                 is_free = leases.ttl_ms_of(lease, name) and leases.of_key(key) == lease and self._spend((lease, None))
             case _:  # only a release that would succeed, so a put has paid for each
-                if (release := release_of(decoded)) is None:
+                if (release := release_of(command.operation)) is None:
                     return None
-                lease = leases.of_key(*release)
-                is_free = leases.ttl_ms_of(lease, name) and self._spend((lease, release[0]))
+                key, compares = release
+                lease = leases.of_key(key, compares)
+                is_free = leases.ttl_ms_of(lease, name) and self._spend((lease, key))
         return 0 if is_free else None
 
     def _spend(self, what: Hashable, interval_s: float = INTERVAL_S) -> bool:

@@ -72,7 +72,7 @@ def test_a_quota_moves_with_its_store(tmp_path: Path, monkeypatch: pytest.Monkey
     async def back_up() -> None:
         async with running(first) as node:
             await until(lambda: node.parts.machine.state.form == 8, lambda: "no format 8")
-            node.parts.quota_monitor.leads = False
+            node.parts.writes.quota_monitor.leads = False
             await node.store.propose(commands.txn([], [commands.op_put(b"r/%d" % each, b"v") for each in range(9)]))
             await node.store.propose(commands.quota_set(b"r/", keys_max=9))
             assert await node.store.quotas() == [Quota(b"r/", 2, 8, 9, None, True)]
@@ -86,7 +86,7 @@ def test_a_quota_moves_with_its_store(tmp_path: Path, monkeypatch: pytest.Monkey
             assert (await node.store.propose(commands.put(b"r/new", b""))).status == Status.QUOTA_EXCEEDED
             await node.store.propose(commands.put(b"r/0", bytes(size - 34)))
             if seal:
-                await node.parts.sealing.seal(PATIENCE_S)
+                await node.parts.writes.sealing.seal(PATIENCE_S)
 
     def on(engine: str) -> Config:
         return replace(second, consensus=Selected(name=engine))

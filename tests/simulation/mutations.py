@@ -41,7 +41,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.meta import STATE_KEY
 from raftkv_server.locks import claims
-from raftkv_server.node.assembly import Assembly
+from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.quotas import QuotaMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
@@ -117,9 +117,9 @@ def _() -> Patches:
 
 @bug("trim-beyond-durable", "the log is trimmed up to what is applied, not to what storage holds durably", seeds=10)
 def _() -> Patches:
-    on_durable = Assembly._on_durable
+    on_durable = ConsensusParts.on_durable
     return [
-        (Assembly, "_on_durable", lambda parts, _durable: on_durable(parts, parts.machine.applied)),
+        (ConsensusParts, "on_durable", lambda parts, _durable: on_durable(parts, parts._machine.applied)),
         (LogTrimmer, "_droppable", lambda _trimmer, index, _log: index),
     ]
 

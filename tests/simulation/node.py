@@ -16,7 +16,8 @@ from raftkv_core.interfaces.consensus import Member, MemoryNotes, Position
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
-from raftkv_server.node.assembly import Assembly, NodeEnvironment
+from raftkv_server.node.assembly import Assembly
+from raftkv_server.node.assembly.environment import NodeEnvironment
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import FORMAT, DataDirectory, DirectoryIdentity
 from raftkv_testing.processes import Process

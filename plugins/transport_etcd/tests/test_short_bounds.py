@@ -2,11 +2,11 @@
 
 from itertools import product
 
-import msgpack
 import pytest
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
+from raftkv_core.commands.decode import decode_command
 from raftkv_server.auth import Administration
 from raftkv_server.fsm.sizes import needed_by
 
@@ -23,7 +23,7 @@ def needs(server, monkeypatch):
     found, apply = [], server.store.apply
 
     def noting(command, *arguments, **options):
-        found.append(needed_by(msgpack.unpackb(command), len(command)))
+        found.append(needed_by(decode_command(command)))
         return apply(command, *arguments, **options)
 
     monkeypatch.setattr(server.store, "apply", noting)

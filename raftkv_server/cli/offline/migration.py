@@ -32,7 +32,8 @@ from raftkv_server.cli.terminal import progress
 from raftkv_server.fsm.snapshots.epochs import continue_after_seal
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.fsm.storage.scrub import find_damage
-from raftkv_server.node.assembly import NodeEnvironment
+from raftkv_server.node.assembly.consensus import configured_members
+from raftkv_server.node.assembly.environment import NodeEnvironment
 from raftkv_server.process.datadir import DataDirectory, Layout, Migration, read_identity, read_migration
 
 __all__ = ["SealedNode", "migrate"]
@@ -118,7 +119,7 @@ async def _inspect(config: Config, registry: Registry, data: DataDirectory, logg
         machine = opened.parts.machine
         if not machine.is_sealed:
             return None
-        with opened.parts.storage.read() as txn:
+        with opened.parts.state.storage.read() as txn:
             wrong = find_damage(txn)
         if wrong:
             raise DataDirectoryError(
@@ -147,7 +148,7 @@ def _configured(config: Config, registry: Registry, data: DataDirectory, opened:
     """Return the members for an engine that keeps none. A single-node engine returns only this node, even if the
     configuration already lists later members. The directory id is kept, so that a lost disk is noticed after others
     join."""
-    members = opened.parts.configured_members()
+    members = configured_members(opened.parts.env.config)
     if "replicated" in capabilities(config, registry):
         return members
     me, directory_id = config.node.id, data.identity.directory_id

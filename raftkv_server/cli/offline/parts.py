@@ -14,7 +14,8 @@ from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.interfaces.storage import Restore, WriteTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
-from raftkv_server.node.assembly import Assembly, NodeEnvironment
+from raftkv_server.node.assembly import Assembly
+from raftkv_server.node.assembly.environment import NodeEnvironment
 from raftkv_server.node.storage.snapshot_file import make_storage
 from raftkv_server.process.datadir import DataDirectory
 
@@ -122,5 +123,5 @@ class OfflineParts:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self.parts.engine.stop(transfer=False, deadline_s=STOP_S)
         await self.parts.store.close()
-        await self.parts.committer.close(durable=durable and not self.failure)
+        await self.parts.state.committer.close(durable=durable and not self.failure)
         self.parts.close_storage()

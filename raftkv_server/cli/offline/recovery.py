@@ -26,7 +26,8 @@ from raftkv_server.cli.offline.parts import OfflineParts, begin_engine, change_s
 from raftkv_server.cli.terminal import progress
 from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
 from raftkv_server.fsm.storage.meta import read_meta
-from raftkv_server.node.assembly import Assembly, NodeEnvironment
+from raftkv_server.node.assembly import Assembly
+from raftkv_server.node.assembly.environment import NodeEnvironment
 from raftkv_server.node.storage.revisions import check_revisions
 from raftkv_server.process.datadir import DataDirectory
 
@@ -133,7 +134,7 @@ async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) 
                     f"this node cannot be recovered: the log ends at {log.last.index}, but the store only reaches "
                     f"{parts.machine.applied.index}; the store is an older copy than the log, so recover another node"
                 )
-            await parts.committer.make_durable(parts.machine.applied.index)
+            await parts.state.committer.make_durable(parts.machine.applied.index)
         _check(opened)
         done = True
         return _survivor(env, parts, log.last)

@@ -13,7 +13,7 @@ from typing import Final
 
 import xxhash
 
-from raftkv_core.commands.arguments import decode_put
+from raftkv_core.commands.plain_puts import decode_put
 from raftkv_core.commands.principal import LABELS_FORMAT, PRINCIPAL_HEAD, PRINCIPAL_OFFSET, is_label, split_principal
 from raftkv_core.commands.records import (
     CHANGE_HEAD,

@@ -14,9 +14,12 @@ from typing import Any, Final, NoReturn
 import msgpack
 
 from raftkv_core import limits
-from raftkv_core.commands.decode import BadCommand, decode_sequenced
+from raftkv_core.commands.decode import decode_command
 from raftkv_core.commands.operations import Op
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
+from raftkv_core.commands.typed import TYPES
+from raftkv_core.commands.typed.keys import KeyRead
+from raftkv_core.commands.typed.transactions import StrictTxn, Transaction, WideTxn
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.values import Outcome, Status
@@ -26,8 +29,7 @@ from raftkv_server.fsm.storage.meta import read_state
 
 __all__ = ["Query", "only_reads"]
 
-_TRANSACTIONS: Final = (Op.TXN, Op.TXN_LEASED, Op.TXN_WIDE)
-_READS: Final = (Op.GET, Op.RANGE)
+_READS: Final = frozenset(op for op, kind in TYPES.items() if issubclass(kind, KeyRead))
 
 
 def only_reads(command: bytes) -> bool:
@@ -44,11 +46,16 @@ def only_reads(command: bytes) -> bool:
     return _are_reads(then) and _are_reads(otherwise)
 
 
-def _are_reads(operations: Sequence[Any]) -> bool:
-    return all(
-        _are_reads(each[2]) and _are_reads(each[3]) if each[0] == Op.TXN_WIDE else each[0] in _READS
-        for each in operations
-    )
+def _are_reads(encoded: Sequence[Any]) -> bool:
+    """Stop at the first write. Every transaction passes here, so it is not parsed."""
+    for op, *arguments in encoded:
+        if op == Op.TXN_WIDE:
+            _compares, *branches = arguments
+            if not all(map(_are_reads, branches)):
+                return False
+        elif op not in _READS:
+            return False
+    return True
 
 
 class Query:
@@ -56,13 +63,10 @@ class Query:
 
     def __init__(self, command: bytes) -> None:
         """Raises InvalidRequest for any other command."""
-        try:
-            op, _idempotency_key, *self._parts = decode_sequenced(command)[0]
-        except BadCommand as error:
-            raise InvalidRequest(f"malformed command: {error}", code="malformed") from error
-        if op not in _TRANSACTIONS or not all(map(_are_reads, self._parts[1:])):
+        txn = decode_command(command).operation
+        if not isinstance(txn, Transaction) or isinstance(txn, StrictTxn) or not txn.only_reads():
             raise InvalidRequest("a query is a transaction without writes; propose other commands", code="malformed")
-        self._is_wide = op == Op.TXN_WIDE
+        self._txn = txn
 
     def answer(self, txn: ReadTransaction) -> Outcome:
         """Return the outcome at the view's revision."""
@@ -78,7 +82,7 @@ class Query:
         wide = WideExecutor(WriteBuffer(_FixedView(txn)), state)
         wide.work = STEP_ROWS - first_rows
         try:
-            payload = yield from wide.execute(_Budget(is_wide=self._is_wide), *self._parts)
+            payload = yield from wide.execute(_Budget(is_wide=isinstance(self._txn, WideTxn)), self._txn)
         except CommandRefused as refusal:
             yield Outcome(refusal.status, state.revision, str(refusal))
         else:

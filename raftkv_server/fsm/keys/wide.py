@@ -9,12 +9,12 @@ All compares, including nested ones, are decided before the first operation runs
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from itertools import islice
 from operator import eq, gt, lt, ne
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from raftkv_core.commands.operations import Op, Operator, Target
+from raftkv_core.commands.operations import Operator, Target
 from raftkv_core.commands.records import (
     KEYS_END,
     RECORD_HEAD,
@@ -26,6 +26,9 @@ from raftkv_core.commands.records import (
     user_key,
     without_value,
 )
+from raftkv_core.commands.typed.base import KeyOperation, TypedCompare
+from raftkv_core.commands.typed.keys import Get, GetRange, KeyDelete
+from raftkv_core.commands.typed.transactions import StrictTxn, Transaction
 from raftkv_core.limits import WIDE_EXAMINED_BYTES_MAX, WIDE_EXAMINED_ROWS_MAX
 from raftkv_core.values import Status
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
@@ -43,8 +46,6 @@ Steps = Generator[None, None, ResultT]
 """Work that yields whenever it may pause, and returns its result."""
 
 _Row = tuple[bytes, bytes]
-_Plan = tuple[bool, list[Any]]
-"""Whether the compares hold, and the operations of the chosen branch. A nested one is `(TXN_WIDE, plan)`."""
 _OPERATORS: Final[dict[int, Any]] = {
     Operator.EQUAL: eq,
     Operator.NOT_EQUAL: ne,
@@ -55,15 +56,21 @@ _FIELDS: Final[dict[int, int]] = {Target.CREATE: 2, Target.MOD: 3, Target.VERSIO
 """Places in a record's head."""
 
 
-def holds(row: bytes | None, target: int, operator: int, operand: Any) -> bool:
+class _Plan(NamedTuple):
+    """Whether the compares hold, and the operations of the chosen branch."""
+
+    succeeded: bool
+    steps: list[KeyOperation | _Plan]
+
+
+def holds(row: bytes | None, compare: TypedCompare) -> bool:
     """Compare an encoded record. For a missing key all numbers are 0, and its value differs from every operand."""
-    if target != Target.VALUE:
-        return bool(
-            _OPERATORS[operator](0 if row is None else RECORD_HEAD.unpack_from(row)[_FIELDS[target]], operand)
-        )
+    if compare.target != Target.VALUE:
+        number = 0 if row is None else RECORD_HEAD.unpack_from(row)[_FIELDS[compare.target]]
+        return bool(_OPERATORS[compare.operator](number, compare.operand))
     if row is None:
-        return operator == Operator.NOT_EQUAL
-    return bool(_OPERATORS[operator](decode_record(row).value, operand))
+        return compare.operator == Operator.NOT_EQUAL
+    return bool(_OPERATORS[compare.operator](decode_record(row).value, compare.operand))
 
 
 def _bounds(key: bytes, end: bytes | None) -> tuple[bytes, bytes]:
@@ -75,7 +82,7 @@ def _bounds(key: bytes, end: bytes | None) -> tuple[bytes, bytes]:
 class Keys(Protocol):
     """Changes keys within the current command. Each method may raise Refusal."""
 
-    def execute_operation(self, op: int, arguments: Sequence[Any]) -> Any:
+    def execute_operation(self, operation: KeyOperation) -> Any:
         """Execute an operation on one key and return its payload."""
 
     def touch(self, size: int) -> None:
@@ -96,11 +103,11 @@ class WideExecutor:
         self._examined_rows = self._examined_bytes = 0
         self._is_strict = False
 
-    def execute(self, keys: Keys, *transaction: Sequence[Any], is_strict: bool = False) -> Steps[Any]:
+    def execute(self, keys: Keys, txn: Transaction) -> Steps[Any]:
         """Execute compares, then-operations and else-operations. Returns the payload, or raises Refusal."""
         self._examined_rows = self._examined_bytes = 0
-        self._is_strict = is_strict
-        plan = yield from self._decide(*transaction)
+        self._is_strict = isinstance(txn, StrictTxn)
+        plan = yield from self._decide(txn)
         return (yield from self._follow(keys, plan))
 
     def roll_back(self) -> Steps[None]:
@@ -128,47 +135,40 @@ class WideExecutor:
 
     # ---------------------------------------------------------------- compares
 
-    def _decide(self, compares: Sequence[Any], then: Sequence[Any], otherwise: Sequence[Any]) -> Steps[_Plan]:
+    def _decide(self, txn: Transaction) -> Steps[_Plan]:
         succeeded = True
-        for compare in compares:
-            if not (succeeded := (yield from self._holds(*compare))):
+        for compare in txn.compares:
+            if not (succeeded := (yield from self._holds(compare))):
                 break
-        operations = []
-        for operation in then if succeeded else otherwise:
-            if operation[0] == Op.TXN_WIDE:
-                operations.append((Op.TXN_WIDE, (yield from self._decide(*operation[1:]))))
-            else:
-                operations.append(operation)
-        return succeeded, operations
+        steps: list[KeyOperation | _Plan] = []
+        for part in txn.then if succeeded else txn.otherwise:
+            steps.append((yield from self._decide(part)) if isinstance(part, Transaction) else part)
+        return _Plan(succeeded, steps)
 
-    def _holds(self, key: bytes, target: int, operator: int, operand: Any, end: bytes | None = None) -> Steps[bool]:
-        if (
-            self._is_strict
-            and target == Target.MOD
-            and not (yield from self._deletions_hold(key, end, operator, operand))
-        ):
+    def _holds(self, compare: TypedCompare) -> Steps[bool]:
+        if self._is_strict and compare.target == Target.MOD and not (yield from self._deletions_hold(compare)):
             return False
         result: bool | None = None
 
         def visit(_tkey: bytes, row: bytes) -> bool:
             nonlocal result
-            result = holds(row, target, operator, operand)
+            result = holds(row, compare)
             return result
 
-        yield from self._scan(key, end, 0, visit)
+        yield from self._scan(compare.key, compare.end, 0, visit)
         if result is None:
-            return (end is None or target != Target.VALUE) and holds(None, target, operator, operand)
+            return (compare.end is None or compare.target != Target.VALUE) and holds(None, compare)
         return result
 
-    def _deletions_hold(self, key: bytes, end: bytes | None, operator: int, operand: int) -> Steps[bool]:
+    def _deletions_hold(self, compare: TypedCompare) -> Steps[bool]:
         """Compare the revisions at which the keys of a range were deleted. Older tombstones are gone on some members,
         so the compacted revision stands for all of them."""
-        compare, compacted = _OPERATORS[operator], self._state.compacted
-        if not compare(compacted, operand):
+        fits, operand, compacted = _OPERATORS[compare.operator], compare.operand, self._state.compacted
+        if not fits(compacted, operand):
             return False
-        at, stop = _bounds(key, end)
+        at, stop = _bounds(compare.key, compare.end)
         while at < stop and (rows := list(islice(self._buffer.scan("tombstones", at, stop), STEP_ROWS))):
-            if not all(compare(max(compacted, decode_pointer(row)[0]), operand) for _tkey, row in rows):
+            if not all(fits(max(compacted, decode_pointer(row)[0]), operand) for _tkey, row in rows):
                 return False
             at = rows[-1][0] + b"\0"
             if self._is_due(len(rows) * ROW_BYTES):
@@ -178,26 +178,25 @@ class WideExecutor:
     # ---------------------------------------------------------------- operations
 
     def _follow(self, keys: Keys, plan: _Plan) -> Steps[Any]:
-        succeeded, operations = plan
         payloads = []
-        for op, *arguments in operations:
-            if op == Op.TXN_WIDE:
-                payload = yield from self._follow(keys, *arguments)
-            elif op in (Op.DELETE, Op.DELETE_RANGE):
-                payload = yield from self._delete(keys, *arguments)
-            elif op == Op.RANGE:
-                payload = yield from self._range(keys, *arguments)
-            elif op == Op.GET:
-                key, end, limit = arguments
-                payload = (yield from self._range(keys, key, end, 0, limit or None, False, False))[0]
+        for step in plan.steps:
+            if isinstance(step, _Plan):
+                payload = yield from self._follow(keys, step)
+            elif isinstance(step, KeyDelete):
+                payload = yield from self._delete(keys, step)
+            elif isinstance(step, GetRange):
+                payload = yield from self._range(keys, step)
+            elif isinstance(step, Get):
+                whole = GetRange(step.key, step.end, 0, step.limit or None, False, False)
+                payload, _more, _count = yield from self._range(keys, whole)
             else:
-                payload = keys.execute_operation(op, arguments)
+                payload = keys.execute_operation(step)
             payloads.append(payload)
             if self._is_due():
                 yield
-        return [succeeded, payloads]
+        return [plan.succeeded, payloads]
 
-    def _delete(self, keys: Keys, key: bytes, end: bytes | None, want: bool) -> Steps[Any]:
+    def _delete(self, keys: Keys, delete: KeyDelete) -> Steps[Any]:
         rows: list[_Row] = []
 
         def visit(tkey: bytes, row: bytes) -> bool:
@@ -205,29 +204,20 @@ class WideExecutor:
             rows.append((tkey, row))
             return True
 
-        yield from self._scan(key, end, 0, visit)
+        yield from self._scan(delete.key, delete.end, 0, visit)
         previous: list[list[bytes]] = []
         for tkey, row in rows:
             keys.remove(tkey, row)
-            if want:
+            if delete.want_previous:
                 previous.append([user_key(tkey), row])
             if self._is_due(len(row)):
                 yield
         if len(rows) > 1:
             self._buffer.emptied(rows[0][0], rows[-1][0] + b"\0")
-        return [len(rows), previous if want else None]
+        return [len(rows), previous if delete.want_previous else None]
 
-    def _range(  # noqa: PLR0917 - in the order of the encoding
-        self,
-        keys: Keys,
-        key: bytes,
-        end: bytes | None,
-        revision: int,
-        limit: int | None,
-        keys_only: bool,
-        count: bool,
-    ) -> Steps[Any]:
-        state = self._state
+    def _range(self, keys: Keys, read: GetRange) -> Steps[Any]:
+        state, revision, limit = self._state, read.revision, read.limit
         if revision > state.revision:
             raise CommandRefused(Status.FUTURE_REVISION, f"the store is at revision {state.revision}")
         if 0 < revision < state.compacted:
@@ -239,15 +229,15 @@ class WideExecutor:
             nonlocal total
             total += 1
             if limit is not None and total > limit:
-                return count
-            if keys_only:
+                return read.count
+            if read.keys_only:
                 row = without_value(row)
             keys.touch(len(tkey) + len(row))
             rows.append([user_key(tkey), row])
             return True
 
-        yield from self._scan(key, end, revision, visit)
-        return [rows, total > len(rows), total if count else None]
+        yield from self._scan(read.key, read.end, revision, visit)
+        return [rows, total > len(rows), total if read.count else None]
 
     # ---------------------------------------------------------------- rows
 

@@ -3,18 +3,17 @@ to repair it. `write_gate.py` keeps such commands out of the log."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Collection, Iterator
+from typing import Final
 
 import msgspec
 
-from raftkv_core.commands.operations import Op
 from raftkv_core.commands.records import KEYS_END, RECORD_HEAD, table_key
+from raftkv_core.commands.typed.base import TypedOperation
+from raftkv_core.commands.typed.leases import LeaseEnd
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_server.auth.required_rights import ranges_of
 from raftkv_server.fsm.leases import Leases, lease_key
-from raftkv_server.fsm.parts import operations_of
 from raftkv_server.fsm.storage.checksums import CheckedReader
 from raftkv_server.fsm.storage.scrub import UNREADABLE
 
@@ -42,25 +41,16 @@ class NamedRows(msgspec.Struct, array_like=True):
         )
 
 
-def rows_of(command: Sequence[Any]) -> NamedRows:
-    """Return the rows that a decoded command names."""
-    op, rows = command[0], NamedRows()
-    for start, end in ranges_of(command):
+def rows_of(operation: TypedOperation) -> NamedRows:
+    """Return the rows that an operation names."""
+    rows = NamedRows(leases=[*operation.named_leases()])
+    if isinstance(operation, LeaseEnd):
+        rows.ended_lease = operation.lease
+    for start, end in operation.ranges():
         if end == start + b"\0":  # a scan would also touch the next page
             rows.keys.append(table_key(start))
         else:
             rows.ranges.append((table_key(start), KEYS_END if end is None else table_key(end)))
-    if op == Op.QUOTA_SET:  # it counts the keys of its prefix
-        stem = table_key(command[2]).rstrip(b"\xff")
-        rows.ranges.append((table_key(command[2]), stem[:-1] + bytes((stem[-1] + 1,))))
-    elif op == Op.LEASE_KEEPALIVE:
-        rows.leases += command[2]
-    elif op in (Op.LEASE_GRANT, Op.LEASE_REVOKE, Op.EXPIRE):
-        rows.leases.append(command[2])
-        rows.ended_lease = 0 if op == Op.LEASE_GRANT else command[2]
-    else:
-        puts = (each for each in operations_of(command) if each[0] in (Op.PUT_LEASED, Op.PUT_KEEPING))
-        rows.leases += {each[3] for each in puts if each[3]}
     return rows
 
 

@@ -21,6 +21,7 @@ from raftkv_server.node.damage.scrubber import DAY_S, Scrubber
 from raftkv_server.node.damage.stand_in import StandInMachine
 from raftkv_server.node.damage.triage import REPLACE, RESTORE, Triage
 from raftkv_server.node.survey import Status, ask_others
+from raftkv_server.reads.status import ScrubStatus
 
 __all__ = ["Repair"]
 
@@ -68,9 +69,9 @@ class Repair:
     def damage(self) -> str:
         return self._set_aside_for or self.scrubber.damage
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ScrubStatus:
         """Return the field `scrub` of the node's status."""
-        repaired_s = self._repaired_s and int(self._repaired_s)
+        repaired_s = None if self._repaired_s is None else int(self._repaired_s)
         return {**self.scrubber.status(), "damage": self.damage, "repair": self._state, "repaired_s": repaired_s}
 
     def findings(self) -> Iterator[Finding]:

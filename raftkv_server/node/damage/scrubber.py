@@ -21,6 +21,7 @@ from raftkv_server.fsm.storage.scrub import Scrub
 from raftkv_server.node.damage.triage import CRASHED, Triage
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.snapshot_file import SnapshotFile
+from raftkv_server.reads.status import ScrubStatus
 
 __all__ = ["DAY_S", "Scrubber"]
 
@@ -112,13 +113,16 @@ class Scrubber:
         if not self._is_running and (is_urgent or now >= self._due_at):
             self.request()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ScrubStatus:
+        """`Repair` fills in the last two."""
         return {
             "state": "running" if self._is_running or self._wanted.is_set() else "idle",
             "ended_s": self._ended_s,
             "passes": self._passes,
             "damage": self.damage,
             "miscount": self.miscount,
+            "repair": "",
+            "repaired_s": None,
         }
 
     def findings(self) -> Iterator[Finding]:

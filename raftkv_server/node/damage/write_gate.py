@@ -7,8 +7,9 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from raftkv_core.commands.typed.base import TypedOperation
 from raftkv_core.errors import Overloaded, Unavailable, damaged_store, node_stopping
 from raftkv_core.interfaces.consensus import Clock
 from raftkv_server.fsm.state import StateMachine
@@ -52,14 +53,14 @@ class WriteGate:
         self._silent: set[str] = set()
         """Members that hang. Commands do not wait for them again until they answer a poll."""
 
-    def add(self, batch: Batch, command: Sequence[Any], forward: Callable[[], None]) -> None:
-        """Call `forward`, or fail the batch. `command` is the decoded form of its only command."""
+    def add(self, batch: Batch, operation: TypedOperation, forward: Callable[[], None]) -> None:
+        """Call `forward`, or fail the batch. `operation` is that of its only command."""
         if self._is_closed:
             batch.fail(node_stopping())
         elif len(self._waiting) >= WAITING_COMMANDS_MAX or self._waiting_bytes >= WAITING_BYTES_MAX:
             batch.fail(Overloaded("this node's store is damaged, which slows its writes; retry later"))
         else:
-            self._waiting.append(_Waiting(batch, rows_of(command), forward))
+            self._waiting.append(_Waiting(batch, rows_of(operation), forward))
             self._waiting_bytes += batch.bytes
             self._added.set()
 

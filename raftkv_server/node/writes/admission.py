@@ -11,13 +11,12 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import starmap
-from typing import Any, Final
+from typing import Final
 
 from raftkv_core import limits
-from raftkv_core.commands.decode import BadCommand, decode_sequenced
-from raftkv_core.commands.entries import command_weight, operation_of
-from raftkv_core.commands.operations import Op, count_parts, format_of
+from raftkv_core.commands.decode import BadCommand, decode_command
+from raftkv_core.commands.entries import operation_of
+from raftkv_core.commands.operations import Op, format_of
 from raftkv_core.commands.principal import (
     LABELS_FORMAT,
     PERSONS_FORMAT,
@@ -28,12 +27,14 @@ from raftkv_core.commands.principal import (
     without_person,
 )
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
+from raftkv_core.commands.typed.base import Growth, Sender, TypedOperation
+from raftkv_core.commands.typed.cluster import FinishUpgrade
+from raftkv_core.commands.typed.leases import LeaseKeepalive, LeaseRevoke
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
 from raftkv_server.fsm.apply import SEALED
-from raftkv_server.fsm.parts import PUTS, leaves_nothing, operations_of
-from raftkv_server.fsm.sizes import LONG_KEYS, needed_by
+from raftkv_server.fsm.parts import leaves_nothing
+from raftkv_server.fsm.sizes import LONG_KEYS, largest_value, needed_by
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.locks.layout import is_claim
 from raftkv_server.node.damage.write_gate import WriteGate
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
@@ -46,46 +47,11 @@ from raftkv_server.node.writes.size_gate import SizeGate, has_short_key
 
 __all__ = ["Admission"]
 
-_CLIENTS: Final = frozenset(
-    (
-        Op.PUT,
-        Op.DELETE,
-        Op.TXN,
-        Op.COMPACT,
-        Op.SKIP_REVISIONS,
-        Op.SETTINGS,
-        Op.LEASE_GRANT,
-        Op.LEASE_KEEPALIVE,
-        Op.LEASE_REVOKE,
-        Op.ADD,
-        Op.PUT_LEASED,
-        Op.TXN_LEASED,
-        Op.TXN_WIDE,
-        Op.TXN_STRICT,
-        Op.NAME_ADD,
-        Op.NAME_ADD_UNTIL,
-        Op.NAME_ADD_BACKUP,
-        Op.NAME_REMOVE,
-        Op.NAME_LIMIT,
-        Op.NAME_ADD_EXCHANGED,
-        Op.TOKENS_REVOKE,
-        Op.NAME_REMOVE_BACKUP,
-        Op.FORMAT_5,
-        Op.FORMAT_6,
-        Op.FORMAT_7,
-        Op.FORMAT_8,
-        Op.QUOTA_SET,
-        Op.QUOTA_REMOVE,
-    )
-)
-"""Operations that clients may propose; only nodes propose the others."""
-
 STEP_PARTS: Final = 8_192
 """Compares and operations that are checked before the event loop may run, which takes about 15 milliseconds."""
 PART_BYTES: Final = 256
 """This many bytes of a command count as one more part: attributes take long to check."""
 
-_ADD: Final = int(Op.ADD)
 _SEQUENCED: Final = int(Op.IN_TURN)
 _AS_USER: Final = int(Op.BY)
 _USERS_FORMAT: Final = format_of(Op.BY)
@@ -208,15 +174,15 @@ class Admission:
                 self._defer(partial(self._one_by_one, sink, number, commands[number - token :], deadline))
                 return
             try:
-                principal_id, decoded, lacking = self._check(command)
+                principal_id, operation, lacking = self._check(command)
             except RequestError as error:
                 end_run(number)
                 sink.failed(Batch(sink, number, [command], deadline), error)
                 continue
-            weight, cost = command_weight(decoded), cost_of(decoded, self._machine.state)
-            is_revoke = decoded[0] == Op.LEASE_REVOKE
+            weight, cost = operation.weight(), cost_of(operation, self._machine.state)
+            is_revoke = isinstance(operation, LeaseRevoke)
             if not (cost or is_revoke or lacking or self.write_gate):
-                if renews != (decoded[0] == Op.LEASE_KEEPALIVE):
+                if renews != isinstance(operation, LeaseKeepalive):
                     end_run(number)
                     renews = not renews
                 run.append(command)
@@ -225,16 +191,17 @@ class Admission:
             end_run(number)
             alone = Batch(sink, number, [command], deadline, [weight])
             alone.cost = cost and max(cost, cost_of_bytes(len(command)))
-            alone.renews = decoded[0] == Op.LEASE_KEEPALIVE and not cost
+            alone.renews = isinstance(operation, LeaseKeepalive) and not cost
+            queue = partial(self._queue_alone, alone, operation, principal_id, lacking)
             if self.write_gate is None:
-                self._queue_alone(alone, decoded, principal_id, lacking)
+                queue()
             else:
-                self.write_gate.add(alone, decoded, partial(self._queue_alone, alone, decoded, principal_id, lacking))
+                self.write_gate.add(alone, operation, queue)
         end_run(token + len(commands))
 
-    def _queue_alone(self, batch: Batch, decoded: Sequence[Any], principal_id: bytes, lacking: int) -> None:
-        if decoded[0] == Op.LEASE_REVOKE:
-            self._revokes.add(batch, decoded[2], principal_id)
+    def _queue_alone(self, batch: Batch, operation: TypedOperation, principal_id: bytes, lacking: int) -> None:
+        if isinstance(operation, LeaseRevoke):
+            self._revokes.add(batch, operation.lease, principal_id)
         elif lacking:
             self._size_gate.add(batch, lacking, principal_id)
         else:
@@ -254,8 +221,8 @@ class Admission:
         if self._unchecked:
             asyncio.get_running_loop().call_soon(self._check_more)
 
-    def _check(self, command: bytes) -> tuple[bytes, list[Any], int]:
-        """Return the principal and the decoded form of a command that may be proposed, and the sizes that the store
+    def _check(self, command: bytes) -> tuple[bytes, TypedOperation, int]:
+        """Return the principal and the operation of a command that may be proposed, and the sizes that the store
         must take first; raise the client's error otherwise."""
         principal_id, command = split_user(command)
         if len(command) > limits.COMMAND_BYTES_MAX:
@@ -264,51 +231,36 @@ class Admission:
                 code="command_too_large",
             )
         self._checked_parts += len(command) // PART_BYTES
-        try:
-            decoded, command, sequence, form = decode_sequenced(command)
-        except BadCommand as error:
-            raise InvalidRequest(f"malformed command: {error}", code="malformed") from error
-        self._checked_parts += count_parts(decoded)
-        op = decoded[0]
-        if command[1] != op:  # members check this byte to see whether they know the command
-            raise InvalidRequest("malformed command: its operation must be encoded as one byte", code="malformed")
-        if op not in _CLIENTS:
+        decoded = decode_command(command)
+        operation, key = decoded.operation, decoded.idempotency_key
+        self._checked_parts += operation.count_parts()
+        if decoded.data[1] != operation.op:  # members check this byte to see whether they know the command
+            raise BadCommand("its operation must be encoded as one byte")
+        if operation.sender is Sender.NODE:
             raise InvalidRequest(
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
                 code="internal_command",
             )
-        is_finishing = op in (Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8)
-        self._check_format(max(_USERS_FORMAT, form) if principal_id else form, is_finishing=is_finishing)
-        if decoded[1] is None:  # a command with an idempotency key may have been applied before the seal
+        form = max(_USERS_FORMAT, decoded.form) if principal_id else decoded.form
+        self._check_format(form, is_finishing=isinstance(operation, FinishUpgrade))
+        if key is None:  # a command with an idempotency key may have been applied before the seal
             self.refuse_if_sealed()
-        puts = _puts(decoded)
-        largest = max((len(value) for _key, value, _lease in puts), default=0)
-        if largest > self._value_bytes:
+        if len(command) > self._value_bytes and (largest := largest_value(operation)) > self._value_bytes:
             raise InvalidRequest(
                 f"the value has {largest} bytes; this node takes at most {self._value_bytes} (limits.value_bytes)",
                 code="value_too_large",
             )
-        key = decoded[1]
         if principal_id and key is not None and (principal := self._machine.users.principals.get(principal_id)):
             key = principal.scope + key
         if (
-            (puts or op == Op.LEASE_GRANT)
+            (growth := operation.growth())
             and (reason := self._space.growth_refused())
-            and (key is None or not self._machine.remembers(key, sequence))
-            and not (all(starmap(is_claim, puts)) and self._space.accepts_claims())
-            and (self._machine.state.revision or not leaves_nothing(decoded))
+            and (key is None or not self._machine.remembers(key, decoded.sequence))
+            and not (growth is Growth.CLAIM and self._space.accepts_claims())
+            and (self._machine.state.revision or not leaves_nothing(operation))
         ):
             raise NoSpace(f"{reason}, then retry")
-        if lacking := needed_by(decoded, len(command)) & ~self._machine.state.sizes:
+        if lacking := needed_by(decoded) & ~self._machine.state.sizes:
             self.refuse_if_sealed()
             self._size_gate.check(lacking)
-        return principal_id, decoded, lacking
-
-
-def _puts(decoded: Any) -> list[tuple[bytes, bytes, int]]:
-    """Return key, value and lease of each key that the command would set."""
-    return [
-        (each[1], b"", 0) if each[0] == _ADD else (each[1], each[2] or b"", each[3] or 0)
-        for each in operations_of(decoded)
-        if each[0] in PUTS
-    ]
+        return principal_id, operation, lacking

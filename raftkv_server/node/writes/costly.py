@@ -8,11 +8,13 @@ node has only as many in flight as weigh one transaction of the largest kind. Ot
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Final
 
-from raftkv_core.commands.operations import Op, transactions
 from raftkv_core.commands.principal import split_principal, user_of
+from raftkv_core.commands.typed.base import TypedOperation
+from raftkv_core.commands.typed.keys import KeyRead
+from raftkv_core.commands.typed.transactions import StrictTxn, WideTxn
 from raftkv_core.limits import COMMAND_BYTES_MAX, VALUE_BYTES_MAX, WIDE_EXAMINED_ROWS_MAX
 from raftkv_server.fsm.keys.wide import ROW_BYTES
 from raftkv_server.fsm.storage.meta import State
@@ -25,24 +27,21 @@ COST_MAX: Final = WIDE_EXAMINED_ROWS_MAX
 COST_MIN: Final = COST_MAX // 40
 """Cheaper commands are not held back. A range costs at least this, as the store may grow before it is examined."""
 _KEY_COST: Final = VALUE_BYTES_MAX // ROW_BYTES
-_RANGES: Final = frozenset((Op.DELETE, Op.GET, Op.RANGE, Op.DELETE_RANGE))
 
 
-def cost_of(command: Sequence[Any], state: State) -> int:
-    """Return how many rows a checked command may examine; 0 if they are too few to hold it back. It may
+def cost_of(operation: TypedOperation, state: State) -> int:
+    """Return how many rows a checked operation may examine; 0 if they are too few to hold it back. It may
     exceed `COST_MAX`, so that in a large store, one range and a hundred still get different lines."""
-    if command[0] == Op.TXN_STRICT:  # it steps over any number of deleted keys
+    if isinstance(operation, StrictTxn):  # it steps over any number of deleted keys
         return COST_MAX
-    if command[0] != Op.TXN_WIDE:
+    if not isinstance(operation, WideTxn):  # apply holds all others to `COMMAND_KEYS_MAX`
         return 0
     range_cost = max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES)
-    cost = 0
-    for compares, operations in transactions(*command[2:]):
-        cost += sum(range_cost if end and end[0] is not None else _KEY_COST for _, _, _, _, *end in compares)
-        for operation in operations:
-            if operation[0] == Op.RANGE and operation[3]:  # an old revision, behind any number of changes
-                return COST_MAX
-            cost += range_cost if operation[0] in _RANGES and operation[2] is not None else _KEY_COST
+    cost = sum(_KEY_COST if each.end is None else range_cost for each in operation.all_compares())
+    for each in operation.key_operations():
+        if isinstance(each, KeyRead) and each.reads_history():
+            return COST_MAX
+        cost += range_cost if each.is_range() else _KEY_COST
     return cost if cost >= COST_MIN else 0
 
 

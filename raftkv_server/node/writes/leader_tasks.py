@@ -200,7 +200,7 @@ class LeaseExpirer:
         propose: Callable[[bytes, float, int], asyncio.Future[Outcome]],
         can_raise_format: Callable[[], bool],
     ) -> None:
-        """`propose` also takes the command's weight in its entry: see `entries.command_weight`. `can_raise_format`
+        """`propose` also takes the command's weight in its entry: see `TypedOperation.weight`. `can_raise_format`
         returns whether the store may get format 5, in which a large lease ends in one revision."""
         self._can_raise_format = can_raise_format
         self._machine = machine

@@ -42,7 +42,6 @@ from raftkv_core.commands import Outcome
 from raftkv_core.commands.decode import decode_command
 from raftkv_core.commands.entries import (
     ProposalId,
-    command_weight,
     encode_entry,
     entry_header_bytes,
 )
@@ -225,7 +224,7 @@ class Proposer:
         """Queue a small command of the node itself, whatever the load. With `weight` 0 its largest possible weight is
         used."""
         sink = FutureSink(self._loop)
-        weights = [weight or command_weight(decode_command(split_principal(command)[1]))]
+        weights = [weight or decode_command(split_principal(command)[1]).operation.weight()]
         batch = Batch(sink, 0, [command], self._now() + timeout_s, weights)
         self.add(batch, always=True)
         return sink.future

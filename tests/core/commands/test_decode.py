@@ -14,11 +14,11 @@ from raftkv_core import commands, limits
 from raftkv_core.commands import NO_BASE, Base, Op, Operator, Status, Target
 from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.commands.decode import BadCommand, decode_command
-from raftkv_core.commands.entries import command_weight
 from raftkv_core.errors import InvalidRequest
 from tests.server.fsm.checks import Pending, dump
 from tests.server.fsm.harness import CLUSTER, HISTORY, Node, Storages
 from tests.server.fsm.strategies import GARBAGE, examples
+from tests.support.operations import encode
 from tests.support.texts import text
 
 U63 = (1 << 63) - 1
@@ -74,12 +74,10 @@ def pack(value: Any) -> bytes:
 def test_whatever_bytes_arrive_are_a_command_or_a_bad_one(data: bytes) -> None:
     """Decoding raises only BadCommand, and every decoded command can be weighed."""
     try:
-        command = decode_command(data)
+        operation = decode_command(data).operation
     except BadCommand:
         return
-    assert type(command) is list
-    if command[0] in (Op.PUT, Op.DELETE, Op.TXN):
-        assert 1 <= command_weight(command) <= 48
+    assert 1 <= operation.weight() <= 48
 
 
 PARTS = {
@@ -151,10 +149,12 @@ def test_apply_takes_whatever_decodes(storages: Storages, batch: list[bytes]) ->
         outcomes = node.do(*(command for pair in zip(batch, good, strict=True) for command in pair))
         sealed = False
         for data, bad, fine in zip(batch, outcomes[::2], outcomes[1::2], strict=True):
-            sealed = sealed or (bad.status == Status.OK and decode_command(data)[0] == Op.SEAL)
+            sealed = sealed or (bad.status == Status.OK and decode_command(data).operation.op == Op.SEAL)
             assert fine.status == (Status.SEALED if sealed else Status.OK)
             with contextlib.suppress(BadCommand):
-                is_of_no_member = decode_command(data)[0] == Op.ADVERTISE and "not reported" in str(bad.payload)
+                is_of_no_member = decode_command(data).operation.op == Op.ADVERTISE and "not reported" in str(
+                    bad.payload
+                )
                 assert bad.status != Status.INVALID or is_of_no_member
                 continue
             assert (bad.status, bad.replayed) == (Status.INVALID, False)
@@ -247,12 +247,14 @@ built = st.one_of(
 @examples(400)
 def test_what_builders_make_decodes_to_itself(data: bytes) -> None:
     """Encoding is canonical: a decoded command packs to the same bytes."""
-    assert msgpack.packb(decode_command(data)) == data
+    command = decode_command(data)
+    assert encode(command.operation, command.idempotency_key) == data
 
 
 def decoded(command: bytes) -> list:
-    """Decode a command, with lists instead of tuples."""
-    return msgpack.unpackb(msgpack.packb(decode_command(command)))
+    """Check a command, and return its array."""
+    decode_command(command)
+    return msgpack.unpackb(command)
 
 
 def test_a_time_to_live_needs_no_lease_from_the_caller() -> None:

@@ -11,18 +11,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv_core import commands
-from raftkv_core.commands import Op, Operator, Status, Target, entries
-from raftkv_core.commands.decode import decode_command, decode_sequenced
+from raftkv_core.commands import Operator, Status, Target, entries
+from raftkv_core.commands.decode import decode_command
 from raftkv_core.commands.entries import (
     ProposalId,
     check_entry,
-    command_weight,
     decode_entry,
     encode_entry,
     entry_header_bytes,
 )
-from raftkv_core.commands.operations import WIDE
 from raftkv_core.commands.records import decode_change
+from raftkv_core.commands.typed.leases import LeaseEnd
+from raftkv_core.commands.typed.transactions import WideTxn
 from raftkv_core.errors import MachineFault
 from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_core.limits import ENTRY_COMMANDS_MAX, NODE_ID_BYTES_MAX
@@ -93,7 +93,7 @@ def test_a_shortened_or_lengthened_entry_is_found() -> None:
 @pytest.mark.parametrize("at", range(4))
 def test_an_unknown_format_kind_or_flag_is_refused_by_name(at: int) -> None:
     """An entry of a newer release stops the node with the advice to upgrade, right checksum or not."""
-    newer = SAMPLE[:at] + bytes([SAMPLE[at] + entries.FORMAT - 1]) + SAMPLE[at + 1 :]
+    newer = SAMPLE[:at] + bytes([SAMPLE[at] + entries.NEWEST_FORMAT - 1]) + SAMPLE[at + 1 :]
     with pytest.raises(MachineFault, match="upgrade"):
         check_entry(resealed(newer))
 
@@ -217,8 +217,8 @@ def test_no_command_replaces_more_than_its_weight(storages: Storages, plan: list
             (outcome,) = node.do(command.data)
             if outcome.status in (Status.INVALID, Status.UNSUPPORTED, Status.SEALED):
                 continue
-            weight = command_weight(decode_sequenced(command.data)[0])
-            heaviest = 48 if decode_sequenced(command.data)[0][0] in (*WIDE, Op.LEASE_REVOKE, Op.EXPIRE) else 16
+            weight = decode_command(command.data).operation.weight()
+            heaviest = 48 if isinstance(decode_command(command.data).operation, WideTxn | LeaseEnd) else 16
             assert 1 <= weight <= heaviest
             new = Pending(node.machine).scan("changes", (revision + 1).to_bytes(8, "big"))
             replaced = [row for _key, row in new if decode_change(row).preimage is not None]
@@ -246,7 +246,7 @@ def test_no_command_replaces_more_than_its_weight(storages: Storages, plan: list
 )
 def test_weights_count_what_may_be_replaced(command: bytes, weight: int) -> None:
     """Each named key may replace one record, and a range any number."""
-    assert command_weight(decode_command(command)) == weight
+    assert decode_command(command).operation.weight() == weight
 
 
 def test_a_heavy_command_fits_an_entry() -> None:

@@ -193,7 +193,7 @@ def test_writes_wait_only_once_for_a_damaged_member_that_hangs(virtual):
 
         async def passes(key):
             sink, put = FutureSink(loop), commands.put(key, b"")
-            gate.add(Batch(sink, 0, [put], 0), decode_command(put), lambda: sink.future.set_result(None))
+            gate.add(Batch(sink, 0, [put], 0), decode_command(put).operation, lambda: sink.future.set_result(None))
             return await asyncio.gather(sink.future, return_exceptions=True) == [None]
 
         clock = SimpleNamespace(monotonic=loop.time, sleep=asyncio.sleep)

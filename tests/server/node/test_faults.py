@@ -177,7 +177,7 @@ def test_a_commit_that_breaks_names_engine_type_and_place(
         data, node = node_of(tmp_path, patient, registry("NoCommit"), logger)
         with data:
             await node.start()
-            node.parts.storage.engine.broken = True
+            node.parts.state.storage.engine.broken = True
             await node.store.propose(commands.put(b"a", b"1"))
             with pytest.raises(RaftkvError, match="'nothing' in write"):
                 await node.store.get(b"a")

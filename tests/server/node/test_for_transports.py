@@ -38,7 +38,7 @@ def test_client_urls_raise_the_format_only_when_advertised(run: Run, connected: 
     async def work() -> None:
         async with connected() as (node, store):
             machine = node.parts.machine
-            node.parts.advertiser.poll()
+            node.parts.writes.advertiser.poll()
             await store.propose(commands.put(b"a", b""))
             assert (await store.client_urls("etcd"), machine.state.form) == ({}, 2)
             with pytest.raises(InvalidRequest, match="printable"):
@@ -62,12 +62,12 @@ def test_client_urls_wait_for_older_members_and_end_with_their_transport(
             machine = node.parts.machine
             with monkeypatch.context() as older:
                 older.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3))
-                node.parts.space.poll()
+                node.parts.writes.space.poll()
                 await eventually(lambda: "node1" in machine.members and 4 not in machine.members["node1"].formats)
                 await node.store.advertise("etcd", URLS)
                 await node.store.propose(commands.put(b"a", b""))
                 assert machine.state.form == 2
-            node.parts.space.poll()
+            node.parts.writes.space.poll()
             await eventually(lambda: machine.members["node1"].urls)
         async with start_node() as node:
             await eventually(lambda: not node.parts.machine.members["node1"].urls)
@@ -86,7 +86,7 @@ def test_older_members_get_no_prefixes(
             await node.store.tell_use(1, [Use("red", "", {"red/secret/": [1, 2, 3]})])
             assert node.parts.status.examined()["usage"][0][2] == {"red/secret/": [1, 2, 3]}
             monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3, 4, 5))
-            node.parts.space.poll()
+            node.parts.writes.space.poll()
             members = node.parts.machine.members
             await eventually(lambda: "node1" in members and 6 not in members["node1"].formats)
             assert node.parts.status.examined()["usage"][0][2] == {"": [1, 2, 3]}

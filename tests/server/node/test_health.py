@@ -197,7 +197,7 @@ def test_an_emptied_token_file_lets_no_admin_in(examine: Examine, tmp_path: Path
 
 def test_other_warnings_and_alarms_are_passed_on(examine: Examine) -> None:
     """A log that is not synced, and a sealed store."""
-    found = examine("log.sync = false", lambda parts: parts.sealing.seal(60))
+    found = examine("log.sync = false", lambda parts: parts.writes.sealing.seal(60))
     assert list(found) == [("alarm", "warning"), ("configuration", "warning")]
     assert "log.sync = false" in found["configuration", "warning"]
     assert "sealed" in found["alarm", "warning"]

@@ -55,8 +55,8 @@ async def fill(config: Config, *, seal: bool = True) -> dict[str, Any]:
             key = b"i" if number == 3 else None
             await node.store.propose(commands.put(b"key%d" % (number % 7), b"%d" % number, idempotency_key=key))
         if seal:
-            sealed = await node.parts.sealing.seal(10.0)
-            assert sealed == await node.parts.sealing.seal(10.0), "it is the same, whoever asks again"
+            sealed = await node.parts.writes.sealing.seal(10.0)
+            assert sealed == await node.parts.writes.sealing.seal(10.0), "it is the same, whoever asks again"
             with pytest.raises(Refused, match="raftkv migrate"):
                 await node.store.propose(commands.put(b"late", b""))
             with pytest.raises(Refused, match="sealed"):
@@ -66,7 +66,7 @@ async def fill(config: Config, *, seal: bool = True) -> dict[str, Any]:
 
 
 async def standing(node: NodeRuntime) -> dict[str, Any]:
-    await node.parts.committer.visible(node.parts.machine.applied.index)
+    await node.parts.state.committer.visible(node.parts.machine.applied.index)
     status = await node.store.status()
     page = await node.store.changes(status["compacted_revision"])
     return {**status, "changes": page.changes}
@@ -299,7 +299,7 @@ def test_a_restore_of_a_sealed_store_is_not_sealed(config: Config, tmp_path: Pat
     async def save() -> None:
         async with running(config) as node:
             await node.store.propose(commands.put(b"key", b"value"))
-            await node.parts.sealing.seal(10.0)
+            await node.parts.writes.sealing.seal(10.0)
             await backup(config, tmp_path / "backup", lambda _done, _total: None)
 
     asyncio.run(save())

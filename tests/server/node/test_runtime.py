@@ -80,7 +80,7 @@ def test_a_clean_stop_leaves_nothing_to_replay(run: Run, start_node: Any) -> Non
             await put(node, b"a")
             applied = node.parts.machine.applied
         async with start_node() as node:
-            machine, log = node.parts.machine, node.parts.log
+            machine, log = node.parts.machine, node.parts.consensus.log
             assert applied <= log.last == machine.visible == machine.durable, "a report may have come after the put"
 
     run(work())
@@ -298,7 +298,7 @@ def test_without_space_growth_is_refused_until_there_is_some(
         monkeypatch.setattr(runtime_module, "HOUSEKEEPING_S", 0.01)
         async with start_node(limits=LimitSettings(space_low_bytes=1_000, request_timeout_s=30.0)) as node:
             await put(node, b"a", b"b")
-            space = node.parts.space
+            space = node.parts.writes.space
             monkeypatch.setattr(space, "_free", lambda _directory: 999)
             await eventually(lambda: space.low)
             [alarm] = (await node.store.status())["alarms"]
@@ -325,13 +325,13 @@ def test_a_member_that_takes_its_store_slowly_takes_no_room_that_writes_need(
         limits = LimitSettings(space_low_bytes=1 << 30, pin_max_s=0.001, request_timeout_s=30.0)
         async with start_node(limits=limits) as node:
             monkeypatch.setattr("raftkv_server.node.storage.snapshot_sender.free_bytes", lambda _directory: 3 << 29)
-            monkeypatch.setattr(node.parts.space, "growth_refused", lambda: None)
+            monkeypatch.setattr(node.parts.writes.space, "growth_refused", lambda: None)
             for number in range(16):
                 await node.store.propose(commands.put(b"key%d" % number, b"v" * (256 << 10)))
-            open_before = node.parts.storage.figures()["snapshots_open"]
+            open_before = node.parts.state.storage.figures()["snapshots_open"]
             stream = await node.parts.node_machine.snapshot()
             await node.store.propose(commands.put(b"meanwhile", b"v"))
-            await eventually(lambda: node.parts.storage.figures()["snapshots_open"] == open_before)
+            await eventually(lambda: node.parts.state.storage.figures()["snapshots_open"] == open_before)
             with pytest.raises(StorageError, match="it would take space that writes need"):
                 [chunk async for chunk in stream.chunks()]
             await stream.close()
@@ -531,7 +531,7 @@ def test_the_tail_for_slow_followers_is_bounded_in_bytes(run: Run, start_node: A
         trimmed: list[int] = []
         async with start_node() as node:
             parts = node.parts
-            monkeypatch.setattr(parts._trimmer, "_is_replicated", True)
+            monkeypatch.setattr(parts.consensus._trimmer, "_is_replicated", True)
             parts.env.config.log.keep_bytes = 17 << 20
             really_trim = parts.engine.trim
 
@@ -542,7 +542,7 @@ def test_the_tail_for_slow_followers_is_bounded_in_bytes(run: Run, start_node: A
             monkeypatch.setattr(parts.engine, "trim", trim)
             for _ in range(70):
                 await node.store.propose(commands.put(b"large", bytes(1 << 20)))
-            await parts.committer.make_durable(parts.machine.applied.index)
+            await parts.state.committer.make_durable(parts.machine.applied.index)
             assert parts.engine.status().figures["segment_bytes"] <= (17 << 20) + (16 << 20)
             assert trimmed == sorted(trimmed)
             assert trimmed[-1] <= parts.machine.durable.index

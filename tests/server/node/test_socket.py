@@ -402,7 +402,7 @@ def test_a_read_that_was_cut_off_may_be_repeated(run: Run, connected: Any, monke
                 cut(node)
                 return await asyncio.Event().wait()  # type: ignore[return-value]
 
-            monkeypatch.setattr(node.parts.barrier, "_read_index", read_index)
+            monkeypatch.setattr(node.parts.reads.barrier, "_read_index", read_index)
             with pytest.raises(Unavailable):
                 await store.get(b"a")
 
@@ -415,7 +415,7 @@ def test_who_can_ask_another_node_does_not_wait_for_this_one(run: Run, connected
     async def work() -> None:
         async with connected() as (node, store):
             waiting = asyncio.ensure_future(anext(store.watch(0, is_patient=False)))
-            await eventually(lambda: bool(node.parts.watched.ranges))
+            await eventually(lambda: bool(node.parts.state.watched.ranges))
             cut(node)
             for waits in (waiting, store._client.news.reached(1)):
                 with pytest.raises(Unavailable) as error:
@@ -484,7 +484,7 @@ def test_a_silent_node_is_not_waited_for_for_ever(run: Run, connected: Any, monk
 
     async def work() -> None:
         async with connected() as (node, store):
-            monkeypatch.setattr(node.parts.admission, "propose", lambda *_: None)
+            monkeypatch.setattr(node.parts.writes.admission, "propose", lambda *_: None)
             with pytest.raises(OutcomeUnknown, match="did not answer"):
                 await store.propose(commands.put(b"a", b"1"), timeout_s=0.01)
 
@@ -500,7 +500,7 @@ def test_a_restart_of_the_node_is_survived(run: Run, start_node: Any, layout: La
             await store.propose(commands.put(b"a", b"1"))
             watch = store.watch(1)
             waiting = asyncio.ensure_future(watch.__anext__())
-            await eventually(lambda: bool(node.parts.watched.ranges))
+            await eventually(lambda: bool(node.parts.state.watched.ranges))
         await eventually(lambda: not store._client.connected)
         with pytest.raises(Unavailable) as refused:
             await store.propose(commands.put(b"b", b"2"))
@@ -687,7 +687,7 @@ def test_a_backup_is_a_whole_stream(run: Run, connected: Any) -> None:
             await writing
             assert len(data) == stream.length_bytes > 2 * server_module.SNAPSHOT_WINDOW_BYTES
             assert read_header(data).position == stream.label
-            assert node.parts.storage.figures()["snapshots_open"] == 1, "only apply's own"
+            assert node.parts.state.storage.figures()["snapshots_open"] == 1, "only apply's own"
 
     run(work())
 
@@ -713,7 +713,7 @@ def test_a_receiver_that_does_not_read_holds_the_stream_back(run: Run, connected
                 await store.status()
             assert received() <= server_module.SNAPSHOT_WINDOW_BYTES + (1 << 20) < stream.length_bytes
             await stream.close()
-            await eventually(lambda: node.parts.storage.figures()["snapshots_open"] == 1)
+            await eventually(lambda: node.parts.state.storage.figures()["snapshots_open"] == 1)
 
     run(work())
 
@@ -744,7 +744,7 @@ def test_a_worker_that_does_not_listen_gets_the_newest_news_later(run: Run, conn
     async def work() -> None:
         async with connected() as (node, store):
             wait = asyncio.ensure_future(store._client.news.reached(20))
-            await eventually(lambda: node.parts.notifier.watched)
+            await eventually(lambda: node.parts.state.notifier.watched)
             [connection] = node.parts.server.connections
             connection.pause_writing()
             sent: list[Any] = []

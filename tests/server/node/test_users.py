@@ -161,13 +161,13 @@ def test_the_leader_ends_expired_tokens_through_the_log(run, start_node, eventua
     async def work():
         async with start_node(security=SecuritySettings(audit_file=str(file))) as node:
             parts = node.parts
-            assert parts.token_expirer.leads
-            parts.token_expirer.leads = False
+            assert parts.writes.token_expirer.leads
+            parts.writes.token_expirer.leads = False
             for letter, end in ends.items():
                 await parts.store.propose(commands.name_add("red", digest=letter * 32, expires_s=end))
-            parts.token_expirer.poll()
+            parts.writes.token_expirer.poll()
             assert (await parts.store.propose(commands.name_add("blue"))).payload == len(ends) + 1
-            parts.token_expirer.leads = True
+            parts.writes.token_expirer.leads = True
             await eventually(lambda: file.read_text().count("token_expired") == 2)
             return (await Administration(node.store).list())["names"][1]["tokens"]
 

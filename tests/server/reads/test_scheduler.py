@@ -20,6 +20,7 @@ from raftkv_core.errors import NotApplied, Overloaded, StorageError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.registry import Registry
+from raftkv_server.auth.checks import NoChecks
 from raftkv_server.frontend.worker import SharedReader, SharedStore, SocketStore
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
@@ -349,14 +350,14 @@ def test_a_worker_reads_shared_storage_itself(
 
             monkeypatch.setattr(Calls, "run", none_of_it)
             config = config_of(tmp_path / "data")
-            storage = node.parts.storage
+            storage = node.parts.state.storage
             opened: list[Opened] = []
 
             def open_reader() -> Opened:
                 opened.append(Opened(storage))
                 return opened[-1]
 
-            store = SharedStore(config, Layout(tmp_path / "data"), open_reader)
+            store = SharedStore(config, Layout(tmp_path / "data"), open_reader, NoChecks)
             await store.start()
             for number in range(20):
                 await store.propose(commands.put(b"a", b"%d" % number))
@@ -373,11 +374,11 @@ def test_a_worker_reads_shared_storage_itself(
             store._client.on_other_store()
             assert (await store.get(b"a"))[0].value == b"19"
             assert len(opened) == 3, "also when something was read just before"
-            rounds = node.parts.barrier.metrics()["barrier_rounds"]
+            rounds = node.parts.reads.barrier.metrics()["barrier_rounds"]
             assert len((await store.range(b"", None)).rows) == 1
             assert (await store.get(b"a"))[1].revision == 21
             assert (
-                node.parts.barrier.metrics()["barrier_rounds"] == rounds
+                node.parts.reads.barrier.metrics()["barrier_rounds"] == rounds
             )  # a lone node, and storage has the earlier data
             watch = store.watch(20)
             assert [change.revision for change in (await watch.__anext__()).changes] == [21]
@@ -610,8 +611,8 @@ def test_a_node_without_the_clusters_data_answers_no_stale_read(run: Run, tmp_pa
         with DataDirectory.open(config, environ={}) as data:
             node = NodeRuntime(config, Registry.discover(), data, logger=recorded_logger([]))
             await node.start()
-            shared = SharedStore(config, data, lambda: Opened(node.parts.storage))
-            remote = SocketStore(config, data)
+            shared = SharedStore(config, data, lambda: Opened(node.parts.state.storage), NoChecks)
+            remote = SocketStore(config, data, NoChecks)
             try:
                 await asyncio.gather(shared.start(), remote.start())
                 await eventually(lambda: shared._client.connected and remote._client.connected)
@@ -650,17 +651,19 @@ def test_a_node_that_is_still_applying_old_entries_answers_no_stale_read(
             await node.store.get(b"old")
             await node.store.propose(commands.put(b"new", b""))
             folder = tmp_path / "data"
-            shared = SharedStore(config_of(folder), Layout(folder), lambda: Opened(node.parts.storage))
+            shared = SharedStore(
+                config_of(folder), Layout(folder), lambda: Opened(node.parts.state.storage), NoChecks
+            )
             await shared.start()
             await shared.status()
             stores = [node.store, shared] if lacks == "its report" else [node.store]
             node.parts.started = lacks == "its report"
-            node.parts.lag_monitor._in_step = lacks != "its report"
+            node.parts.reads.lag_monitor._in_step = lacks != "its report"
             try:
                 for store in stores:
                     with pytest.raises(Unavailable, match="ask another node"):
                         await store.get(b"new", level="stale")
-                node.parts.started = node.parts.lag_monitor._in_step = True
+                node.parts.started = node.parts.reads.lag_monitor._in_step = True
                 for store in stores:
                     assert (await store.get(b"new" if shared in stores else b"old", level="stale"))[0]
             finally:
@@ -676,7 +679,7 @@ def test_a_member_that_has_caught_up_once_answers_without_a_leader(run: Run, sta
         async with start_node() as node:
             await node.store.propose(commands.put(b"a", b""))
             await node.store.get(b"a")
-            node.parts.lag_monitor._in_step = False
+            node.parts.reads.lag_monitor._in_step = False
             assert (node.ready, bool((await node.store.get(b"a", level="stale"))[0])) == (False, True)
 
     run(work())
@@ -698,7 +701,7 @@ def test_a_query_writes_no_entry(run: Run, start_node: Any, config_of: Any, tmp_
 
     async def work() -> None:
         async with start_node() as node:
-            remote = SocketStore(config_of(tmp_path / "data"), Layout(tmp_path / "data"))
+            remote = SocketStore(config_of(tmp_path / "data"), Layout(tmp_path / "data"), NoChecks)
             await remote.start()
             keys = [b"%04d" % number for number in range(1_000)]
             for store in (node.store, remote):
@@ -721,7 +724,7 @@ def test_the_node_stops_reading_for_a_worker_that_does_not_wait(
 
     async def work() -> None:
         async with start_node() as node:
-            store = SocketStore(config_of(tmp_path / "data"), Layout(tmp_path / "data"))
+            store = SocketStore(config_of(tmp_path / "data"), Layout(tmp_path / "data"), NoChecks)
             await store.start()
             await store.propose(commands.put(b"a", b"1"))
             endless = Endless()

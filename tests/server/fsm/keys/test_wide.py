@@ -11,7 +11,6 @@ import pytest
 from raftkv_core import commands, limits
 from raftkv_core.commands import Op, Operator, Status, Target, compare, op_put, op_range, op_txn, txn
 from raftkv_core.commands.decode import decode_command
-from raftkv_core.commands.entries import command_weight
 from raftkv_core.commands.records import decode_record
 from raftkv_core.errors import InvalidRequest
 from tests.server.fsm.harness import Node, Storages
@@ -161,4 +160,4 @@ def test_nesting_and_size_are_limited(filled: Node) -> None:
 )
 def test_the_weight_covers_what_may_stay_in_memory(operation: Any, weight: int) -> None:
     """An entry holds few large transactions, but many small ones."""
-    assert command_weight(decode_command(txn([], [operation]))) == weight
+    assert decode_command(txn([], [operation])).operation.weight() == weight

@@ -218,7 +218,7 @@ def test_a_write_is_refused_for_bad_rows_beside_its_key(storages, table, command
     """It passes while the store is whole, and a write of another key passes afterwards."""
 
     def passes(data):
-        return can_read(node.storage, node.machine.leases, rows_of(decode_command(data)), may_scan=True)
+        return can_read(node.storage, node.machine.leases, rows_of(decode_command(data).operation), may_scan=True)
 
     with filled(storages, c.format_7) as node:
         assert passes(command)

@@ -58,7 +58,7 @@ def test_nothing_goes_back_behind_an_event(run, connected, question):
 
     async def work():
         async with connected() as (node, store):
-            node.parts.committer._delay_s = 3_600.0
+            node.parts.state.committer._delay_s = 3_600.0
             store.progress = partial(progress_then_write, store, store.progress)
             transport = Hosted(store, settings)
             await transport.start()
@@ -79,7 +79,7 @@ def test_a_serializable_read_sees_what_another_worker_answered(run, connected):
 
     async def work():
         async with connected() as (node, store):
-            node.parts.committer._delay_s = 3_600.0
+            node.parts.state.committer._delay_s = 3_600.0
             figures = SharedMetrics(["_revision"], 2)
             other = copy(figures)
             other.enter(1)
@@ -118,7 +118,7 @@ def test_progress_needs_no_quorum_and_no_history(run, connected):
 
     async def work():
         async with connected() as (node, store):
-            node.parts.committer._delay_s = 3_600.0
+            node.parts.state.committer._delay_s = 3_600.0
             transport = Hosted(store, settings)
             await transport.start()
             try:

@@ -16,6 +16,7 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_core.errors import Unavailable
+from raftkv_server.auth.checks import NoChecks
 from raftkv_server.frontend import worker
 from raftkv_server.ipc.acknowledged import IndexReader
 from raftkv_server.ipc.messages import Call
@@ -34,11 +35,11 @@ class Bench:
 
     async def worker(self, kind: str = "shared") -> Any:
         config = worker.resolved_config(self._layout.resolved_file)
-        reader: Any = SimpleNamespace(read=self.node.parts.storage.read, close=lambda: None)
+        reader: Any = SimpleNamespace(read=self.node.parts.state.storage.read, close=lambda: None)
         store = (
-            worker.SocketStore(config, self._layout)
+            worker.SocketStore(config, self._layout, NoChecks)
             if kind == "socket"
-            else worker.SharedStore(config, self._layout, lambda: reader)
+            else worker.SharedStore(config, self._layout, lambda: reader, NoChecks)
         )
         await store.start()
         self._stack.push_async_callback(store.close)
@@ -58,7 +59,7 @@ class Bench:
 
     def cost(self) -> dict[str, int]:
         """Return the workers' messages by kind, and the storage commits, since the last call."""
-        before, self._commits = self._commits, self.node.parts.committer.metrics()["commits"]
+        before, self._commits = self._commits, self.node.parts.state.committer.metrics()["commits"]
         sent, self._sent = self._sent, Counter()
         return dict(sent + Counter(commits=self._commits - before))
 
@@ -73,7 +74,7 @@ def bench(start_node: Any, layout: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     @asynccontextmanager
     async def start() -> AsyncIterator[Bench]:
         async with start_node() as node, AsyncExitStack() as stack:
-            node.parts.committer._delay_s = 3_600.0
+            node.parts.state.committer._delay_s = 3_600.0
             await node.store.propose(commands.put(b"first", b""))
             await node.store.get(b"first")
             yield Bench(node, layout, stack)
@@ -204,8 +205,8 @@ def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any,
             await subscribe(store, b"a", b"b")
             crowd = asyncio.gather(*(poll(store, 1) for _ in range(feed.EARLY_WATCHES_MAX + 1)))
             await store.propose(commands.put(b"a", b""))
-            await eventually(lambda: at.node.parts.committer._watched)  # the worker asks for a commit
-            at.node.parts.committer.show(2)  # if another one was under way, it would wait for the endless pause
+            await eventually(lambda: at.node.parts.state.committer._watched)  # the worker asks for a commit
+            at.node.parts.state.committer.show(2)  # if another one was under way, it would wait for the endless pause
             pages = await crowd
             assert [page.revision for page in pages] == [at.node.parts.machine.visible_revision] * len(pages)
             assert len({id(page) for page in pages}) == 1

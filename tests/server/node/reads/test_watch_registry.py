@@ -14,6 +14,7 @@ import pytest
 from raftkv_core import commands
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.transport import Change, Store
+from raftkv_server.auth.checks import NoChecks
 from raftkv_server.frontend import worker
 from raftkv_server.node.reads import watch_fast_path as early
 from raftkv_server.process.datadir import Layout
@@ -61,9 +62,11 @@ def test_every_watch_gets_all_changes_of_its_range_once(
     async def work() -> None:
         async with start_node() as node:
             config = worker.resolved_config(layout.resolved_file)
-            reader = SimpleNamespace(read=node.parts.storage.read, close=lambda: None)
+            reader = SimpleNamespace(read=node.parts.state.storage.read, close=lambda: None)
             store: Any = (
-                worker.SharedStore(config, layout, lambda: reader) if seed % 2 else worker.SocketStore(config, layout)
+                worker.SharedStore(config, layout, lambda: reader, NoChecks)
+                if seed % 2
+                else worker.SocketStore(config, layout, NoChecks)
             )
             await store.start()
             until: list[int] = []
@@ -107,7 +110,7 @@ def test_a_change_is_read_once_and_wakes_only_its_watches(run: Run, connected: A
             folders = [b"%d" % (n % 100) for n in range(300)]
             watches = [store.watch(0, start=each + b"/", end=each + b"0", heartbeat_s=3_600.0) for each in folders]
             pages = [asyncio.ensure_future(anext(watch)) for watch in watches]
-            await eventually(lambda: len([*node.parts.watched.ranges]) == 100)
+            await eventually(lambda: len([*node.parts.state.watched.ranges]) == 100)
             await eventually(lambda: all(watch.since is not None for watch in store._client.feed._all()))
             store._client.feed.changes = counted
             for number in range(20):
@@ -133,7 +136,7 @@ def test_storage_commits_soon_only_what_is_watched(run: Run, start_node: Any) ->
 
     async def work() -> None:
         async with start_node() as node:
-            committer = node.parts.committer
+            committer = node.parts.state.committer
             watch = node.store.watch(0, start=b"a", end=b"b", heartbeat_s=0.05)
             await anext(watch)
             committer._delay_s = 3_600.0
@@ -156,7 +159,7 @@ def test_a_watch_needs_no_commit(run: Run, connected: Any, eventually: Any) -> N
 
     async def work() -> None:
         async with connected() as (node, store):
-            committer = node.parts.committer
+            committer = node.parts.state.committer
             watch = store.watch(0, start=b"a", end=b"b")
             first = asyncio.ensure_future(anext(watch))
             await eventually(lambda: [each for each in store._client.feed._all() if each.since is not None])
@@ -187,7 +190,7 @@ def test_a_new_subscription_does_not_overtake_changes_held_back(run: Run, connec
         async with connected() as (node, store):
             first = store.watch(0, start=b"a", end=b"b", heartbeat_s=0.01)
             await anext(first)
-            await eventually(lambda: node.parts.watched.ranges)
+            await eventually(lambda: node.parts.state.watched.ranges)
             [connection] = node.parts.server.connections
             connection.writable = False
             await node.store.propose(commands.put(b"a", b"1"))

@@ -121,7 +121,7 @@ def test_a_member_that_is_cut_off_gives_no_backup_unless_asked(
             assert label is not None
             assert label.complete_s is not None
             assert label.complete_s <= label.made_s
-            node.parts.lag_monitor._complete_at = None  # as after a restart
+            node.parts.reads.lag_monitor._complete_at = None  # as after a restart
             assert (await backup(config, file, quiet, stale=True)).label == (ANY, None)
 
     asyncio.run(work())

@@ -131,7 +131,7 @@ def test_a_stopped_engine_is_told_nothing(run: Any, start: Start, monkeypatch: p
     async def work() -> list[str]:
         async with start() as node:
             await node.store.propose(commands.put(b"a", b"1"))
-            await node.parts.committer.make_durable(node.parts.machine.applied.index)
+            await node.parts.state.committer.make_durable(node.parts.machine.applied.index)
             await node.store.propose(commands.put(b"b", b"1"))
             engine = node.parts.engine
         assert isinstance(engine, Journal)

@@ -85,11 +85,11 @@ def test_a_commit_without_room_stops_the_node_and_the_reserve_replays_it(
             assert disk.released == 1
             record, _info = await node.store.get(b"a")
             assert record is not None
-            assert node.parts.space.low
+            assert node.parts.writes.space.low
             with pytest.raises(NoSpace):
                 await node.store.propose(commands.put(b"b", b"2"))
             disk.free = 1 << 30
-            await eventually(lambda: disk.restored and not node.parts.space.growth_refused())
+            await eventually(lambda: disk.restored and not node.parts.writes.space.growth_refused())
             await node.store.propose(commands.put(b"b", b"2"))
 
     run(work())

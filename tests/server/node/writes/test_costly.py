@@ -38,7 +38,7 @@ ALL_EXIST = c.compare(b"pub/", Target.VERSION, Operator.GREATER, 0, end=b"pub0")
 )
 def test_the_cost_is_what_may_be_examined(command: bytes, cost: int) -> None:
     """A range may cover the whole store, and a single key may hold the largest value."""
-    assert cost_of(decode_command(command), State(keys=50_000, live_bytes=100 * 8_192)) == cost
+    assert cost_of(decode_command(command).operation, State(keys=50_000, live_bytes=100 * 8_192)) == cost
 
 
 def add(bench: Bench, command: bytes, cost: int, timeout_s: float = 60.0) -> None:
@@ -73,7 +73,7 @@ def test_in_a_large_store_a_lock_still_has_a_line_of_its_own(virtual: Any) -> No
     async def work() -> None:
         bench = Bench()
         for command in (large, large, large, lock):
-            add(bench, command, cost_of(decode_command(command), State(keys=1_000_000)))
+            add(bench, command, cost_of(decode_command(command).operation, State(keys=1_000_000)))
         await ticks()
         bench.proposer.applied([bench.engine.applied(1)], Position(1, 1))
         await ticks()

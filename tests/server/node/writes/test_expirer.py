@@ -64,7 +64,7 @@ def test_a_lease_waits_for_no_other_that_ends_slowly(tmp_path: Any, tape: Any, v
 
         def propose(command: bytes, _timeout_s: float, weight: int) -> asyncio.Future[Outcome]:
             future: asyncio.Future[Outcome] = loop.create_future()
-            lease = decode_command(command)[2]
+            lease = decode_command(command).operation.lease
             weights[lease] = weight
             if lease != 5_000:
                 loop.call_soon(lambda: future.set_result(apply(command)))

@@ -106,12 +106,12 @@ def test_a_revoke_needs_no_storage_commit(run: Run, start_node: Any) -> None:
 
     async def work() -> None:
         async with start_node() as node:
-            await node.parts.committer.pause()
+            await node.parts.state.committer.pause()
             try:
                 await node.store.propose(c.lease_grant(7, 600_000))
                 assert (await node.store.propose(c.lease_revoke(7))).status == Status.OK
             finally:
-                node.parts.committer.resume()
+                node.parts.state.committer.resume()
 
     run(work())
 

@@ -15,7 +15,7 @@ Run = Callable[[Coroutine[Any, Any, None]], None]
 
 def refusing(node: Any, monkeypatch: pytest.MonkeyPatch, *errors: RequestError) -> list[bytes]:
     """Make the next proposals of a seal fail, and return the list of proposals."""
-    sealing = node.parts.sealing
+    sealing = node.parts.writes.sealing
     propose, left, made = sealing._propose, list(errors), []
 
     async def proposing(command: bytes, timeout_s: float) -> Any:
@@ -34,10 +34,10 @@ def test_an_election_is_waited_for(run: Run, start_node: Any, monkeypatch: pytes
     async def work() -> None:
         async with start_node() as node:
             made = refusing(node, monkeypatch, Unavailable("node2 leads no more"), NotApplied("overtaken"))
-            sealed = await node.parts.sealing.seal(20)
+            sealed = await node.parts.writes.sealing.seal(20)
             assert len(made) == 3
-            assert sealed == await node.parts.sealing.now()
-            assert await node.parts.sealing.seal(20) == sealed
+            assert sealed == await node.parts.writes.sealing.now()
+            assert await node.parts.writes.sealing.seal(20) == sealed
             assert len(made) == 3
 
     run(work())
@@ -53,9 +53,9 @@ def test_what_no_waiting_mends_is_told(
         async with start_node() as node:
             made = refusing(node, monkeypatch, error)
             with pytest.raises(type(error), match=str(error)):
-                await node.parts.sealing.seal(20)
+                await node.parts.writes.sealing.seal(20)
             assert len(made) == 1
-            assert await node.parts.sealing.now() is None
+            assert await node.parts.writes.sealing.now() is None
 
     run(work())
 
@@ -67,6 +67,6 @@ def test_there_is_an_end_to_waiting(run: Run, start_node: Any, monkeypatch: pyte
         async with start_node() as node:
             refusing(node, monkeypatch, *[Unavailable("there is no leader")] * 1_000)
             with pytest.raises(Unavailable, match="there is no leader"):
-                await asyncio.wait_for(node.parts.sealing.seal(0.3), 20)
+                await asyncio.wait_for(node.parts.writes.sealing.seal(0.3), 20)
 
     run(work())

@@ -68,7 +68,9 @@ def test_one_member_is_enough_to_refuse(
     run: Run, start_node: Any, monkeypatch: Any, formats: Any, command: bytes, code: str, text: str
 ) -> None:
     """The refusal names it, and changes nothing. Once the member reports more, the same command passes."""
-    monkeypatch.setattr("raftkv_server.node.assembly.Assembly._member_ids", lambda _self: ["node1", "node2"])
+    monkeypatch.setattr(
+        "raftkv_server.node.assembly.consensus.ConsensusParts.member_ids", lambda _self: ["node1", "node2"]
+    )
 
     async def work() -> None:
         async with start_node() as node:

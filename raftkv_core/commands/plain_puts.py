@@ -1,0 +1,104 @@
+"""Recognises plain puts: those that set a short key to a value of ordinary size, and do nothing else.
+
+Nearly all commands are plain puts, so building, checking and applying them takes short cuts. Each function here
+accepts only what `typed.keys.Put` accepts, and tests hold it to that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Final, Literal
+
+from msgspec import Meta, MsgspecError
+from msgspec.msgpack import Decoder
+
+from raftkv_core import limits
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.sequence_numbers import INNER_OFFSET
+
+__all__ = ["are_plain", "columns_of_plain_puts", "decode_put", "decode_sequenced_put", "is_plain_put"]
+
+BULK_OPERATIONS_MIN: Final = 8
+"""Number of operations from which checking all at once is faster."""
+_KEY_BYTES_MAX: Final = limits.KEY_BYTES_MAX
+_VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX
+"""Limits that every store takes."""
+_ARRAYS: Final = {list, tuple}
+_PUT_HEAD: Final = bytes((0x97, Op.PUT))
+"""An array of seven elements: PUT, an idempotency key or nil, and its arguments."""
+_PLAIN_PUT_HEAD: Final = _PUT_HEAD + b"\xc0"
+_INNER_END: Final = INNER_OFFSET + len(_PUT_HEAD)
+
+_Name = Annotated[bytes, Meta(max_length=limits.IDEMPOTENCY_KEY_BYTES_MAX)]
+_Key = Annotated[bytes, Meta(min_length=1, max_length=_KEY_BYTES_MAX)]
+_Value = Annotated[bytes, Meta(max_length=_VALUE_BYTES_MAX)]
+_plain_put: Final = Decoder(tuple[int, None, _Key, _Value, Literal[0], None, bool]).decode
+_sequenced_put: Final = Decoder(tuple[int, tuple[int, _Name, _Key, _Value, Literal[0], None, bool]]).decode
+
+
+def is_plain_put(key: bytes, value: bytes, lease: int, attributes: Any, want_previous: bool) -> bool:
+    """Return whether a put has valid arguments and only sets the key, as nearly all puts do. One quick expression,
+    because it runs for each put that is built or applied."""
+    return (
+        type(key) is bytes
+        and type(value) is bytes
+        and want_previous is False
+        and attributes is None
+        and type(lease) is int
+        and not lease
+        and 0 < len(key) <= _KEY_BYTES_MAX
+        and len(value) <= _VALUE_BYTES_MAX
+    )
+
+
+def decode_put(data: bytes) -> tuple[bytes, bytes] | None:
+    """Return key and value if the command is a plain put that `decode_command` would accept; otherwise None."""
+    if data[:3] != _PLAIN_PUT_HEAD:
+        return None
+    try:
+        _op, _idempotency_key, key, value, _lease, _attributes, want = _plain_put(data)
+    except MsgspecError:
+        return None
+    return None if want else (key, value)
+
+
+def decode_sequenced_put(data: bytes) -> tuple[bytes, bytes, bytes] | None:
+    """Return idempotency key, key and value of a plain put that begins with `SEQUENCED_HEAD`; otherwise None."""
+    if data[INNER_OFFSET:_INNER_END] != _PUT_HEAD:
+        return None
+    try:
+        _op, (_put, idempotency_key, key, value, _lease, _attributes, want) = _sequenced_put(data)
+    except MsgspecError:
+        return None
+    return None if want else (idempotency_key, key, value)
+
+
+def columns_of_plain_puts(operations: Sequence[Any]) -> tuple[Sequence[bytes], Sequence[bytes]] | None:
+    """Return keys and values if a branch has many encoded operations, all of them plain puts; otherwise None.
+    Checking them together takes a fifth of the time."""
+    if (
+        len(operations) < BULK_OPERATIONS_MIN
+        or set(map(type, operations)) - _ARRAYS
+        or set(map(len, operations)) != {6}
+    ):
+        return None
+    ops, keys, values, leases, attributes, wants = zip(*operations, strict=True)
+    is_plain = (
+        set(map(type, ops)) == set(map(type, leases)) == {int}
+        and set(ops) == {Op.PUT}
+        and not any(leases)
+        and set(map(type, attributes)) == {type(None)}
+        and set(map(type, wants)) == {bool}
+        and not any(wants)
+        and are_plain(keys, values)
+    )
+    return (keys, values) if is_plain else None
+
+
+def are_plain(keys: Sequence[Any], values: Sequence[Any]) -> bool:
+    """Return whether all of these keys and values are those of plain puts; False if there are none."""
+    return (
+        set(map(type, keys)) == set(map(type, values)) == {bytes}
+        and 0 < min(map(len, keys)) <= max(map(len, keys)) <= _KEY_BYTES_MAX
+        and max(map(len, values)) <= _VALUE_BYTES_MAX
+    )

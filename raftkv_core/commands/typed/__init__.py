@@ -1,0 +1,24 @@
+"""Describes each operation once. Its class has the named arguments, and says what the guards must know of it.
+
+    put = decode_command(data).operation        # Put(key=b"a", value=b"1", lease=0, …)
+    put.sender, put.growth(), put.weight()
+
+Rights, rates, write checks, admission, sizes, the audit log and the guard for damaged rows read only what `base.py`
+declares, so they cover a new operation without a change. CONTRIBUTING.md says how to add one.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.typed import cluster, keys, leases, transactions, users  # noqa: F401 - they fill `TYPES`
+from raftkv_core.commands.typed.base import TYPES, Sender
+
+__all__ = ["COMMANDS", "TYPES"]
+
+COMMANDS: Final = {op: kind for op, kind in TYPES.items() if kind.sender is not Sender.TRANSACTION}
+"""The operations that can be a whole command, by their numbers."""
+
+if _missing := {*Op} - {*TYPES, Op.IN_TURN, Op.BY}:  # these two only wrap a command
+    raise TypeError(f"Op.{min(_missing).name} has no description; add its class to raftkv_core/commands/typed")

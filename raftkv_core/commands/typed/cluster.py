@@ -1,0 +1,366 @@
+"""The operations with which admins and nodes run the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from raftkv_core import limits
+from raftkv_core.commands.arguments import check_digests, check_flag, check_id, check_node_id, check_number
+from raftkv_core.commands.cluster_settings import SETTINGS, check_settings
+from raftkv_core.commands.operations import Base, Op
+from raftkv_core.commands.safe_repr import safe_repr
+from raftkv_core.commands.typed.base import (
+    Bounds,
+    Growth,
+    KeyOperation,
+    Sender,
+    TypedCompare,
+    TypedOperation,
+    describes,
+)
+from raftkv_core.errors import InvalidRequest
+
+__all__ = [
+    "AdminOperation",
+    "Advertise",
+    "Compact",
+    "DigestReport",
+    "FinishUpgrade",
+    "Format5",
+    "Format6",
+    "Format7",
+    "Format8",
+    "Genesis",
+    "NodeOperation",
+    "QuotaCount",
+    "QuotaRemove",
+    "QuotaSet",
+    "RaiseFormat",
+    "RaiseLimits",
+    "Report",
+    "Seal",
+    "Settings",
+    "SkipRevisions",
+    "Tick",
+    "Time",
+]
+
+_URLS_MAX: Final = 16
+_URL_LENGTH_MAX: Final = 512
+
+
+class _ClusterOperation(TypedOperation, frozen=True):
+    """A small operation that changes no key and no lease. A full disk must not refuse it."""
+
+    def key_operations(self) -> Sequence[KeyOperation]:
+        return ()
+
+    def all_compares(self) -> Sequence[TypedCompare]:
+        return ()
+
+    def named_leases(self) -> Sequence[int]:
+        return ()
+
+    def growth(self) -> Growth:
+        return Growth.NONE
+
+    def weight(self) -> int:
+        return 1
+
+    def count_parts(self) -> int:
+        return 1
+
+
+# -------------------------------------------------------------------- of admins
+
+
+class AdminOperation(_ClusterOperation, frozen=True):
+    sender = Sender.ADMIN
+
+
+@describes(Op.COMPACT)
+class Compact(AdminOperation, frozen=True):
+    revision: int
+    audit_name = "compact"
+
+    def check(self) -> None:
+        check_number("a revision", self.revision, "bad_revision")
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"up_to": self.revision}
+
+
+@describes(Op.SKIP_REVISIONS)
+class SkipRevisions(AdminOperation, frozen=True):
+    revision: int
+    audit_name = "skip_revisions"
+
+    def check(self) -> None:
+        check_number("a revision", self.revision, "bad_revision", maximum=1 << 52)  # JSON keeps 2^53
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"up_to": self.revision}
+
+
+@describes(Op.SETTINGS)
+class Settings(AdminOperation, frozen=True):
+    changes: dict[str, int]
+    audit_name = "settings"
+
+    def check(self) -> None:
+        _check_settings(self.changes)
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"settings": self.changes}
+
+
+def _check_settings(settings: dict[str, int]) -> None:
+    if type(settings) is not dict:
+        raise InvalidRequest("settings are a map of name to integer", code="bad_setting")
+    check_settings(settings)
+
+
+@describes(Op.QUOTA_SET)
+class QuotaSet(AdminOperation, frozen=True):
+    """Creates or changes a quota. None keeps a limit, and -1 lifts it."""
+
+    prefix: bytes
+    keys_max: int | None
+    bytes_max: int | None
+    audit_name = "quota_set"
+
+    def check(self) -> None:
+        _check_prefix(self.prefix)
+        for most in (self.keys_max, self.bytes_max):
+            check_number("the limit of a quota", 0 if most is None else most, "bad_quota", minimum=-1)
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"prefix": self.prefix, "keys_max": self.keys_max, "bytes_max": self.bytes_max}
+
+    def ranges(self) -> list[Bounds]:
+        """It counts the keys of its prefix."""
+        stem = self.prefix.rstrip(b"\xff")
+        return [(self.prefix, stem[:-1] + bytes((stem[-1] + 1,)) if stem else None)]
+
+
+@describes(Op.QUOTA_REMOVE)
+class QuotaRemove(AdminOperation, frozen=True):
+    prefix: bytes
+    audit_name = "quota_remove"
+
+    def check(self) -> None:
+        _check_prefix(self.prefix)
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"prefix": self.prefix}
+
+
+def _check_prefix(prefix: bytes) -> None:
+    if type(prefix) is not bytes or len(prefix) > limits.KEY_BYTES_MAX:
+        raise InvalidRequest(f"the prefix of a quota has at most {limits.KEY_BYTES_MAX} bytes", code="bad_quota")
+
+
+class RaiseFormat(AdminOperation, frozen=True):
+    """Only raises the store's format. The audit log records each raise, whatever caused it."""
+
+    audit_name = ""
+
+    def check(self) -> None:
+        """It has no arguments."""
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {}
+
+
+@describes(Op.FORMAT_5)
+class Format5(RaiseFormat, frozen=True):
+    """Changes the rules of some older operations: see `node/writes/formats.py`."""
+
+    raise_cause = "the end of a lease with many or foreign keys, or finish-upgrade of 0.1.3"
+
+
+class FinishUpgrade(RaiseFormat, frozen=True):
+    """The other operations of its format are refused until this one has been applied."""
+
+    raise_cause = "finish-upgrade"
+
+
+@describes(Op.FORMAT_6)
+class Format6(FinishUpgrade, frozen=True):
+    pass
+
+
+@describes(Op.FORMAT_7)
+class Format7(FinishUpgrade, frozen=True):
+    """From now on, rows get checksums: see `fsm/storage/checksums.py`."""
+
+
+@describes(Op.FORMAT_8)
+class Format8(FinishUpgrade, frozen=True):
+    pass
+
+
+# -------------------------------------------------------------------- of nodes
+
+
+class NodeOperation(_ClusterOperation, frozen=True):
+    sender = Sender.NODE
+    audit_name = ""
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {}
+
+
+@describes(Op.GENESIS)
+class Genesis(NodeOperation, frozen=True):
+    """Begins an epoch."""
+
+    cluster_id: bytes
+    history_id: bytes
+    row_format: int
+    settings: dict[str, int]
+    base_revision: int
+    base: Sequence[int]
+    """The fields of a `Base`."""
+
+    def check(self) -> None:
+        check_id("a cluster's id", self.cluster_id)
+        check_id("a history's id", self.history_id)
+        if type(self.row_format) is not int or self.row_format not in limits.FORMATS_READABLE:
+            raise InvalidRequest(
+                f"format {safe_repr(self.row_format)} is unknown to this release", code="bad_formats"
+            )
+        _check_settings(self.settings)
+        if self.settings.keys() != SETTINGS.keys():
+            raise InvalidRequest("genesis carries every setting's value", code="bad_setting")
+        check_number("a base revision", self.base_revision, "bad_revision")
+        if type(self.base) not in (list, tuple, Base) or len(self.base) != len(Base._fields):
+            raise InvalidRequest("the base of a history is a revision, a clock and two digests", code="bad_base")
+        revision, clock_ms, *digests = self.base
+        check_number("the base's revision", revision, "bad_base")
+        check_number("the base's clock", clock_ms, "bad_base")
+        check_digests(digests, "bad_base")
+        if revision > self.base_revision:
+            raise InvalidRequest(
+                f"a history cannot begin at revision {self.base_revision}, below that of its data ({revision})",
+                code="bad_base",
+            )
+
+
+@describes(Op.SEAL)
+class Seal(NodeOperation, frozen=True):
+    """Ends an epoch."""
+
+    next_history_id: bytes
+    audit_name = "seal"
+
+    def check(self) -> None:
+        check_id("a history's id", self.next_history_id)
+
+
+@describes(Op.REPORT)
+class Report(NodeOperation, frozen=True):
+    """Says which formats a member reads, and whether it is low on space."""
+
+    node_id: str
+    formats: Sequence[int]
+    low_space: bool
+    gone: bool
+
+    def check(self) -> None:
+        check_node_id(self.node_id)
+        if type(self.formats) not in (list, tuple) or not 1 <= len(self.formats) <= 64:
+            raise InvalidRequest("readable formats are 1 to 64 numbers", code="bad_formats")
+        for form in self.formats:
+            check_number("a format", form, "bad_formats")
+        check_flag("low_space", self.low_space)
+        check_flag("gone", self.gone)
+
+
+@describes(Op.ADVERTISE)
+class Advertise(NodeOperation, frozen=True):
+    """Says where clients reach a member's transport."""
+
+    node_id: str
+    transport: str
+    urls: Sequence[str]
+
+    def check(self) -> None:
+        check_node_id(self.node_id)
+        if not _is_short_text(self.transport):
+            raise InvalidRequest(
+                f"a transport's name is short printable text, not {safe_repr(self.transport)}", code="bad_urls"
+            )
+        urls = self.urls
+        if type(urls) not in (list, tuple) or len(urls) > _URLS_MAX or not all(map(_is_short_text, urls)):
+            raise InvalidRequest(
+                f"client URLs are at most {_URLS_MAX} texts of 1 to {_URL_LENGTH_MAX} printable ASCII characters, "
+                f"not {safe_repr(urls)}",
+                code="bad_urls",
+            )
+
+
+def _is_short_text(text: str) -> bool:
+    return type(text) is str and 0 < len(text) <= _URL_LENGTH_MAX and text.isascii() and text.isprintable()
+
+
+@describes(Op.CHECK)
+class DigestReport(NodeOperation, frozen=True):
+    """A member's digests (`digest`, `digest_local`) right after the entry at `index`."""
+
+    node_id: str
+    index: int
+    digests: Sequence[int]
+
+    def check(self) -> None:
+        check_node_id(self.node_id)
+        check_number("an index", self.index, "bad_index")
+        check_digests(self.digests, "bad_digest")
+
+
+@describes(Op.TICK)
+class Tick(NodeOperation, frozen=True):
+    """Advances the cluster's clock."""
+
+    term: int
+    interval_ms: int
+
+    def check(self) -> None:
+        check_number("a term", self.term, "bad_term")
+        check_settings({"tick_ms": self.interval_ms})
+
+
+@describes(Op.TIME)
+class Time(NodeOperation, frozen=True):
+    """Gives the revisions above `after`, up to `revision`, a time of day: see `fsm/times.py`."""
+
+    after: int
+    revision: int
+    time_ms: int
+
+    def check(self) -> None:
+        check_number("a revision", self.revision, "bad_revision")
+        check_number("the revision before it", self.after, "bad_revision", maximum=self.revision)
+        check_number("a time", self.time_ms, "bad_time", maximum=limits.TIME_MS_MAX)
+
+
+@describes(Op.RAISE_LIMITS)
+class RaiseLimits(NodeOperation, frozen=True):
+    """Lets the store take long keys (1), large values (2) or both: see `fsm/sizes.py`."""
+
+    sizes: int
+    raise_cause = "a request with a long key or a large value"
+
+    def check(self) -> None:
+        check_number("a set of sizes", self.sizes, "malformed", minimum=1, maximum=3)
+
+
+@describes(Op.QUOTA_COUNT)
+class QuotaCount(NodeOperation, frozen=True):
+    """Counts the next keys of a new quota."""
+
+    prefix: bytes
+
+    def check(self) -> None:
+        _check_prefix(self.prefix)

@@ -1,0 +1,314 @@
+"""The operations on keys."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Sequence
+from typing import Any, ClassVar, Final
+
+from raftkv_core.commands.arguments import (
+    check_attributes,
+    check_bound,
+    check_flag,
+    check_key,
+    check_lease,
+    check_number,
+    check_place,
+    check_ttl,
+    check_value,
+    check_wide_place,
+    key_length_of,
+)
+from raftkv_core.commands.entries import WIDE_WEIGHT_MAX
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.plain_puts import is_plain_put
+from raftkv_core.commands.typed.base import Bounds, Growth, KeyOperation, Sender, describes
+
+__all__ = [
+    "CLAIM_BYTES_MAX",
+    "Add",
+    "Delete",
+    "DeleteRange",
+    "Get",
+    "GetRange",
+    "KeyDelete",
+    "KeyRead",
+    "KeyWrite",
+    "Put",
+    "PutKeeping",
+    "PutLeased",
+    "is_claim",
+]
+
+CLAIM_BYTES_MAX: Final = 1024
+"""Size limit for a claim's value, which holds names and addresses."""
+
+
+def is_claim(key: bytes, value: bytes, lease: int) -> bool:
+    """Return whether a put creates or updates a claim on a lock (`raftkv_server.locks`)."""
+    return lease > 0 and key.endswith(b"/%x" % lease) and len(value) <= CLAIM_BYTES_MAX
+
+
+# -------------------------------------------------------------------- writes
+
+
+class KeyWrite(KeyOperation, frozen=True):
+    """Sets the key in its first argument. Apply does that with `Applier._write`, which counts it for quotas."""
+
+    writes = True
+    unchecked_reason: ClassVar[str] = "this write cannot be checked; put the new value instead"
+    """Why a key under a write check refuses it, if `new_value` is None."""
+
+    @abstractmethod
+    def sent_value(self) -> bytes:
+        """Return the bytes of value that the command carries, or b"". The limits on values go by these."""
+
+    @abstractmethod
+    def new_value(self) -> bytes | None:
+        """Return the key's whole value afterwards, for write checks; None if it depends on the old one."""
+
+    @abstractmethod
+    def named_lease(self) -> int:
+        """Return the lease that the command names for the key; 0 if it names none."""
+
+    def bounds(self) -> Bounds:
+        return self.key, self.key + b"\0"
+
+    def is_range(self) -> bool:
+        return False
+
+    def key_length(self) -> int:
+        return len(self.key)
+
+    def named_leases(self) -> Sequence[int]:
+        return (lease,) if (lease := self.named_lease()) else ()
+
+    def growth(self) -> Growth:
+        return Growth.CLAIM if is_claim(self.key, self.sent_value(), self.named_lease()) else Growth.DATA
+
+    def records_max(self) -> int:
+        return 1
+
+
+@describes(Op.PUT)
+class Put(KeyWrite, frozen=True):
+    """Sets a key without a lease. Apply refuses any `lease` but 0."""
+
+    value: bytes
+    lease: int
+    attributes: dict[str, str] | None
+    want_previous: bool
+
+    def check(self) -> None:
+        if not is_plain_put(self.key, self.value, self.lease, self.attributes, self.want_previous):
+            _check_put(self.key, self.value, self.lease, self.attributes, self.want_previous)
+
+    def sent_value(self) -> bytes:
+        return self.value
+
+    def new_value(self) -> bytes:
+        return self.value
+
+    def named_lease(self) -> int:
+        return self.lease
+
+
+@describes(Op.PUT_LEASED)
+class PutLeased(KeyWrite, frozen=True):
+    """Sets a key that ends with a lease. With `ttl_ms`, it creates that lease; with 0, the lease must exist."""
+
+    value: bytes
+    lease: int
+    ttl_ms: int
+    attributes: dict[str, str] | None
+    want_previous: bool
+
+    def check(self) -> None:
+        _check_put(self.key, self.value, self.lease, self.attributes, self.want_previous)
+        check_lease(self.lease)
+        check_ttl(self.ttl_ms, minimum=0)
+
+    def sent_value(self) -> bytes:
+        return self.value
+
+    def new_value(self) -> bytes:
+        return self.value
+
+    def named_lease(self) -> int:
+        return self.lease
+
+
+@describes(Op.PUT_KEEPING)
+class PutKeeping(KeyWrite, frozen=True):
+    """Sets an existing key. None keeps its value with the attributes, or its lease."""
+
+    value: bytes | None
+    lease: int | None
+    want_previous: bool
+    sender = Sender.TRANSACTION
+    unchecked_reason = "a put that keeps the value (ignore_value) cannot be checked; send the value too"
+
+    def check(self) -> None:
+        value, lease = b"" if self.value is None else self.value, 0 if self.lease is None else self.lease
+        _check_put(self.key, value, lease, None, self.want_previous)
+
+    def sent_value(self) -> bytes:
+        return self.value or b""
+
+    def new_value(self) -> bytes | None:
+        return self.value
+
+    def named_lease(self) -> int:
+        return self.lease or 0
+
+    def records_max(self) -> int:
+        return 2  # the new record is not in the command either
+
+
+def _check_put(key: bytes, value: bytes, lease: int, attributes: dict[str, str] | None, want_previous: bool) -> None:
+    check_key(key)
+    check_value(value)
+    check_number("a lease", lease, "bad_lease")
+    check_flag("want_previous", want_previous)
+    check_attributes(attributes)
+
+
+@describes(Op.ADD)
+class Add(KeyWrite, frozen=True):
+    """Adds to the decimal number in a key."""
+
+    delta: int
+    unchecked_reason = "add cannot be checked; put the new number, with a condition on the key's revision"
+
+    def check(self) -> None:
+        check_key(self.key)
+        check_number("what is added", self.delta, "bad_delta", minimum=-(1 << 63))
+
+    def sent_value(self) -> bytes:
+        return b""
+
+    def new_value(self) -> None:
+        return None
+
+    def named_lease(self) -> int:
+        return 0
+
+
+# -------------------------------------------------------------------- deletes and reads
+
+
+class _KeyOrRange(KeyOperation, frozen=True):
+    end: bytes | None
+    """None means only `key`, and b"" all keys from there on."""
+
+    def bounds(self) -> Bounds:
+        return self.key, self.key + b"\0" if self.end is None else self.end or None
+
+    def is_range(self) -> bool:
+        return self.end is not None
+
+    def key_length(self) -> int:
+        return max(len(self.key), len(self.end or b""))
+
+    def named_leases(self) -> Sequence[int]:
+        return ()
+
+    def growth(self) -> Growth:
+        return Growth.NONE
+
+    def records_max(self) -> int:
+        return 1 if self.end is None else WIDE_WEIGHT_MAX
+
+
+class KeyDelete(_KeyOrRange, frozen=True):
+    """Deletes keys. Its result is their number, and with `want_previous` their records."""
+
+    want_previous: bool
+    writes = True
+
+
+@describes(Op.DELETE)
+class Delete(KeyDelete, frozen=True):
+    def check(self) -> None:
+        check_place(self.key, self.end)
+        check_flag("want_previous", self.want_previous)
+
+
+@describes(Op.DELETE_RANGE)
+class DeleteRange(KeyDelete, frozen=True):
+    """Deletes a range that may be large, empty or inverted."""
+
+    end: bytes
+    sender = Sender.TRANSACTION
+
+    def check(self) -> None:
+        check_bound(self.key)
+        check_bound(self.end)
+        check_flag("want_previous", self.want_previous)
+
+    def key_length(self) -> int:
+        return key_length_of(self.key, self.end)
+
+
+class KeyRead(_KeyOrRange, frozen=True):
+    """Reads keys inside a transaction."""
+
+    sender = Sender.TRANSACTION
+    writes = False
+
+    @abstractmethod
+    def reads_history(self) -> bool:
+        """Return whether it reads an old revision, which may lie behind any number of changes."""
+
+    @abstractmethod
+    def rows_in(self, result: Any) -> tuple[Sequence[Sequence[bytes]], int]:
+        """Return the keys with their records in its result, and how many keys it counted; 0 if it did not count."""
+
+
+@describes(Op.GET)
+class Get(KeyRead, frozen=True):
+    limit: int
+    """0 means as many keys as a command may touch."""
+
+    def check(self) -> None:
+        check_place(self.key, self.end)
+        check_number("a limit", self.limit, "bad_limit")
+
+    def reads_history(self) -> bool:
+        return False
+
+    def rows_in(self, result: Any) -> tuple[Sequence[Sequence[bytes]], int]:
+        return result, 0
+
+
+@describes(Op.RANGE)
+class GetRange(KeyRead, frozen=True):
+    """Reads a range that may be large, empty or inverted."""
+
+    revision: int
+    """0 means now."""
+    limit: int | None
+    keys_only: bool
+    count: bool
+
+    def check(self) -> None:
+        check_wide_place(self.key, self.end)
+        check_number("a revision", self.revision, "bad_revision")
+        if self.limit is not None:
+            check_number("a limit", self.limit, "bad_limit")
+        check_flag("keys_only", self.keys_only)
+        check_flag("count", self.count)
+
+    def key_length(self) -> int:
+        return key_length_of(self.key, self.end)
+
+    def records_max(self) -> int:
+        """Weigh only what stays in memory. `node/writes/costly.py` weighs the time to count."""
+        return super().records_max() if self.end is None or self.limit is None else self.limit
+
+    def reads_history(self) -> bool:
+        return self.revision > 0
+
+    def rows_in(self, result: Any) -> tuple[Sequence[Sequence[bytes]], int]:
+        rows, _more, count = result
+        return rows, count or 0

@@ -1,0 +1,220 @@
+"""Transactions. A compare is encoded as an array of its fields, and an operation as its number and its fields.
+
+Each kind lists the operations that it may contain. That list is part of its format, so a new operation needs a new
+kind of transaction before it can be a part of one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, ClassVar, Final, TypeVar
+
+from raftkv_core import limits
+from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.plain_puts import columns_of_plain_puts
+from raftkv_core.commands.safe_repr import safe_repr
+from raftkv_core.commands.typed.base import (
+    TYPES,
+    Growth,
+    KeyOperation,
+    Sender,
+    TypedCompare,
+    TypedOperation,
+    describes,
+)
+from raftkv_core.commands.typed.keys import Put
+from raftkv_core.errors import InvalidRequest
+
+__all__ = ["LeasedTxn", "Part", "PlainPuts", "StrictTxn", "Transaction", "Txn", "WideTxn", "check_list"]
+
+_ARRAYS: Final = (list, tuple)
+_INTEGERS: Final = (int, Op)
+
+TransactionT = TypeVar("TransactionT", bound="Transaction")
+
+
+class PlainPuts(list[Put]):
+    """A branch of many plain puts, as for loading data. They were checked all at once, and apply takes the
+    columns."""
+
+    def __init__(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        count = len(keys)
+        super().__init__(map(Put, keys, values, [0] * count, [None] * count, [False] * count))
+        self.keys, self.values = keys, values
+
+
+class Transaction(TypedOperation, frozen=True):
+    """Executes `then` if all compares hold, and `otherwise` if not. Its result says which, and lists their
+    results."""
+
+    compares: Sequence[TypedCompare]
+    then: Sequence[Part]
+    otherwise: Sequence[Part]
+    sender = Sender.RIGHTS_ON_KEYS
+    audit_name = ""
+    allowed: ClassVar[frozenset[int]]
+    """The operations that its branches may contain."""
+
+    @classmethod
+    def parse(cls: type[TransactionT], arguments: Sequence[Any]) -> TransactionT:
+        return _Parser(cls).parse(cls, arguments, 1)
+
+    def check(self) -> None:
+        for compare in self.compares:
+            compare.check()
+        for branch in (self.then, self.otherwise):
+            for part in () if type(branch) is PlainPuts else branch:
+                part.check()
+
+    def named_leases(self) -> Sequence[int]:
+        return [*{lease for each in self.key_operations() for lease in each.named_leases()}]
+
+    def growth(self) -> Growth:
+        most = Growth.NONE
+        for each in self.key_operations():
+            if (most := max(most, each.growth())) is Growth.DATA:
+                break
+        return most
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {}
+
+    def only_reads(self) -> bool:
+        return not any(each.writes for each in self.key_operations())
+
+
+Part = KeyOperation | Transaction
+
+
+@describes(Op.TXN)
+class Txn(Transaction, frozen=True):
+    """A transaction without nesting, whose ranges are small."""
+
+    then: Sequence[KeyOperation]
+    otherwise: Sequence[KeyOperation]
+    allowed = frozenset((Op.PUT, Op.DELETE, Op.GET))
+
+    def key_operations(self) -> Sequence[KeyOperation]:
+        return [*self.then, *self.otherwise] if self.otherwise else self.then
+
+    def all_compares(self) -> Sequence[TypedCompare]:
+        return self.compares
+
+    def key_length(self) -> int:
+        if isinstance(self.then, PlainPuts) and not (self.compares or self.otherwise):
+            return max(map(len, self.then.keys))
+        return super().key_length()
+
+    def weight(self) -> int:
+        most = max(1, len(self.compares))
+        for branch in (self.then, self.otherwise):
+            most = max(most, sum([each.records_max() for each in branch[:COMMAND_WEIGHT_MAX]]))
+        return min(COMMAND_WEIGHT_MAX, most)
+
+    def count_parts(self) -> int:
+        return 1 + len(self.compares) + len(self.then) + len(self.otherwise)
+
+
+@describes(Op.TXN_LEASED)
+class LeasedTxn(Txn, frozen=True):
+    allowed = Txn.allowed | {Op.PUT_LEASED, Op.ADD}
+
+
+@describes(Op.TXN_WIDE)
+class WideTxn(Transaction, frozen=True):
+    """A transaction that may be nested and may cover large ranges: see `fsm/keys/wide.py`."""
+
+    allowed = LeasedTxn.allowed | {Op.TXN_WIDE, Op.RANGE, Op.DELETE_RANGE, Op.PUT_KEEPING}
+
+    def key_operations(self) -> Sequence[KeyOperation]:
+        return [
+            part for each in _nest(self) for part in (*each.then, *each.otherwise) if isinstance(part, KeyOperation)
+        ]
+
+    def all_compares(self) -> Sequence[TypedCompare]:
+        return [compare for each in _nest(self) for compare in each.compares]
+
+    def weight(self) -> int:
+        return max(1, min(WIDE_WEIGHT_MAX, sum([each.records_max() for each in self.key_operations()])))
+
+    def count_parts(self) -> int:
+        return 1 + sum([len(each.compares) + len(each.then) + len(each.otherwise) for each in _nest(self)])
+
+
+@describes(Op.TXN_STRICT)
+class StrictTxn(WideTxn, frozen=True):
+    """A wide transaction whose compares of `MOD` also see deleted keys, with the revision of their deletion."""
+
+    raise_cause = "a revert"
+
+
+def _nest(transaction: Transaction) -> Iterator[Transaction]:
+    """Yield a transaction, and each one inside it."""
+    yield transaction
+    for part in (*transaction.then, *transaction.otherwise):
+        if isinstance(part, Transaction):
+            yield from _nest(part)
+
+
+def check_list(encoded: Sequence[Any]) -> None:
+    """Check the type and the size of a transaction's compares, or of one of its branches."""
+    if type(encoded) not in _ARRAYS:
+        raise InvalidRequest("a transaction is made of what compare() and op_…() return", code="bad_txn")
+    if len(encoded) > limits.TXN_OPERATIONS_MAX:
+        raise InvalidRequest(
+            f"a transaction has {len(encoded)} operations; at most {limits.TXN_OPERATIONS_MAX} are allowed",
+            code="txn_too_large",
+        )
+
+
+class _Parser:
+    """Parses one command. It checks the limits on the way, so that no input can exhaust the stack or take long."""
+
+    __slots__ = ("_allowed", "_is_wide", "_parts")
+
+    def __init__(self, kind: type[Transaction]) -> None:
+        self._allowed = kind.allowed
+        self._is_wide = issubclass(kind, WideTxn)
+        self._parts = 0
+
+    def parse(self, kind: type[TransactionT], lists: Sequence[Any], depth: int) -> TransactionT:
+        if depth > limits.TXN_DEPTH_MAX:
+            raise InvalidRequest(
+                f"transactions are nested more than {limits.TXN_DEPTH_MAX} deep", code="txn_too_large"
+            )
+        if len(lists) != 3:
+            raise InvalidRequest(f"operation {kind.op:d} takes 3 arguments, not {len(lists)}", code="malformed")
+        for each in lists:
+            check_list(each)
+            self._parts += len(each)
+        if self._is_wide and self._parts > limits.WIDE_PARTS_MAX:
+            raise InvalidRequest(
+                f"a transaction has more than {limits.WIDE_PARTS_MAX} compares and operations; split it",
+                code="txn_too_large",
+            )
+        compares, then, otherwise = lists
+        return kind(
+            compares and [*map(self._compare, compares)],
+            then and self._branch(then, depth),
+            otherwise and self._branch(otherwise, depth),
+        )
+
+    def _compare(self, encoded: Any) -> TypedCompare:
+        if not isinstance(encoded, _ARRAYS) or len(encoded) not in (4, 4 + self._is_wide):
+            raise InvalidRequest("a compare is an array of key, target, operator and operand", code="bad_compare")
+        return TypedCompare(*encoded)
+
+    def _branch(self, encoded: Sequence[Any], depth: int) -> Sequence[Any]:
+        if columns := columns_of_plain_puts(encoded):
+            return PlainPuts(*columns)
+        parts = []
+        for each in encoded:
+            if not isinstance(each, _ARRAYS) or not each or type(op := each[0]) not in _INTEGERS:
+                message = "an operation of a transaction is an array that begins with an integer"
+                raise InvalidRequest(message, code="bad_txn")
+            if op not in self._allowed:
+                raise InvalidRequest(f"a transaction has no operation {safe_repr(op)}", code="bad_txn")
+            kind = TYPES[op]
+            parts.append(self.parse(WideTxn, each[1:], depth + 1) if kind is WideTxn else kind.parse(each[1:]))
+        return parts

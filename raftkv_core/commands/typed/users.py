@@ -1,0 +1,220 @@
+"""The operations on users, their rights and their tokens."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar, Final
+
+from raftkv_core.commands.arguments import check_node_id, check_number
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.rules import DIGEST_BYTES, LIMITS, TOKEN_ID_BYTES, check_rules
+from raftkv_core.commands.safe_repr import safe_repr
+from raftkv_core.commands.typed.base import describes
+from raftkv_core.commands.typed.cluster import AdminOperation, NodeOperation
+from raftkv_core.errors import InvalidRequest
+
+__all__ = [
+    "NameAdd",
+    "NameAddBackup",
+    "NameAddExchanged",
+    "NameAddUntil",
+    "NameLimit",
+    "NameRemove",
+    "NameRemoveBackup",
+    "NamesSeen",
+    "TokensRevoke",
+    "UserChange",
+]
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
+_ORIGIN: Final = re.compile(r"[^\ud800-\udfff]{0,1024}")
+_SUBJECT: Final = re.compile(r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff]{0,128}")
+
+
+class UserChange(AdminOperation, frozen=True):
+    """Changes users, so apply encodes all of them again."""
+
+
+class _RightsChange(UserChange, frozen=True):
+    name: str
+    read: Sequence[str]
+    write: Sequence[str]
+    admin: bool
+    metrics: bool
+    backup: ClassVar[bool] = False
+    """Whether the change includes the right `backup`, which older formats lack."""
+
+    def _check_rights(self, *flags: bool) -> None:
+        _check_name(self.name)
+        check_rules(self.read)
+        check_rules(self.write)
+        for flag in (self.admin, self.metrics, *flags):
+            if type(flag) is not bool:
+                raise InvalidRequest(f"expected true or false, not {safe_repr(flag)}", code="bad_type")
+
+    def _facts(self, subject: str | bool, token: bytes, **more: Any) -> Mapping[str, Any]:
+        rights = {"read": self.read, "write": self.write, "admin": self.admin, "metrics": self.metrics}
+        facts = {"target": self.name, **rights, "subject": subject, "token_id": token[:TOKEN_ID_BYTES].hex(), **more}
+        return {**facts, "backup": True} if self.backup else facts
+
+
+@describes(Op.NAME_ADD)
+class NameAdd(_RightsChange, frozen=True):
+    """Creates a user, or adds to it."""
+
+    subject: str
+    digest: bytes
+    """The SHA-256 of a new token, or b""."""
+    created_s: int
+    audit_name = "name_add"
+
+    def check(self) -> None:
+        self._check_rights()
+        if type(self.subject) is not str or not _SUBJECT.fullmatch(self.subject):
+            raise InvalidRequest(
+                f"a subject is a certificate's common name, of at most 128 characters; got {safe_repr(self.subject)}",
+                code="bad_subject",
+            )
+        if type(self.digest) is not bytes or len(self.digest) not in (0, DIGEST_BYTES):
+            message = f"a token is stored as its SHA-256, not as {safe_repr(self.digest)}"
+            raise InvalidRequest(message, code="bad_token")
+        _check_date(self.created_s)
+
+    def token_row(self) -> tuple[Any, ...]:
+        """Return the token as it is stored."""
+        return self.digest, self.created_s
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return self._facts(self.subject, self.digest)
+
+
+@describes(Op.NAME_ADD_UNTIL)
+class NameAddUntil(NameAdd, frozen=True):
+    expires_s: int
+    raise_cause = "a token that expires"
+
+    def check(self) -> None:
+        super().check()
+        _check_date(self.expires_s)
+
+    def token_row(self) -> tuple[Any, ...]:
+        return self.digest, self.created_s, self.expires_s
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return self._facts(self.subject, self.digest, created=self.created_s, expires=self.expires_s)
+
+
+@describes(Op.NAME_ADD_BACKUP)
+class NameAddBackup(NameAddUntil, frozen=True):
+    backup = True
+    raise_cause = ""
+
+
+@describes(Op.NAME_ADD_EXCHANGED)
+class NameAddExchanged(NameAddUntil, frozen=True):
+    """Adds a token that was exchanged for a sign-in's credential."""
+
+    issuer: str
+    person: str
+    raise_cause = ""
+
+    def check(self) -> None:
+        super().check()
+        _check_origin(self.issuer, self.person)
+
+    def token_row(self) -> tuple[Any, ...]:
+        return *super().token_row(), self.issuer, self.person
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {**super().audit_facts(), "issuer": self.issuer}
+
+
+@describes(Op.NAME_REMOVE)
+class NameRemove(_RightsChange, frozen=True):
+    """Takes rules, rights or credentials from a user; without any, removes the user."""
+
+    subject: bool
+    token_id: bytes
+    audit_name = "name_remove"
+
+    def check(self) -> None:
+        self._check_rights(self.subject)
+        if type(self.token_id) is not bytes or len(self.token_id) not in (0, TOKEN_ID_BYTES):
+            message = f"a token's id has {TOKEN_ID_BYTES} bytes, not {safe_repr(self.token_id)}"
+            raise InvalidRequest(message, code="bad_token")
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return self._facts(self.subject, self.token_id)
+
+
+@describes(Op.NAME_REMOVE_BACKUP)
+class NameRemoveBackup(NameRemove, frozen=True):
+    backup = True
+
+
+@describes(Op.TOKENS_REVOKE)
+class TokensRevoke(UserChange, frozen=True):
+    """Removes exchanged tokens from all users. "" fits any issuer or person."""
+
+    issuer: str
+    person: str
+    audit_name = "tokens_revoke"
+
+    def check(self) -> None:
+        _check_origin(self.issuer, self.person)
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"issuer": self.issuer, "target": self.person}
+
+
+@describes(Op.NAME_LIMIT)
+class NameLimit(UserChange, frozen=True):
+    name: str
+    limits: dict[str, int | None]
+    """By their kinds in `rules.LIMITS`. None lifts one."""
+    audit_name = "name_limit"
+
+    def check(self) -> None:
+        _check_name(self.name)
+        if type(self.limits) is not dict or not self.limits or not self.limits.keys() <= LIMITS.keys():
+            raise InvalidRequest(f"give one or more of the limits {', '.join(LIMITS)}", code="bad_limit")
+        for kind, most in self.limits.items():
+            if most is not None and not (type(most) is int and LIMITS[kind] <= most <= 1 << 40):
+                wanted = f"a whole number from {LIMITS[kind]} to 2**40, or none"
+                raise InvalidRequest(f"the limit on {kind} is {wanted}, not {safe_repr(most)}", code="bad_limit")
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"target": self.name, "limits": self.limits}
+
+
+@describes(Op.NAMES_SEEN)
+class NamesSeen(NodeOperation, frozen=True):
+    """Says that all workers of a member enforce the changes of users up to `number`."""
+
+    node_id: str
+    number: int
+
+    def check(self) -> None:
+        check_node_id(self.node_id)
+        check_number("the number of a change of names", self.number, "bad_index")
+
+
+def _check_name(name: str) -> None:
+    if type(name) is not str or not _NAME.fullmatch(name):
+        raise InvalidRequest(
+            f"a name has 1 to 64 letters, digits and . _ @ -, and begins with a letter or digit; "
+            f"got {safe_repr(name)}",
+            code="bad_name",
+        )
+
+
+def _check_date(date_s: int) -> None:
+    if type(date_s) is not int or not 0 <= date_s < 1 << 63:
+        raise InvalidRequest(f"a token's dates are in seconds since 1970, not {safe_repr(date_s)}", code="bad_token")
+
+
+def _check_origin(issuer: str, person: str) -> None:
+    is_text = all(type(each) is str and _ORIGIN.fullmatch(each) for each in (issuer, person))
+    if not (is_text and (issuer or person)):
+        raise InvalidRequest("give an issuer or a person, of at most 1,024 characters", code="bad_token")

@@ -1,0 +1,249 @@
+"""Builds and connects the parts of a node; `runtime` starts and stops them.
+
+The constructor follows the picture in docs/design.md from the bottom up, without starting the engine or the socket.
+The modules of this package build the groups of parts, and the methods below carry news from lower groups to higher
+ones.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+from raftkv_core.interfaces.consensus import (
+    Role,
+    Snapshot,
+    SurvivingLog,
+)
+from raftkv_core.values import LeaderState, Standing
+from raftkv_server._util.pause_detector import PauseDetector
+from raftkv_server.ipc.calls import Calls
+from raftkv_server.node.assembly.consensus import (
+    ConsensusParts,
+    EngineCallbacks,
+    EngineFactory,
+    Spawn,
+    configured_members,
+)
+from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.assembly.reads import ReadParts
+from raftkv_server.node.assembly.repair import RepairParts
+from raftkv_server.node.assembly.state import StateParts
+from raftkv_server.node.assembly.status import make_status
+from raftkv_server.node.assembly.writes import WriteParts
+from raftkv_server.node.damage.triage import Triage
+from raftkv_server.node.faults import Fatal
+from raftkv_server.node.machine import NodeMachine
+from raftkv_server.node.server import NodeServer, Services
+from raftkv_server.node.storage.space import queue_bytes_max
+from raftkv_server.node.store import LocalStore
+from raftkv_server.node.survey import describe
+from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.rates.waivers import Waivers
+from raftkv_server.reads.leader import LeaderTimer
+
+__all__ = ["Assembly"]
+
+
+class Assembly:
+    """All parts of one node."""
+
+    def __init__(
+        self,
+        env: NodeEnvironment,
+        *,
+        fatal: Fatal,
+        spawn: Spawn,
+        make_engine: EngineFactory | None = None,
+        begins_log: bool = False,
+        triage: Triage | None = None,
+    ) -> None:
+        """Open storage, machine and log. `make_engine` replaces the configured engine. Pass `begins_log` when another
+        engine takes over the store: the core's log then begins at the store's position, in its epoch. Only a
+        running node has a `triage`, and may open a directory whose store is set aside.
+
+        Raises ConfigError, DataDirectoryError or StorageError, after closing everything it opened.
+        """
+        if triage is None:
+            env.data.require_store()
+        self.env = env
+        self._leader_timer = LeaderTimer(self._publish_leader_state)
+        with ExitStack() as opened:
+            judge = triage or Triage(env.config, env.registry, env.data, env.logger)
+            self.state = state = StateParts(env, judge, opened, fail=self._fail)
+            self.machine = state.machine
+            self.proposer = proposer = self._make_proposer()
+            self.node_machine = node_machine = self._make_node_machine(fatal)
+            self.consensus = consensus = ConsensusParts(
+                state, self._engine_callbacks(spawn), opened, make_engine=make_engine, begins_log=begins_log
+            )
+            self.engine = proposer.engine = consensus.engine
+            self.reads = reads = ReadParts(state, consensus, proposer, node_machine)
+            self.writes = writes = WriteParts(state, consensus, proposer, reads)
+            self.damage = damage = RepairParts(
+                state, consensus, node_machine, reads, writes, spawn=spawn, on_hiding=self._on_visible
+            )
+            self.status = make_status(state, consensus, proposer, reads, writes, repair=damage.repair)
+            self.pause_detector = PauseDetector(env.clock.boottime)
+            self.store: LocalStore = self._make_store()
+            self.server: NodeServer = self._make_server()
+
+            state.on_watches = self.engine.set_watched
+            state.committer.on_visible, state.committer.on_durable = self._on_visible, consensus.on_durable
+            node_machine.on_applied += (
+                *writes.on_applied,
+                reads.digest_check.poll,
+                damage.scrubber.note_store,
+                reads.users.poll,
+            )
+            node_machine.on_acknowledged = self._on_acknowledged if env.is_guest else self.server.acknowledged
+            self.server.show(*self.machine.visible, state.storage.generation)
+            self._publish_standing()
+            self._opened = opened.pop_all()
+        if triage is not None:
+            damage.guard_writes()
+
+    def close_storage(self) -> None:
+        """Close storage and the log. Call it after the engine has stopped and no commit is running."""
+        self.machine.close()
+        self._opened.close()
+
+    # ---------------------------------------------------------------- the parts between the groups
+
+    def _make_proposer(self) -> Proposer:
+        config = self.env.config
+        return Proposer(
+            config.node.id,
+            int.from_bytes(self.env.random_bytes(8), "big"),
+            now=self.env.clock.boottime,
+            on_bug=self._fail,
+            queue_commands=config.limits.queue_commands,
+            queue_bytes=queue_bytes_max(config.limits, self.state.low_bytes, len(configured_members(config))),
+        )
+
+    def _make_node_machine(self, fatal: Fatal) -> NodeMachine:
+        """Make the engine's view of the store."""
+        state = self.state
+        return NodeMachine(
+            state.machine,
+            state.storage,
+            state.committer,
+            self.proposer,
+            state.watched,
+            begin_snapshot=state.begin_for_member,
+            incoming=state.incoming,
+            thread=self.env.thread,
+            on_epoch=self._on_epoch,
+            on_role=self._on_role,
+            fatal=fatal,
+            blame=state.blame,
+        )
+
+    def _engine_callbacks(self, spawn: Spawn) -> EngineCallbacks:
+        return EngineCallbacks(
+            spawn=spawn,
+            fail=self._fail,
+            propose=lambda command, timeout_s: self.store.propose(command, timeout_s=timeout_s),
+            describe=lambda: describe(self.status.examined, self.env.logger),
+            answer_member=lambda request: self.damage.member_service.answer(request),  # noqa: PLW0108 - built later
+        )
+
+    def _make_store(self) -> LocalStore:
+        """Make the store for this process."""
+        env, state, admission = self.env, self.state, self.writes.admission
+        return LocalStore(
+            storage=state.reader,
+            barrier=self.reads.barrier,
+            notifier=state.notifier,
+            watched=state.watched,
+            admission=admission,
+            engine=self.engine,
+            status=self.status,
+            standing=lambda: self.server.standing,
+            advertiser=self.writes.advertiser,
+            backup=self._begin_backup,
+            users=self.reads.users,
+            waivers=Waivers(self.machine, env.clock.boottime, admission.recall, self.proposer.is_waiting),
+            audit=state.audit,
+            make_checks=env.make_checks,
+            pause_detector=self.pause_detector,
+            now_s=env.now_s,
+            timeout_s=env.config.limits.request_timeout_s,
+        )
+
+    def _make_server(self) -> NodeServer:
+        """Make the node socket, for the other processes."""
+        return NodeServer(
+            Services(
+                node_id=self.env.config.node.id,
+                admission=self.writes.admission,
+                proposer=self.proposer,
+                barrier=self.reads.barrier,
+                notifier=self.state.notifier,
+                watched=self.state.watched,
+                calls=Calls(self.store, self.writes.sealing),
+                begin_snapshot=self._begin_backup,
+                worker_gone=self.state.note_worker_gone,
+                logger=self.env.logger,
+            )
+        )
+
+    # ---------------------------------------------------------------- news between the groups
+
+    def _fail(self, reason: str) -> None:
+        self.node_machine.fatal(reason)
+
+    def _on_acknowledged(self, index: int) -> None:
+        """A guest has no socket, so its own store is told."""
+        self.store.acknowledged(index)
+        self.consensus.keep_log_short(index)
+
+    def _on_visible(self) -> None:
+        self._publish_standing()
+        generation = self.state.storage.generation + self.damage.reopenings
+        self.state.announce_visible(is_other_store=self.server.show(*self.machine.visible, generation))
+
+    def _on_epoch(self, cluster_id: bytes, history_id: bytes) -> None:
+        self.consensus.adopt_epoch(cluster_id, history_id)
+        self._publish_standing()
+
+    def _on_role(self, role: Role, term: int, leader: str | None) -> None:
+        self._publish_standing()
+        self._leader_timer.on_role(role, leader)
+        self.writes.on_leadership(term if role == "leader" else None)
+        self.env.logger.info("role", role=role, term=term, leader=leader)
+
+    def _publish_standing(self) -> None:
+        machine = self.machine
+        term = max(self.node_machine.role[1], machine.applied.term)
+        self.server.publish_standing(Standing(term, machine.history_id, machine.visible_compacted))
+
+    def _publish_leader_state(self, state: LeaderState) -> None:
+        self.store.leader_monitor().update(state)
+        self.server.publish_leader_state(state)
+
+    async def _begin_backup(self) -> Snapshot:
+        self.reads.digest_check.refuse()
+        self.state.audit.write({"event": "backup"})
+        return await self.node_machine.snapshot(self.state.begin_for_backup)
+
+    # ---------------------------------------------------------------- for `runtime`
+
+    async def surviving_log(self) -> SurvivingLog | None:
+        """See `ConsensusParts.surviving_log`."""
+        log = await self.consensus.surviving_log()
+        self.writes.timekeeper.replay_index = last_index = 0 if log is None else log.last.index
+        self.state.triage.has_old_entries = last_index > 1
+        return log
+
+    @property
+    def full(self) -> bool:
+        """Whether storage or the log failed because the disk is full."""
+        return self.state.committer.full or self.consensus.is_log_full
+
+    def note_space(self) -> None:
+        """Measure free space and adjust the reserves and the log's budget."""
+        space = self.writes.space
+        self.consensus.size_log()
+        space.poll()
+        self.state.reserves.follow(low=space.low)
+        self.consensus.set_log_budget(space.used_bytes)

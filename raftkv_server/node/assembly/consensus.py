@@ -1,0 +1,265 @@
+"""Makes the consensus engine, and keeps the core's log for it: the box "consensus" of docs/design.md."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raftkv_core.config import Config
+from raftkv_core.config.checks import capabilities
+from raftkv_core.config.cluster_secret import read_secret
+from raftkv_core.errors import DataDirectoryError, IdentityMismatch, StorageError
+from raftkv_core.interfaces.consensus import (
+    Consensus,
+    ConsensusContext,
+    Identity,
+    Member,
+    Position,
+    SurvivingLog,
+)
+from raftkv_core.values import Outcome
+from raftkv_server.node.assembly.state import StateParts
+from raftkv_server.node.faults import Blame
+from raftkv_server.node.storage.checks import (
+    check_core_log,
+    check_engine,
+    check_log,
+    check_log_exists,
+    describe_log,
+)
+from raftkv_server.node.storage.log_retention import log_budget
+from raftkv_server.node.storage.log_trimmer import LogTrimmer
+from raftkv_server.wal import DurableLog
+
+__all__ = ["ConsensusParts", "EngineCallbacks", "EngineFactory", "Spawn", "configured_members"]
+
+QUESTIONS_FORMAT: Final = 8
+"""Members that can read this format answer questions about rows and digests, whatever format the store has."""
+
+EngineFactory = Callable[[ConsensusContext, Any], Consensus]
+Spawn = Callable[[Coroutine[Any, Any, None], str], Any]
+
+
+@dataclass(frozen=True)
+class EngineCallbacks:
+    """What the engine asks of the rest of the node. `fail` stops the node; see `ConsensusContext` for the others."""
+
+    spawn: Spawn
+    fail: Callable[[str], None]
+    propose: Callable[[bytes, float], Awaitable[Outcome]]
+    describe: Callable[[], bytes]
+    answer_member: Callable[[bytes], Awaitable[bytes]]
+
+
+def configured_members(config: Config) -> list[Member]:
+    """Return the members that a configuration names, including this node."""
+    members = {config.node.id: config.node.raft_advertise or config.node.raft_bind, **config.cluster.members}
+    return [Member(node_id, address) for node_id, address in members.items()]
+
+
+class ConsensusParts:
+    def __init__(
+        self,
+        state: StateParts,
+        callbacks: EngineCallbacks,
+        opened: ExitStack,
+        *,
+        make_engine: EngineFactory | None,
+        begins_log: bool,
+    ) -> None:
+        """`opened` closes the log again. See `Assembly` for the last two."""
+        self._env = env = state.env
+        self._state, self._machine = state, state.machine
+        self._callbacks = callbacks
+        self._opened = opened
+        self._begins_log = begins_log
+        self._log: DurableLog | None = None
+        self._log_reserve_bytes = env.log_reserve_bytes
+        self.blame = Blame.of(env.registry.consensus(env.config.consensus.name), env.registry, env.logger)
+        self.capabilities = capabilities(env.config, env.registry)
+        self.is_replicated = "replicated" in self.capabilities
+        self._trimmer = LogTrimmer(env.config.log, is_replicated=self.is_replicated)
+        self.replays = make_engine is None
+        self.started = False
+        self.stopping = False
+        """The engine is stopping; do not call it any more."""
+        self.engine = self._make_engine(make_engine)
+
+    def _make_engine(self, make_engine: EngineFactory | None) -> Consensus:
+        config, registry = self._env.config, self._env.registry
+        plugin = registry.consensus(config.consensus.name)
+        settings = registry.settings(plugin, config.consensus.settings)
+        factory: EngineFactory = make_engine or registry.load(plugin)
+        with self.blame.refusing("__init__", sure=True):
+            engine = factory(self.context(config), settings)
+        check_engine(config.consensus.name, engine)
+        return engine
+
+    def context(self, config: Config) -> ConsensusContext:
+        env = self._env
+        return ConsensusContext(
+            directory=env.data.consensus,
+            identity=Identity(
+                node_id=config.node.id,
+                cluster_name=config.cluster.name,
+                cluster_id=env.data.identity.cluster_id,
+                history_id=self._machine.history_id.hex(),
+                directory_id=env.data.identity.directory_id,
+            ),
+            bind=config.node.raft_bind,
+            advertise=config.node.raft_advertise or config.node.raft_bind,
+            members=configured_members(config),
+            open_log=self._open_log,
+            clock=env.clock,
+            random=env.random,
+            network=env.network,
+            spawn=self._callbacks.spawn,
+            logger=env.logger.bind(engine=config.consensus.name),
+            propose=self._callbacks.propose,
+            secret=read_secret(config.cluster.secret_file),
+            insecure=config.node.raft_insecure,
+            describe=self._callbacks.describe,
+            answer_member=self._callbacks.answer_member,
+            previous_secret=read_secret(config.cluster.previous_secret_file, "previous_secret_file"),
+            notes=env.notes(env.data.consensus),
+            syncs=config.log.sync,
+        )
+
+    # ---------------------------------------------------------------- members
+
+    def member_ids(self) -> list[str]:
+        return [member.node_id for member in self.engine.members()]
+
+    def askable_ids(self) -> list[str]:
+        """Return the other members that know all requests of `damage/copies.py`."""
+        reports, members = self._machine.members, [] if self.stopping else self.member_ids()
+        others = (each for each in members if each in reports and each != self._env.config.node.id)
+        return [each for each in others if QUESTIONS_FORMAT in reports[each].formats]
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the node has never had data: no epoch, and nothing applied."""
+        return not (self._machine.history_id or self._machine.applied.index or self._state.triage.is_repairing)
+
+    async def bootstrap_if_configured(self) -> None:
+        """Bootstrap a cluster if the configuration asks for it, the store has no epoch, and the engine agrees."""
+        if not self._env.config.node.bootstrap or not self.is_new:
+            return
+        members = configured_members(self._env.config)
+        if await self.engine.ask_before_bootstrap(members):
+            if not self._machine.revision and self._env.data.unrestored_file.exists():
+                raise DataDirectoryError(
+                    f"a restore into {self._env.data.path} was begun and not finished: run `raftkv restore` again, "
+                    "or begin with an empty directory"
+                )
+            await self.engine.bootstrap(members, Position(0, 0))
+
+    # ---------------------------------------------------------------- the log
+
+    @property
+    def log(self) -> DurableLog:
+        assert self._log is not None, "the engine did not open it"
+        return self._log
+
+    def _open_log(self) -> DurableLog:
+        assert self._log is None, "an engine may open the log only once"
+        config, data = self._env.config, self._env.data
+        if not self._begins_log:
+            check_log_exists(self._env.log_disk, data.log, self._machine.visible)
+        self.size_log()
+        self._log = self._state.reserves.log = log = DurableLog(
+            data.log,
+            executor=self._env.log_executor(),
+            disk=self._env.log_disk,
+            on_failed=self._callbacks.fail,
+            sync=config.log.sync,
+            segment_bytes=self._trimmer.segment_bytes,
+            reserve_bytes=self._log_reserve_bytes,
+            stall_s=config.log.stall_s,
+            random_bytes=self._env.random_bytes,
+        )
+        self._opened.callback(log.close)
+        for cut in log.cuts:
+            self._env.logger.info("the log was cut after a crash", what=cut)
+        if self._env.free_bytes(data.log) < config.limits.space_low_bytes:
+            log.release_reserve()
+        if self._state.triage.is_repairing:
+            return log
+        store, history_id = self._machine.visible, self._machine.history_id
+        goes_on = not self._begins_log and check_core_log(log, data.log, store, history_id)
+        self._machine.settle()
+        if not goes_on:
+            log.reset(store, history_id)  # becomes durable before any later append, which is enough
+        return log
+
+    async def surviving_log(self) -> SurvivingLog | None:
+        """Return the log that the node will replay, before the engine starts; None if the engine does not show it.
+
+        Raises DataDirectoryError if the log does not continue the store. The core's own log was checked when it was
+        opened.
+        """
+        log = await self.engine.surviving_log()
+        if log is not None:
+            name = f"the log of consensus {self._env.config.consensus.name!r}"
+            if not self._state.triage.is_repairing:
+                check_log(log, name, self._machine.applied, self._machine.history_id)
+            self._machine.settle()
+        elif self._log is not None:
+            log = describe_log(self._log)
+        return log
+
+    @property
+    def is_log_full(self) -> bool:
+        return self._log is not None and self._log.full
+
+    def size_log(self) -> None:
+        if (env := self._env).is_guest:
+            self._trimmer.fit(env.used_bytes(env.data.path))
+            self._log_reserve_bytes = min(env.log_reserve_bytes, self._trimmer.segment_bytes // 2)
+            if self._log is not None:
+                self._log.resize(self._trimmer.segment_bytes, self._log_reserve_bytes)
+
+    def keep_log_short(self, index: int) -> None:
+        """Call this for each acknowledged entry of a guest."""
+        if self._trimmer.needs_commit(index, is_storage_durable=self._state.is_durable):
+            self._callbacks.spawn(self._make_durable(index), "shortening the log")
+
+    async def _make_durable(self, index: int) -> None:
+        with suppress(StorageError):  # the committer reports it
+            await self._state.committer.make_durable(index)
+
+    def on_durable(self, durable: Position) -> None:
+        may_trim = self.started and not (self.stopping or self._state.triage.is_repairing)
+        if may_trim and (
+            index := self._trimmer.next_trim(durable.index, self._state.committer.logged_bytes, self._log)
+        ):
+            self.engine.trim(index)
+
+    def trim_after_start(self, store_bytes: int) -> None:
+        """Drop the entries that the last process kept for receivers of snapshots. The budget comes first, as it keeps
+        those that absent members need."""
+        if self.is_replicated and self._log is not None:
+            self.set_log_budget(store_bytes)
+            self.on_durable(self._machine.durable)
+
+    def set_log_budget(self, store_bytes: int) -> None:
+        if self.is_replicated and self.started and not self.stopping:
+            env, config = self._env, self._env.config
+            directory = env.data.consensus if self._log is None else env.data.log
+            spare = env.used_bytes(directory) + env.free_bytes(directory) - 2 * config.limits.space_low_bytes
+            self.engine.set_log_budget(log_budget(config.log, store_bytes=store_bytes, spare_bytes=spare))
+
+    def adopt_epoch(self, cluster_id: bytes, history_id: bytes) -> None:
+        """Record an epoch that begins or is joined in the data directory and the log, before storage commits it."""
+        self._env.data.adopt_cluster_id(cluster_id.hex())
+        if self._log is not None:
+            known = self._log.history_id
+            if known and known != history_id:
+                raise IdentityMismatch(
+                    f"the log is of history {known.hex()}, the data of {history_id.hex()}; replace this node"
+                )
+            self._log.set_history(history_id)
+        self.engine.set_history(history_id)
+        self._env.logger.info("the store's history", cluster_id=cluster_id.hex(), history_id=history_id.hex())

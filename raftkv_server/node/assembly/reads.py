@@ -1,0 +1,92 @@
+"""Builds the parts that know how fresh and how right this node's data and users are."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.interfaces.consensus import (
+    Level,
+)
+from raftkv_server.node.assembly.consensus import ConsensusParts
+from raftkv_server.node.assembly.state import StateParts
+from raftkv_server.node.damage.copies import ask_digests
+from raftkv_server.node.machine import NodeMachine
+from raftkv_server.node.reads.barrier import ReadBarrier
+from raftkv_server.node.reads.lag import LagMonitor
+from raftkv_server.node.storage.digest_check import DigestCheck
+from raftkv_server.node.users import UserPublisher
+from raftkv_server.node.writes.proposer import Proposer
+
+__all__ = ["ReadParts"]
+
+
+class ReadParts:
+    def __init__(
+        self, state: StateParts, consensus: ConsensusParts, proposer: Proposer, node_machine: NodeMachine
+    ) -> None:
+        env, machine, config = state.env, state.machine, state.env.config
+        self._state, self._consensus, self._node_machine = state, consensus, node_machine
+        self._has_replayed = False
+        self.on_faulty: Callable[[], None] = lambda: None
+        """Called when this node's digests differ from those of the majority."""
+        self.digest_check = DigestCheck(
+            machine,
+            proposer.propose,
+            node_id=config.node.id,
+            members=consensus.member_ids,
+            faulty=env.data.faulty,
+            mark_faulty=env.data.mark_faulty,
+            on_faulty=self._on_faulty,
+            logger=env.logger,
+        )
+        self.barrier = ReadBarrier(self._read_index, state.committer.visible)
+        has_read_index = {"replicated", "linearizable_reads"} <= consensus.capabilities
+        self.lag_monitor = LagMonitor(machine, consensus.engine, env.clock, alone=not has_read_index)
+        self.users = UserPublisher(
+            machine,
+            proposer.propose,
+            node_id=config.node.id,
+            members=consensus.member_ids,
+            now=env.clock.boottime,
+            confirmed_at=self._users_confirmed_at,
+            cut_off_s=config.security.cut_off_s,
+        )
+
+    def make_apply_barrier(self) -> ReadBarrier:
+        """Return a barrier that waits for apply, and not for storage."""
+        return ReadBarrier(self._read_index, self._applied)
+
+    def _on_faulty(self, reason: str) -> None:
+        self._consensus.engine.refuse_to_lead(reason)
+        self.on_faulty()
+
+    def _read_index(self, level: Level, timeout_s: float) -> Awaitable[int]:
+        self.digest_check.refuse()
+        if level == "lease" and "lease_reads" not in self._consensus.capabilities:
+            raise InvalidRequest(
+                f"consensus {self._state.env.config.consensus.name!r} has no lease reads; use level=linearizable",
+                code="bad_parameter",
+            )
+        return self._consensus.engine.read_index(level, timeout_s)
+
+    def _applied(self, index: int) -> Awaitable[None]:
+        """Wait until `index` is applied. That takes a storage commit only if it is not applied yet."""
+        return self._state.committer.visible(0 if self._state.machine.applied.index >= index else index)
+
+    def _users_confirmed_at(self) -> float | None:
+        """A node that has not applied its own log, or whose data is faulty, cannot vouch for its users."""
+        if (
+            self._consensus.started
+            and self._consensus.replays
+            and self._state.machine.applied >= self._node_machine.applied
+        ):
+            self._has_replayed = True  # later backlogs hold only entries that `complete_at` allows for
+        return self.lag_monitor.complete_at if self._has_replayed and not self.digest_check.faulty else None
+
+    async def compare_digests(self) -> None:
+        if self._consensus.is_replicated:
+            await self.digest_check.compare_newest(
+                self._consensus.askable_ids, partial(ask_digests, self._consensus.engine), self._state.env.clock
+            )

@@ -1,0 +1,122 @@
+"""Builds the parts that find and mend damage, here and on other members: see `damage/DESIGN.md`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from raftkv_core.interfaces.consensus import (
+    Snapshot,
+)
+from raftkv_server.node.assembly.consensus import ConsensusParts, Spawn
+from raftkv_server.node.assembly.reads import ReadParts
+from raftkv_server.node.assembly.state import StateParts
+from raftkv_server.node.assembly.writes import WriteParts
+from raftkv_server.node.damage.bad_rows import NamedRows, can_read
+from raftkv_server.node.damage.copies import MemberService, ask_rows
+from raftkv_server.node.damage.repair import Repair
+from raftkv_server.node.damage.scrubber import Scrubber
+from raftkv_server.node.damage.write_gate import WriteGate
+from raftkv_server.node.machine import NodeMachine
+
+__all__ = ["RepairParts"]
+
+
+class RepairParts:
+    def __init__(
+        self,
+        state: StateParts,
+        consensus: ConsensusParts,
+        node_machine: NodeMachine,
+        reads: ReadParts,
+        writes: WriteParts,
+        *,
+        spawn: Spawn,
+        on_hiding: Callable[[], None],
+    ) -> None:
+        """`on_hiding` is called when other tables than before hide rows."""
+        env, triage = state.env, state.triage
+        self._state, self._consensus, self._node_machine, self._writes = state, consensus, node_machine, writes
+        self._digest_check = reads.digest_check
+        self._spawn = spawn
+        self._on_hiding = on_hiding
+        self._was_damaged = env.data.hiding_file.exists()
+        """Whether the last census, also that of an earlier process, was of a damaged store."""
+        self.reopenings = 0
+        """Added to the generation that workers are told, so that they open the store again."""
+        self._write_gate: WriteGate | None = None
+        self.scrubber = Scrubber(
+            state.storage,
+            state.snapshot_file,
+            state.committer,
+            triage,
+            clock=env.clock,
+            now_s=env.now_s,
+            logger=env.logger,
+        )
+        self.scrubber.on_census = self._on_census
+        reads.on_faulty = self.scrubber.suspect
+        self.member_service = MemberService(
+            self._begin_copy,
+            self.scrubber.request,
+            can_read=self._can_read,
+            bad_keys=lambda: self.scrubber.census.bad_keys,
+            digests_at=state.machine.digests_at,
+        )
+        self.repair = Repair(
+            config=env.config,
+            engine=consensus.engine,
+            machine=node_machine,
+            triage=triage,
+            scrubber=self.scrubber,
+            audit=state.audit,
+            set_faulty=self._on_damage_state,
+            lacking_bytes=lambda: state.incoming.lacking_bytes(writes.space.used_bytes),
+            clock=env.clock,
+            now_s=env.now_s,
+            random=env.random,
+            logger=env.logger,
+        )
+        reads.digest_check.was_repaired = triage.files.repaired_file.exists()
+
+    async def _begin_copy(self) -> Snapshot:
+        self._digest_check.refuse()
+        return await self._node_machine.snapshot()
+
+    def _on_damage_state(self, why_faulty: str) -> None:
+        self._digest_check.set_damaged(why_faulty)
+        self.guard_writes()
+
+    def _on_census(self) -> None:
+        """Tell the readers of all processes which tables hide rows, and the next start that the store is damaged."""
+        hiding, is_damaged, data = self.scrubber.census.hiding, bool(self.scrubber.damage), self._state.env.data
+        is_new = hiding != {*self._state.reader.hiding}
+        if is_damaged and (is_new or not self._was_damaged):
+            data.write_running(data.hiding_file, " ".join(hiding).encode())
+        elif self._was_damaged and not is_damaged:
+            data.hiding_file.unlink(missing_ok=True)
+        self._state.reader.hiding, self._was_damaged = hiding, is_damaged
+        self.guard_writes()
+        if is_new:
+            self.reopenings += 1
+            self._on_hiding()
+
+    def guard_writes(self) -> None:
+        """Lead writes through the gate while the store is damaged. A node that is always whole never builds one."""
+        is_damaged = self._writes.expirer.is_store_damaged = self._was_damaged or bool(self.scrubber.damage)
+        if is_damaged and self._write_gate is None:
+            self._write_gate = WriteGate(
+                self._state.machine,
+                self._can_read,
+                others=lambda: self._consensus.askable_ids() if self._writes.admission.write_gate else [],
+                ask=partial(ask_rows, self._consensus.engine),
+                clock=self._state.env.clock,
+            )
+            self._spawn(self._write_gate.pass_commands(), "writes to a damaged store")
+            self._spawn(self._write_gate.poll_members(), "bad keys of members")
+        self._writes.admission.write_gate = self._write_gate if is_damaged else None
+
+    def _can_read(self, rows: NamedRows) -> bool:
+        return can_read(
+            self._state.reader, self._state.machine.leases, rows, may_scan=not self._state.triage.scans_crash
+        )

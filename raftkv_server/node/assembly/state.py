@@ -1,0 +1,151 @@
+"""Opens storage, and builds the state machine on it: the box "storage" of docs/design.md, and what writes to it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from functools import partial
+
+from raftkv_core.errors import IdentityMismatch, damaged_store
+from raftkv_core.interfaces.consensus import (
+    Snapshot,
+)
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.fsm.storage.checksums import CheckedReader, CheckedStorage
+from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.audit import AuditLog
+from raftkv_server.node.damage.triage import Triage
+from raftkv_server.node.faults import Blame
+from raftkv_server.node.machine import BeginSnapshot
+from raftkv_server.node.reads.watch_registry import WatchRegistry
+from raftkv_server.node.storage.checks import (
+    check_limits,
+)
+from raftkv_server.node.storage.committer import Committer
+from raftkv_server.node.storage.incoming_copy import IncomingCopy
+from raftkv_server.node.storage.snapshot_file import SnapshotFile, make_storage
+from raftkv_server.node.storage.snapshot_sender import SenderLimits
+from raftkv_server.node.storage.space import Reserves, commit_bytes_max, low_bytes_of
+from raftkv_server.reads.revision_notifier import RevisionNotifier
+
+__all__ = ["StateParts"]
+
+
+class StateParts:
+    """Storage, the state machine, and what commits, shows and copies its data."""
+
+    def __init__(
+        self, env: NodeEnvironment, triage: Triage, opened: ExitStack, *, fail: Callable[[str], None]
+    ) -> None:
+        """`opened` closes storage again. Raises DataDirectoryError or StorageError."""
+        config, data = env.config, env.data
+        self.env, self.triage = env, triage
+        self.blame = Blame.of(env.registry.storage(config.storage.name), env.registry, env.logger)
+        with self.blame.refusing("open"):
+            self.storage, self.snapshot_file = self._open_storage(opened)
+        self.is_durable = self.snapshot_file is None
+        self.reader = CheckedReader(self.storage.engine, triage.note)
+        """For clients' requests. Unlike apply, they fail where a row may be hidden."""
+        with self.blame.refusing("read"):
+            self.machine = machine = StateMachine(self.storage, storage_durable=self.is_durable, settled=False)
+        if not self.is_durable:
+            machine.mark_durable(machine.visible)
+        self._check_identity()
+        self.audit = AuditLog(config.security, machine, config.node.id, env.logger)
+        self.low_bytes = low_bytes_of(self.storage, config.limits)
+        self.committer = Committer(
+            machine,
+            self.storage,
+            commit_delay_s=config.limits.commit_delay_ms / 1_000,
+            buffer_bytes=commit_bytes_max(config.limits, self.low_bytes),
+            fatal=fail,
+            blame=self.blame,
+            thread=env.thread,
+            snapshot_file=self.snapshot_file,
+        )
+        self.on_watches: Callable[[bool], None] = lambda _is_watched: None
+        """Told whether anybody watches, whenever that may have changed."""
+        self.notifier = RevisionNotifier(
+            machine.revision, on_watched=self._on_watched, on_awaited=self.committer.show
+        )
+        self.watched = WatchRegistry(machine.revision, lambda: machine.revision, self.committer.commit_soon)
+        self.watched.on_ranges = self._tell_of_watches
+        self.reserves = Reserves(self.storage, self.snapshot_file, env.free_bytes)
+        copies_go_to = data.storage if self.is_durable else data.streams
+        self.incoming = IncomingCopy(
+            config.node.id,
+            low_bytes=config.limits.space_low_bytes,
+            free=partial(env.free_bytes, copies_go_to),
+            used=partial(env.used_bytes, copies_go_to),
+            now=env.clock.monotonic,
+            logger=env.logger,
+        )
+        self.begin_for_backup, self.begin_for_member = self._make_senders(), self._make_senders()
+        self.maintenance_due = False
+        """A reader process ended, and may have left stale readers in storage."""
+
+    def _open_storage(self, opened: ExitStack) -> tuple[CheckedStorage, SnapshotFile | None]:
+        config, data = self.env.config, self.env.data
+        if self.triage.is_repairing:
+            data.hiding_file.unlink(missing_ok=True)
+        if data.hiding_file.exists():
+            os.truncate(data.hiding_file, 0)  # the store may be another one by now
+        storage, snapshot_file = make_storage(config, self.env.registry, data, self.env.logger)
+        opened.callback(storage.close)
+        storage.on_damage = self.triage.note
+        check_limits(config.storage.name, storage)
+        if storage.space().free_bytes < config.limits.space_low_bytes:
+            storage.release_reserve()  # the replay may need the reserved space
+        if snapshot_file is not None:
+            snapshot_file.load()
+        return storage, snapshot_file
+
+    def _check_identity(self) -> None:
+        known, stored = self.env.data.identity.cluster_id, self.machine.cluster_id.hex()
+        if stored and known and stored != known:
+            raise IdentityMismatch(
+                f"the store in {self.env.data.storage} is of cluster {stored}, the data directory of {known}; "
+                "put back the storage folder that belongs here, or replace this node"
+            )
+
+    def _make_senders(self) -> BeginSnapshot:
+        """Backups and members each get their own number of senders, so that backups never keep a member waiting."""
+        env, limits, limit_bytes = self.env, self.env.config.limits, self.storage.space().limit_bytes
+        allowed = SenderLimits(
+            spool_directory=env.data.streams,
+            store_directory=env.data.storage,
+            pin_max_s=limits.pin_max_s,
+            keep_free_bytes=2 * limits.space_low_bytes,
+            store_bytes_max=limit_bytes and limit_bytes - self.low_bytes,
+            revision=lambda: self.machine.revision,
+        )
+
+        def begin(read: Callable[[], ReadTransaction]) -> Awaitable[Snapshot]:
+            if self.triage.scans_crash:
+                raise damaged_store()
+            return env.begin_snapshot(read, allowed)
+
+        return begin
+
+    def _on_watched(self, is_watched: bool) -> None:
+        self.committer.watch(is_watched)
+        self._tell_of_watches()
+
+    def _tell_of_watches(self) -> None:
+        self.on_watches(self.notifier.watched or bool(self.watched.ranges))
+
+    def announce_visible(self, *, is_other_store: bool) -> None:
+        """Tell the watches what storage shows now."""
+        machine = self.machine
+        self.notifier.announce(machine.visible_revision)
+        self.watched.shown(machine.visible_revision, machine.visible_compacted, is_other_store=is_other_store)
+
+    def note_worker_gone(self) -> None:
+        self.maintenance_due = True
+
+    async def maintain(self) -> None:
+        """Clean up after reader processes that died."""
+        self.maintenance_due = False
+        await self.committer.run_in_writer(self.storage.maintain)

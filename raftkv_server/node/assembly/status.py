@@ -1,0 +1,95 @@
+"""Builds the node's status from all its other parts."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from raftkv_core.config.checks import config_warnings, insecure_listeners
+from raftkv_server.node.assembly.consensus import ConsensusParts
+from raftkv_server.node.assembly.reads import ReadParts
+from raftkv_server.node.assembly.state import StateParts
+from raftkv_server.node.assembly.writes import WriteParts
+from raftkv_server.node.catch_up import CatchUpMonitor
+from raftkv_server.node.damage.repair import Repair
+from raftkv_server.node.history_reach import HistoryReach
+from raftkv_server.node.preferred_leader import PreferredLeader
+from raftkv_server.node.restart_check import RestartCheck
+from raftkv_server.node.shared_options import shared_options, unenforced_rules, write_checks
+from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin
+from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.rates.ledger import Ledger
+from raftkv_server.tls.monitor import TlsMonitor
+
+__all__ = ["make_status"]
+
+
+def make_status(
+    state: StateParts,
+    consensus: ConsensusParts,
+    proposer: Proposer,
+    reads: ReadParts,
+    writes: WriteParts,
+    *,
+    repair: Repair,
+) -> NodeStatus:
+    env, machine = state.env, state.machine
+    config, logger = env.config, env.logger
+    return NodeStatus(
+        config=config,
+        machine=machine,
+        engine=consensus.engine,
+        space=writes.space,
+        digest_check=reads.digest_check,
+        repair=repair,
+        capabilities=sorted(consensus.capabilities),
+        insecure_listeners=insecure_listeners(config, env.registry),
+        exposed_listeners=exposed_listeners(config, env.registry),
+        preferred_leader=PreferredLeader(
+            config.node.leader_priority,
+            consensus.engine,
+            env.clock,
+            logger,
+            env.data.transfer_file,
+            now_s=env.now_s(),
+        ),
+        write_checks=write_checks(config, env.registry),
+        shared_options=shared_options(config, env.registry),
+        unenforced_rules=lambda: unenforced_rules(config, env.registry, machine),
+        warnings=[*config_warnings(config, env.registry)],
+        metrics={
+            "proposer": proposer.metrics,
+            "storage": lambda: {**state.storage.figures(), **state.committer.metrics()},
+            "state": machine.metrics,
+            "reads": reads.barrier.metrics,
+            "digests": reads.digest_check.metrics,
+            "audit": state.audit.metrics,
+        },
+        replaying=lambda: not consensus.started,
+        lag_monitor=reads.lag_monitor,
+        incoming=state.incoming,
+        catch_up=CatchUpMonitor(
+            consensus.engine,
+            env.clock,
+            logged_bytes=lambda: state.committer.logged_bytes,
+            store_format=lambda: machine.state.form,
+        ),
+        history=HistoryReach(
+            machine,
+            state.storage,
+            leads=lambda: writes.timekeeper.leads,
+            members=consensus.member_ids,
+            now_s=env.now_s,
+        ),
+        ledger=Ledger(machine, env.clock.boottime),
+        tls=TlsMonitor(config, env.registry, env.now_s),
+        restart_check=RestartCheck(
+            config,
+            env.registry,
+            consensus.engine,
+            context_for=consensus.context,
+            is_new=lambda: consensus.is_new,
+            logger=logger,
+        ),
+        needs_named_admin=partial(needs_named_admin, config, env.registry),
+        now_s=env.now_s,
+    )

@@ -1,0 +1,134 @@
+"""Builds what feeds the box "proposer" of docs/design.md: the admission of clients' commands, and the node's own."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from raftkv_core.commands.decode import decode_command
+from raftkv_core.values import Outcome
+from raftkv_server.fsm.leases import LEASE_RULES_FORM
+from raftkv_server.node.assembly.consensus import ConsensusParts
+from raftkv_server.node.assembly.reads import ReadParts
+from raftkv_server.node.assembly.state import StateParts
+from raftkv_server.node.quotas import QuotaMonitor
+from raftkv_server.node.storage.space import SpaceMonitor
+from raftkv_server.node.writes.admission import Admission
+from raftkv_server.node.writes.advertising import Advertiser
+from raftkv_server.node.writes.batches import Batch, FutureSink
+from raftkv_server.node.writes.formats import can_raise_format, check_format
+from raftkv_server.node.writes.leader_tasks import Genesis, LeaseExpirer, Ticker
+from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.node.writes.revokes import RevokeGate
+from raftkv_server.node.writes.sealing import Sealing
+from raftkv_server.node.writes.size_gate import SizeGate
+from raftkv_server.node.writes.timekeeper import Timekeeper
+from raftkv_server.node.writes.token_expiry import TokenExpirer
+
+__all__ = ["WriteParts"]
+
+
+class WriteParts:
+    def __init__(self, state: StateParts, consensus: ConsensusParts, proposer: Proposer, reads: ReadParts) -> None:
+        self._env, self._machine, self._audit = state.env, state.machine, state.audit
+        self._consensus = consensus
+        self._member_ids = consensus.member_ids
+        self._proposer = proposer
+        self._build_space_monitor(state)
+        self._build_background_tasks()
+        self._build_admission(reads)
+        self.sealing = Sealing(state.machine, proposer.propose, partial(state.env.random_bytes, 16))
+        self.on_applied = (self.genesis.poll, self.expirer.poll, self.quota_monitor.poll, self.space.check)
+
+    def _build_space_monitor(self, state: StateParts) -> None:
+        config, data, logger, machine = self._env.config, self._env.data, self._env.logger, self._machine
+        self.space = SpaceMonitor(
+            machine,
+            state.storage,
+            self._proposer.propose,
+            node_id=config.node.id,
+            members=self._member_ids,
+            statuses=self._consensus.engine.member_statuses,
+            directories=[data.log] if state.is_durable else [data.log, data.streams],
+            is_durable=state.is_durable,
+            low_bytes=config.limits.space_low_bytes,
+            store_low_bytes=state.low_bytes,
+            logger=logger,
+            free=state.reserves.free_bytes,
+            committer=state.committer,
+        )
+        self.space.measure()
+
+    def _build_background_tasks(self) -> None:
+        """Build the parts that propose commands by themselves."""
+        config, data, logger, machine = self._env.config, self._env.data, self._env.logger, self._machine
+        self.ticker = Ticker(machine, self._env.clock, self._proposer.propose)
+        self.timekeeper = Timekeeper(
+            machine,
+            self._proposer.propose,
+            clock=self._env.clock,
+            now_s=self._env.now_s,
+            can_raise_format=partial(can_raise_format, machine, self._member_ids),
+        )
+        self.expirer = LeaseExpirer(machine, self._propose_expiry, self._can_raise_format)
+        self.token_expirer = TokenExpirer(
+            machine, self._proposer.propose, now_s=self._env.now_s, audit=self._audit.write
+        )
+        self.quota_monitor = QuotaMonitor(machine, self._proposer.propose)
+        self.genesis = Genesis(
+            machine,
+            self._proposer.begin_epoch,
+            partial(self._env.random_bytes, 16),
+            cluster_id=bytes.fromhex(data.identity.cluster_id),
+            settings=config.cluster.settings,
+            logger=logger,
+        )
+        self.advertiser = Advertiser(
+            machine,
+            self._proposer.propose,
+            node_id=config.node.id,
+            transports=[transport.name for transport in config.transports],
+            members=self._member_ids,
+            check_format=partial(check_format, machine, self._member_ids),
+        )
+
+    def _build_admission(self, reads: ReadParts) -> None:
+        config, machine = self._env.config, self._machine
+        self.revokes = RevokeGate(
+            machine,
+            self._proposer,
+            reads.make_apply_barrier(),
+            can_raise_format=self._can_raise_format,
+            now=self._env.clock.boottime,
+        )
+        self.admission = Admission(
+            self._proposer,
+            machine,
+            self.space,
+            reads.digest_check,
+            self.revokes,
+            size_gate=SizeGate(machine, self._proposer, members=self._member_ids, now=self._env.clock.boottime),
+            value_bytes=config.limits.value_bytes,
+            check_format=partial(check_format, machine, self._member_ids),
+        )
+
+    def on_leadership(self, term: int | None) -> None:
+        """Tell the parts that work only on the leader. None means that this node does not lead."""
+        leads = term is not None
+        self.ticker.on_leadership(term)
+        self.timekeeper.on_leadership(leads)
+        self.token_expirer.leads = self.quota_monitor.leads = leads
+        self.space.on_leadership(leads)
+        self.expirer.on_leadership(leads)
+        self.genesis.on_leadership(term)
+
+    def _propose_expiry(self, command: bytes, timeout_s: float, weight: int) -> asyncio.Future[Outcome]:
+        if (gate := self.admission.write_gate) is None:
+            return self._proposer.propose(command, timeout_s, weight)
+        sink = FutureSink(asyncio.get_running_loop())
+        batch = Batch(sink, 0, [command], self._env.clock.boottime() + timeout_s, [weight])
+        gate.add(batch, decode_command(command).operation, partial(self._proposer.add, batch, always=True))
+        return sink.future
+
+    def _can_raise_format(self) -> bool:
+        return can_raise_format(self._machine, self._member_ids, LEASE_RULES_FORM)

@@ -1,0 +1,173 @@
+"""The fields of a node's status, each with its type and with who may see it.
+
+`node/status.py` fills them in. `visible_to` shows a field only to its audience, so one that is not listed here, as
+from a member of a later release, reaches only admins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Annotated, Any, Final, NamedTuple, TypedDict, get_type_hints, is_typeddict
+
+__all__ = ["Audience", "ClusterStatus", "NodeFacts", "ScrubStatus", "StoreStatus", "visible_to"]
+
+
+class Audience(IntEnum):
+    """Each sees all that those before it see."""
+
+    USERS = 1
+    MONITORS = 2
+    """Callers with the right `metrics`."""
+    ADMINS = 3
+    NODES = 4
+
+
+class _Shown(NamedTuple):
+    to: Audience
+    reduce: Callable[[Any, Audience], Any] | None = None
+    """Returns what another caller gets in place of the value. Without it, the field is left out."""
+
+
+def _emptied(value: Any, _audience: Audience) -> Any:
+    return type(value)()
+
+
+def _reduce_findings(findings: Sequence[Mapping[str, Any]], audience: Audience) -> list[Mapping[str, Any]]:
+    """Findings other than alarms may name files and keys, so their alert gets only check and severity."""
+    alarms = [each for each in findings if each.get("listed_in") == "alarms"]
+    if audience < Audience.MONITORS:
+        return alarms
+    unnamed = {"remedy": "Only an admin may see more; use an admin's token", "command": "raftkv doctor"}
+    return alarms + [
+        {**each, **unnamed, "summary": f"the check `{each['check']}` has a finding"}
+        for each in findings
+        if not each.get("listed_in")
+    ]
+
+
+_USERS: Final = _Shown(Audience.USERS)
+_MONITORS: Final = _Shown(Audience.MONITORS, _emptied)
+_ADMINS: Final = _Shown(Audience.ADMINS, _emptied)
+_Object = Mapping[str, Any]
+
+
+class ScrubStatus(TypedDict):
+    """docs/run/damage.md explains these."""
+
+    state: Annotated[str, _USERS]
+    ended_s: Annotated[int | None, _USERS]
+    passes: Annotated[int, _USERS]
+    damage: Annotated[str, _USERS]
+    miscount: Annotated[str, _ADMINS]
+    """A difference of digests."""
+    repair: Annotated[str, _USERS]
+    repaired_s: Annotated[int | None, _USERS]
+
+
+class NodeFacts(TypedDict):
+    """docs/reference/http-api.md explains these."""
+
+    node_id: Annotated[str, _USERS]
+    cluster_id: Annotated[str, _USERS]
+    cluster_name: Annotated[str, _USERS]
+    history_id: Annotated[str, _USERS]
+    role: Annotated[str, _USERS]
+    leader: Annotated[str | None, _USERS]
+    term: Annotated[int, _USERS]
+    leader_priority: Annotated[int, _USERS]
+    leader_held_s: Annotated[int, _USERS]
+    zone: Annotated[str, _USERS]
+    commit_index: Annotated[int, _USERS]
+    applied_index: Annotated[int, _USERS]
+    visible_index: Annotated[int, _USERS]
+    durable_index: Annotated[int, _USERS]
+    lag: Annotated[int | None, _USERS]
+    behind_s: Annotated[float | None, _USERS]
+    revision: Annotated[int, _USERS]
+    compacted_revision: Annotated[int, _USERS]
+    history: Annotated[Mapping[str, int | None], _USERS]
+    format: Annotated[int, _USERS]
+    format_max: Annotated[int, _USERS]
+    sizes: Annotated[_Object, _USERS]
+    digest: Annotated[str, _ADMINS]
+    """It would let a caller test guesses at the values of others."""
+    storage: Annotated[str, _USERS]
+    consensus: Annotated[str, _USERS]
+    transports: Annotated[list[str], _USERS]
+    write_checks: Annotated[Mapping[str, str], _USERS]
+    capabilities: Annotated[list[str], _USERS]
+    version: Annotated[str, _USERS]
+    commit: Annotated[str | None, _USERS]
+    python: Annotated[_Object, _USERS]
+    pid: Annotated[int, _USERS]
+    ready: Annotated[bool, _USERS]
+    reasons: Annotated[list[str], _USERS]
+    sealed: Annotated[_Object | None, _USERS]
+    findings: Annotated[list[_Object], _Shown(Audience.ADMINS, _reduce_findings)]
+    alarms: Annotated[list[str], _USERS]
+    warnings: Annotated[list[str], _ADMINS]
+    """They name ports that ask for no token, as `exposed_listeners` does."""
+    scrub: Annotated[ScrubStatus, _USERS]
+    restart_check: Annotated[str, _USERS]
+    members: Annotated[list[_Object], _USERS]
+    copies: Annotated[Sequence[_Object], _USERS]
+    configured_members: Annotated[Sequence[_Object], _USERS]
+    older_members: Annotated[list[str], _USERS]
+    members_to_upgrade: Annotated[list[str], _USERS]
+    space: Annotated[_Object, _USERS]
+    limits: Annotated[_Object, _USERS]
+    settings: Annotated[Mapping[str, int], _USERS]
+    insecure_listeners: Annotated[list[str], _USERS]
+    exposed_listeners: Annotated[list[_Object], _ADMINS]
+    tls: Annotated[_Object, _USERS]
+    uptime_s: Annotated[float, _USERS]
+    figures: Annotated[_Object, _MONITORS]
+
+
+class StoreStatus(NodeFacts):
+    """What `Store.status` returns."""
+
+    limited_names: Annotated[Sequence[_Object], _MONITORS]
+
+
+class ClusterStatus(TypedDict):
+    """What each status gains for a look at the whole cluster."""
+
+    usage: Annotated[Any, _Shown(Audience.NODES)]
+    """`top` shows each caller its own part."""
+    shared_options: Annotated[Mapping[str, Mapping[str, str]], _Shown(Audience.ADMINS)]
+
+
+@dataclass(frozen=True)
+class _Field:
+    shown: _Shown
+    inner: Mapping[str, _Field] | None
+    """The fields of its value, if they have audiences of their own."""
+
+
+def _fields_of(kind: type) -> dict[str, _Field]:
+    fields = {}
+    for name, hint in get_type_hints(kind, include_extras=True).items():
+        if not hasattr(hint, "__metadata__"):
+            raise TypeError(f"say who may see the status' field {name!r}, as its neighbours do")
+        (shown,) = hint.__metadata__
+        fields[name] = _Field(shown, _fields_of(hint.__origin__) if is_typeddict(hint.__origin__) else None)
+    return fields
+
+
+_FIELDS: Final = _fields_of(StoreStatus) | _fields_of(ClusterStatus)
+_UNKNOWN: Final = _Field(_Shown(Audience.ADMINS), None)
+
+
+def visible_to(audience: Audience, status: _Object, fields: Mapping[str, _Field] = _FIELDS) -> dict[str, Any]:
+    """Return what an audience may see of a member's status, whatever release made it."""
+    visible = {}
+    for name, value in status.items():
+        field = fields.get(name, _UNKNOWN)
+        if audience >= field.shown.to:
+            visible[name] = value if field.inner is None else visible_to(audience, value, field.inner)
+        elif field.shown.reduce is not None:
+            visible[name] = field.shown.reduce(value, audience)
+    return visible

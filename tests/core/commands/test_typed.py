@@ -1,0 +1,83 @@
+"""Every operation has one complete description."""
+
+from __future__ import annotations
+
+import runpy
+
+import pytest
+
+from raftkv_core.commands import Op, typed
+from raftkv_core.commands.decode import BadCommand, decode_command
+from raftkv_core.commands.plain_puts import columns_of_plain_puts, decode_put
+from raftkv_core.commands.typed import TYPES
+from raftkv_core.commands.typed.base import TypedOperation, describes
+from raftkv_core.commands.typed.keys import KeyWrite, Put
+from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from tests.support.operations import KEY, encode, example_of
+
+
+@pytest.mark.parametrize("kind", TYPES.values())
+def test_each_argument_is_checked(kind):
+    """A number with a fraction is refused in every place of every operation."""
+    decode_command(encode(example_of(kind)))
+    for name in kind.__struct_fields__:
+        with pytest.raises(BadCommand):
+            decode_command(encode(example_of(kind, **{name: 1.5})))
+
+
+def test_an_operation_without_a_description_fails_at_import(monkeypatch):
+    """The error names the operation and the place for its class."""
+    monkeypatch.delitem(TYPES, Op.ADD)
+    with pytest.raises(TypeError, match=r"Op\.ADD has no description; add its class to raftkv_core/commands/typed"):
+        runpy.run_path(typed.__file__)
+
+
+@pytest.mark.parametrize(
+    ("base", "unsaid"),
+    [
+        (KeyWrite, "check, named_lease, new_value, sent_value;"),
+        (TypedOperation, "all_compares, audit_facts, audit_name, check, count_parts, growth, .*, sender, weight;"),
+    ],
+)
+def test_a_description_must_answer_every_question(monkeypatch, base, unsaid):
+    """The error lists what is missing, and the class is not registered."""
+    monkeypatch.delitem(TYPES, Op.ADD)
+
+    class Append(base, frozen=True):
+        suffix: bytes
+
+    with pytest.raises(TypeError, match=f"Append must also define {unsaid}"):
+        describes(Op.ADD)(Append)
+    assert Op.ADD not in TYPES
+
+
+def test_two_descriptions_cannot_share_a_number():
+    """The error names both."""
+    with pytest.raises(TypeError, match=r"both Add and Put describe Op\.ADD"):
+        describes(Op.ADD)(Put)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "is_plain"),
+    [
+        ({}, True),
+        ({"key": bytes(KEY_BYTES_MAX), "value": bytes(VALUE_BYTES_MAX)}, True),
+        *(({"key": key}, False) for key in (b"", "a", bytes(KEY_BYTES_MAX + 1))),
+        *(({"value": value}, False) for value in (None, "a", bytes(VALUE_BYTES_MAX + 1))),
+        *(({"lease": lease}, False) for lease in (1, False, None)),
+        *(({"want_previous": want}, False) for want in (True, 0)),
+        ({"attributes": {"a": "b"}}, False),
+    ],
+)
+def test_the_short_cuts_for_puts_agree_with_the_description(arguments, is_plain):
+    """They take only puts that the class accepts and that every store takes, and find the same key and value."""
+    put = example_of(Put, **arguments)
+    branch = [(1, KEY, b"", 0, None, False)] * 8 + [
+        (1, put.key, put.value, put.lease, put.attributes, put.want_previous)
+    ]
+    columns = columns_of_plain_puts(branch)
+    if is_plain:
+        assert decode_command(encode(put)).operation == put
+        assert decode_put(encode(put)) == (columns[0][-1], columns[1][-1]) == (put.key, put.new_value())
+    else:
+        assert decode_put(encode(put)) is columns is None

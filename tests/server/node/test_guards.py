@@ -1,0 +1,257 @@
+"""Each guard against each described operation, on a whole node. A new operation is tested here without a change."""
+
+from __future__ import annotations
+
+import json
+import runpy
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftkv_core import commands
+from raftkv_core.commands import Status
+from raftkv_core.commands.typed import TYPES
+from raftkv_core.commands.typed.base import Growth, KeyOperation, Sender
+from raftkv_core.commands.typed.cluster import AdminOperation
+from raftkv_core.commands.typed.keys import Add, KeyWrite
+from raftkv_core.config import LimitSettings, SecuritySettings
+from raftkv_core.errors import InvalidRequest, NoSpace, RequestError
+from raftkv_core.interfaces.extensions import WriteCheck
+from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from raftkv_server.auth import Forbidden
+from raftkv_server.auth.callers import Caller, Validity
+from raftkv_server.auth.required_rights import check_command, key_of_put
+from raftkv_server.frontend.write_checks import WriteChecks
+from raftkv_server.fsm import apply
+from raftkv_server.fsm.parts import Command
+from raftkv_server.fsm.sizes import LONG_KEYS
+from raftkv_server.fsm.users import User
+from raftkv_server.rates.costs import cost_of
+from raftkv_testing.machine_store import MachineStore
+from tests.support.operations import KEY, LEASE, encode, example_of
+
+OF_CLIENTS = [kind for kind in TYPES.values() if kind.sender is not Sender.NODE]
+OF_NODES = [kind for kind in TYPES.values() if kind.sender is Sender.NODE]
+ON_KEYS = [kind for kind in OF_CLIENTS if example_of(kind).key_operations()]
+WRITING = [kind for kind in ON_KEYS if any(each.writes for each in example_of(kind).key_operations())]
+SETTING = [kind for kind in TYPES.values() if issubclass(kind, KeyWrite)]
+BEFORE = (commands.format_8(), commands.put(KEY, b"1"), commands.lease_grant(LEASE, 60_000))
+
+
+@pytest.fixture
+def prepared(start_node):
+    """`async with prepared() as node`: a node that has the examples' key and lease."""
+
+    @asynccontextmanager
+    async def prepare(**sections):
+        async with start_node(**sections) as node:
+            for command in BEFORE:
+                assert (await node.store.propose(command)).status == Status.OK
+            yield node
+
+    return prepare
+
+
+def prepared_store():
+    store = MachineStore()
+    for command in BEFORE:
+        store.apply(command)
+    return store
+
+
+async def refusal_of(store, operation):
+    """Return the error of an operation; None if it reached apply."""
+    try:
+        await store.propose(encode(operation))
+    except RequestError as error:
+        return error
+    return None
+
+
+def with_large_arguments(kind, size):
+    """Return an example whose arguments of bytes, other than the key, have this size."""
+    usual = example_of(kind)
+    names = [name for name in kind.__struct_fields__ if name != "key" and type(getattr(usual, name)) is bytes]
+    return example_of(kind, **dict.fromkeys(names, b"1" * size)) if names else None
+
+
+@pytest.mark.parametrize("kind", TYPES.values())
+def test_apply_does_what_the_description_says(run, kind):
+    """It changes only the keys that are named as written, to the stated values, and grows only if it says so."""
+
+    async def scenario():
+        store, operation = prepared_store(), example_of(kind)
+        store.put(b"other", b"1")
+        revision = store.revision
+        outcome = store.apply(encode(operation))
+        writes = {each.key: each for each in operation.key_operations() if each.writes}
+        assert outcome.status == Status.OK or not writes
+        changes = (await store.changes(revision)).changes if store.revision > revision else []
+        assert {each.key for each in changes} == writes.keys()
+        for change in changes:
+            write = writes[change.key]
+            assert isinstance(write, KeyWrite) == (change.record is not None)
+            if change.record is not None:
+                assert write.new_value() in (None, change.record.value)
+                assert operation.growth() is Growth.DATA
+
+    run(scenario())
+
+
+def caller_with(**rights):
+    return Caller(Validity(0), "ann", User(1, **rights))
+
+
+@pytest.mark.parametrize("kind", TYPES.values())
+def test_users_need_the_described_rights(kind):
+    """Reading a key is not enough to write it, and no right on keys allows what admins and nodes send."""
+    command = Command(encode(example_of(kind)))
+    is_for_users = kind.sender not in (Sender.ADMIN, Sender.NODE)
+    for rights, is_allowed in (
+        ({"write": ("app/*",)}, is_for_users),
+        ({"write": ("other",), "read": ("*",)}, is_for_users and kind not in WRITING),
+        ({"write": ("other",)}, is_for_users and kind not in ON_KEYS),
+    ):
+        if is_allowed:
+            check_command(caller_with(**rights), command)
+        else:
+            with pytest.raises(Forbidden):
+                check_command(caller_with(**rights), command)
+
+
+@pytest.mark.parametrize("kind", OF_CLIENTS)
+def test_every_command_counts_for_a_rate(kind):
+    """`top` lists it under its key."""
+    cost = cost_of(Command(encode(example_of(kind))))
+    assert (cost.writes, cost.key) == (1, KEY if kind in ON_KEYS else b"")
+
+
+def test_the_short_cut_to_the_key_serves_only_puts():
+    """All other commands are parsed for rights and write checks."""
+    assert [kind.__name__ for kind in TYPES.values() if key_of_put(encode(example_of(kind)))] == ["Put"]
+
+
+class Frozen(WriteCheck):
+    prefixes = (b"app/",)
+
+    async def check(self, caller, key, value):
+        return "it is frozen"
+
+    async def check_delete(self, caller, start, end):
+        return "it is frozen"
+
+
+@pytest.mark.parametrize("kind", WRITING)
+def test_write_checks_see_every_write(run, kind):
+    """A check that refuses all values and deletes keeps its keys as they are."""
+
+    async def scenario():
+        store = prepared_store()
+        checks = WriteChecks(store, store.propose, {"frozen": Frozen(store, None)}, store.recall, timeout_s=60.0)
+        assert (await refusal_of(checks, example_of(kind))).code == "check_refused"
+        assert not store.commands
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("kind", SETTING)
+def test_quotas_count_every_write(run, kind):
+    """A value cannot grow under a full quota."""
+
+    async def scenario():
+        store = prepared_store()
+        store.put(KEY, b"9")
+        store.apply(commands.quota_set(b"app/", bytes_max=len(KEY) + 1))
+        assert store.apply(encode(example_of(kind))).status == Status.QUOTA_EXCEEDED
+
+    run(scenario())
+
+
+def test_no_operation_makes_a_value_larger_than_the_store_takes(run, monkeypatch):
+    """That holds also for a value that only apply knows."""
+
+    def grow(applier, add):
+        applier._write(add.key, None, bytes(VALUE_BYTES_MAX + add.delta), 0, None)
+
+    async def scenario():
+        monkeypatch.setitem(apply._HANDLERS, Add.op, grow)
+        store = MachineStore()
+        assert [store.apply(commands.add(KEY, more)).status for more in (1, 0)] == [Status.TOO_LARGE, Status.OK]
+
+    run(scenario())
+
+
+def test_an_operation_that_nothing_applies_fails_at_import(monkeypatch):
+    """The error names the class."""
+    monkeypatch.setitem(TYPES, 127, Add)
+    with pytest.raises(TypeError, match="nothing applies Add; mark a method of Applier"):
+        runpy.run_path(apply.__file__)
+
+
+def test_admission_refuses_what_only_nodes_send(run, prepared):
+    """Not even an admin may send it."""
+
+    async def scenario():
+        async with prepared() as node:
+            for kind in OF_NODES:
+                assert (await refusal_of(node.store, example_of(kind))).code == "internal_command", kind
+
+    run(scenario())
+
+
+def test_a_full_disk_refuses_exactly_what_grows(run, prepared, monkeypatch):
+    """Deletes and the commands of admins still pass."""
+
+    async def scenario():
+        async with prepared() as node:
+            space = node.parts.writes.space
+            monkeypatch.setattr(space, "growth_refused", lambda: "the disk is full")
+            monkeypatch.setattr(space, "accepts_claims", lambda: False)
+            for operation in map(example_of, OF_CLIENTS):
+                space.may_refuse = True
+                refusal = await refusal_of(node.store, operation)
+                assert type(refusal) is (NoSpace if operation.growth() else type(None)), operation
+
+    run(scenario())
+
+
+def test_the_limit_on_values_holds_for_every_write(run, prepared):
+    """It counts whichever argument carries the bytes."""
+
+    async def scenario():
+        async with prepared(limits=LimitSettings(value_bytes=2_000, request_timeout_s=30.0)) as node:
+            for operation in filter(None, (with_large_arguments(kind, 2_001) for kind in SETTING)):
+                refusal = await refusal_of(node.store, operation)
+                assert (type(refusal), refusal.code) == (InvalidRequest, "value_too_large"), operation.op
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("kind", [kind for kind in TYPES.values() if issubclass(kind, KeyOperation)])
+def test_a_long_key_needs_raised_limits(run, kind):
+    """Members whose storage cannot hold it are asked first."""
+
+    async def scenario():
+        store, key = MachineStore(), b"a" * (KEY_BYTES_MAX + 1)
+        store.apply(encode(example_of(kind, key=key, end=b"b")))
+        assert store._machine.state.sizes == LONG_KEYS
+
+    run(scenario())
+
+
+def test_the_audit_log_has_a_line_for_each_change(run, prepared, tmp_path):
+    """Changes of chosen keys are logged whatever made them, and the commands of admins under their own names."""
+    file = tmp_path / "audit.log"
+    logged = [kind for kind in OF_CLIENTS if issubclass(kind, AdminOperation) and kind.audit_name]
+
+    async def scenario():
+        async with prepared(security=SecuritySettings(audit_file=str(file), audit_prefixes=["app/"])) as node:
+            for kind in (*WRITING, *logged):
+                for command in (commands.put(KEY, b"1"), commands.name_add("ann", ["a*"], backup=True)):
+                    await node.store.propose(command)
+                known = file.read_text().count("\n")
+                if (await node.store.propose(encode(example_of(kind)))).status == Status.OK or kind in WRITING:
+                    [line] = map(json.loads, file.read_text().splitlines()[known:])
+                    assert line["event"] in ((kind.audit_name,) if kind in logged else ("put", "delete")), kind
+
+    run(scenario())

@@ -1,0 +1,42 @@
+"""Each field of the status reaches only its audience."""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+import pytest
+
+from raftkv_server.reads import status
+from raftkv_server.reads.status import Audience, visible_to
+
+STATUS = {
+    "role": "leader",
+    "digest": "ab",
+    "figures": {"log": {}},
+    "scrub": {"state": "idle", "miscount": "3", "newer": 1},
+    "usage": [],
+    "newer": 1,
+}
+
+
+@pytest.mark.parametrize(
+    ("audience", "rest"),
+    [
+        (Audience.USERS, {"digest": "", "figures": {}, "scrub": {"state": "idle", "miscount": ""}}),
+        (Audience.MONITORS, {"digest": "", "figures": {"log": {}}, "scrub": {"state": "idle", "miscount": ""}}),
+        (Audience.ADMINS, {name: value for name, value in STATUS.items() if name != "usage"}),
+    ],
+)
+def test_a_field_that_nobody_has_described_reaches_only_admins(audience, rest):
+    """Known fields that a caller may not see keep their names, so that clients find them."""
+    assert visible_to(audience, STATUS) == {"role": "leader", **rest}
+
+
+def test_a_field_without_an_audience_is_refused():
+    """The import fails, and names the field."""
+
+    class More(TypedDict):
+        secret: str
+
+    with pytest.raises(TypeError, match="say who may see the status' field 'secret'"):
+        status._fields_of(More)
