@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, ParamSpec, TypeVar, overload
 
 from raftkv_client.async_handles import AsyncFlag, AsyncLease, AsyncLock, AsyncStream
 from raftkv_client.async_view import AsyncView
@@ -23,6 +23,7 @@ from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Tra
 
 __all__ = ["AsyncClient", "AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream", "AsyncView"]
 
+P = ParamSpec("P")
 V = TypeVar("V")
 
 
@@ -316,6 +317,31 @@ class AsyncClient:
         """A lock for an `async with` block: only one program at a time is inside. See `Client.lock`."""
         hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder, shared=shared)
         return AsyncLock(self._waiting, self._renewers, hold)
+
+    @overload
+    def locked(
+        self,
+        name: str,
+        *,
+        ttl: Seconds = 10.0,
+        wait: Seconds | None = None,
+        shared: bool = False,
+        skip: Literal[False] = False,
+    ) -> Callable[[Callable[P, Coroutine[Any, Any, V]]], Callable[P, Coroutine[Any, Any, V]]]: ...
+
+    @overload
+    def locked(
+        self, name: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None, shared: bool = False, skip: bool
+    ) -> Callable[[Callable[P, Coroutine[Any, Any, V]]], Callable[P, Coroutine[Any, Any, V | None]]]: ...
+
+    def locked(
+        self, name: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None, shared: bool = False, skip: bool = False
+    ) -> Callable[..., Any]:
+        """Decorate an `async def`, so that each call holds a lock. See `Client.locked`."""
+        from raftkv_client.decorators import lock_coroutines  # noqa: PLC0415 - `inspect` would slow down every start
+
+        lock = partial(self.lock, ttl=ttl, wait=0 if skip and wait is None else wait, shared=shared)
+        return lock_coroutines(lock, name, skip=skip)
 
     def elect(self, name: str, holder: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> AsyncLock:
         """Join an election: the program inside the `async with` block is the leader. See `Client.elect`."""

@@ -77,11 +77,11 @@ class AsyncLease(Handle):
 
     async def __aenter__(self: L) -> L:
         """Take the lease or lock. Raises RequestError."""
-        await self._take(blocking=True)
+        await self._take(blocking=True, is_in_block=True)
         return self
 
-    async def _take(self, *, blocking: bool) -> None:
-        self._begin(blocking=blocking)
+    async def _take(self, *, blocking: bool, is_in_block: bool = False) -> None:
+        self._begin(id(asyncio.current_task()), blocking=blocking, is_in_block=is_in_block)
         try:
             await self._pool.run(self._hold.acquire(blocking=blocking))
             self.lost = AsyncFlag(self._hold, asyncio.Event())
@@ -114,7 +114,8 @@ class AsyncLease(Handle):
         blocking: if False, do not wait for another holder, and return True or False: whether it is now held.
         """
         if blocking:
-            return await self.__aenter__()
+            await self._take(blocking=True)
+            return self
         try:
             await self._take(blocking=False)
         except Held:

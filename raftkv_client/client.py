@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.sockets import BlockingPool
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Client", "Flag", "Lease", "Lock", "Stream", "Watch"]
 
+P = ParamSpec("P")
 V = TypeVar("V")
 
 _THREAD_LIFE_MIN_S = 0.05
@@ -148,7 +149,8 @@ class Client:
     ) -> int:
         """Set a key. Returns the new revision.
 
-        json: an object to store as JSON, instead of `value`. `Entry.json()` reads it back.
+        json: an object to store as JSON, instead of `value`. It may contain models of pydantic, dataclasses, dates
+            and UUIDs. `Entry.json` reads it back.
         ttl: seconds, or a `timedelta`, until the key is removed, unless it is put again.
         lease: a lease that the key ends with, instead of `ttl`.
         if_revision: set the key only if this is the revision of its last change; 0: only if it does not exist. Raises
@@ -400,6 +402,35 @@ class Client:
         """
         hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder, shared=shared)
         return Lock(self._pool, self._renewers, hold)
+
+    @overload
+    def locked(
+        self,
+        name: str,
+        *,
+        ttl: Seconds = 10.0,
+        wait: Seconds | None = None,
+        shared: bool = False,
+        skip: Literal[False] = False,
+    ) -> Callable[[Callable[P, V]], Callable[P, V]]: ...
+
+    @overload
+    def locked(
+        self, name: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None, shared: bool = False, skip: bool
+    ) -> Callable[[Callable[P, V]], Callable[P, V | None]]: ...
+
+    def locked(
+        self, name: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None, shared: bool = False, skip: bool = False
+    ) -> Callable[..., Any]:
+        """Decorate a function, so that each call holds a lock. See `lock` for the other arguments.
+
+        name: may contain the function's arguments, as in `"report-{day}"` or `"mail-{user.id}"`.
+        skip: if the lock is held, return None without calling the function; at once, or after `wait`.
+        """
+        from raftkv_client.decorators import lock_calls  # noqa: PLC0415 - `inspect` would slow down every start
+
+        lock = partial(self.lock, ttl=ttl, wait=0 if skip and wait is None else wait, shared=shared)
+        return lock_calls(lock, name, skip=skip)
 
     def elect(self, name: str, holder: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> Lock:
         """Join an election: the program inside the `with` block is the leader, and `leader` returns its `holder`."""

@@ -120,11 +120,11 @@ class Lease(Handle):
 
     def __enter__(self: L) -> L:
         """Take the lease or lock. Raises RequestError."""
-        self._take(blocking=True)
+        self._take(blocking=True, is_in_block=True)
         return self
 
-    def _take(self, *, blocking: bool) -> None:
-        self._begin(blocking=blocking)
+    def _take(self, *, blocking: bool, is_in_block: bool = False) -> None:
+        self._begin(threading.get_ident(), blocking=blocking, is_in_block=is_in_block)
         try:
             self._pool.run(self._hold.acquire(blocking=blocking))
             self.lost = Flag(self._hold, threading.Event())
@@ -156,7 +156,8 @@ class Lease(Handle):
         blocking: if False, do not wait for another holder, and return True or False: whether it is now held.
         """
         if blocking:
-            return self.__enter__()
+            self._take(blocking=True)
+            return self
         try:
             self._take(blocking=False)
         except Held:

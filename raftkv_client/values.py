@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple, Protocol, cast
+from typing import Any, Literal, NamedTuple, Protocol, TypeVar, cast, overload
 
 __all__ = [
     "Change",
@@ -31,6 +31,7 @@ __all__ = [
 ]
 
 Data = str | bytes
+T = TypeVar("T")
 
 
 class Duration(Protocol):
@@ -71,9 +72,18 @@ class Entry(NamedTuple):
         """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
         return self.value.decode()
 
-    def json(self) -> Any:
-        """Parse the value as JSON. Raises ValueError if it is not JSON."""
-        return json.loads(self.value)
+    @overload
+    def json(self, kind: type[T]) -> T: ...
+
+    @overload
+    def json(self, kind: Any = ...) -> Any: ...
+
+    def json(self, kind: Any = Any) -> Any:
+        """Parse the value as JSON. Raises ValueError if it is not JSON, or does not fit `kind`.
+
+        kind: the type to return, such as a model of pydantic, a dataclass, `date` or `list[UUID]`.
+        """
+        return _parse_json(self.value, kind)
 
 
 class Change(NamedTuple):
@@ -92,9 +102,18 @@ class Change(NamedTuple):
         """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
         return self.value.decode()
 
-    def json(self) -> Any:
-        """Parse the value as JSON. Raises ValueError if it is not JSON."""
-        return json.loads(self.value)
+    @overload
+    def json(self, kind: type[T]) -> T: ...
+
+    @overload
+    def json(self, kind: Any = ...) -> Any: ...
+
+    def json(self, kind: Any = Any) -> Any:
+        """Parse the value as JSON. Raises ValueError if it is not JSON, or does not fit `kind`.
+
+        kind: the type to return, such as a model of pydantic, a dataclass, `date` or `list[UUID]`.
+        """
+        return _parse_json(self.value, kind)
 
 
 class Line(NamedTuple):
@@ -140,7 +159,22 @@ def value_of(value: Data | None, document: Any) -> bytes:
         raise TypeError("pass either a value as text or bytes, or json=")
     if value is not None:
         return octets(value)
-    return json.dumps(document, ensure_ascii=False, allow_nan=False).encode("utf-8", "backslashreplace")
+    text = json.dumps(document, ensure_ascii=False, allow_nan=False, default=_to_plain)
+    return text.encode("utf-8", "backslashreplace")
+
+
+def _to_plain(value: Any) -> Any:
+    from raftkv_client.documents import to_plain  # noqa: PLC0415 - its imports would slow down every start
+
+    return to_plain(value)
+
+
+def _parse_json(value: bytes, kind: Any) -> Any:
+    if kind is Any:
+        return json.loads(value)
+    from raftkv_client.documents import from_plain  # noqa: PLC0415
+
+    return from_plain(json.loads(value), kind)
 
 
 def seconds(time: Seconds) -> float:

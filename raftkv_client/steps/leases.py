@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from socket import gethostname
 from typing import Any, Final, Generic, Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 from raftkv_client.connections.attempts import Call, Pause, Steps, attempts, clock
 from raftkv_client.connections.wire import Request, Response, document
@@ -37,6 +38,9 @@ GIVE_UP_S: Final = 1.0
 INHERITED_POLL_S: Final = 0.1
 """Seconds between the checks of a child process that waits for the loss of its parent's lease."""
 
+_OWN_CLAIMS: Final[WeakValueDictionary[tuple[int, int, str, str], Claim]] = WeakValueDictionary()
+"""The locks that are held, by process, thread or task, store and path."""
+
 
 class Hold:
     """A lease, from its grant until it is released or lost."""
@@ -50,6 +54,10 @@ class Hold:
         self.what = "the lease"
         self.in_use = threading.Lock()
         self.is_taken = False
+        self.owner = 0
+        """Identifies the thread or task that asked for it."""
+        self.is_in_block = False
+        """Whether it asked by `with`, so that nobody else will release it."""
         self.refusal = ""
         """Why a node refused the token of the last renewal, to end a message with."""
 
@@ -193,6 +201,7 @@ class Claim(Hold):
         self._wait = math.inf if wait is None else seconds(wait)
         self._pending_key = ""
         """The idempotency key of a request that is not answered yet."""
+        self._own_key = 0, 0, "", ""
         self.token = 0
         """The fencing token. 0 for a semaphore: it has several holders, and fencing would exclude all but the
         newest."""
@@ -209,8 +218,33 @@ class Claim(Hold):
 
     def acquire(self, *, blocking: bool = True) -> Steps[None]:
         """Return once the claim is held. Raises Held after its time to wait, or without `blocking` at once."""
+        wait = self._wait if blocking else 0.0
+        key = self._own_key = os.getpid(), self.owner, str(self._operations.nodes), self._path
+        if not (wait and (earlier := _OWN_CLAIMS.get(key))):
+            yield from self._acquire(wait)
+        else:
+            try:
+                yield from self._acquire(0.0)  # the earlier one may be lost, or both may be shared
+            except Held:
+                self._report_own_wait(earlier, wait)
+                yield from self._acquire(wait)
+        if self._terms["holders"] is None:  # in a semaphore, others free places too
+            _OWN_CLAIMS.setdefault(key, self)
+
+    def _report_own_wait(self, earlier: Claim, wait: float) -> None:
+        """Raise Held if the wait could never end. Otherwise warn, as another thread may release the earlier claim."""
+        if earlier.has_ended():
+            return
+        message = f"{self.what} is held by the same thread or task that asks for it again"
+        if earlier.is_in_block and wait == math.inf:
+            raise Held(f"{message}, which would wait for ever; locks are not reentrant", code="held") from None
+        import logging  # noqa: PLC0415 - it would slow down every start
+
+        logging.getLogger("raftkv_client").warning("%s; it now waits for itself", message)
+
+    def _acquire(self, wait: float) -> Steps[None]:
         nodes = self._operations.nodes
-        until = clock() + (self._wait if blocking else 0.0)
+        until = clock() + wait
         while True:
             # As long as no node has answered, the URL may be wrong.
             left = max(0.0, until - clock()) if nodes.have_answered else 0.0
@@ -252,6 +286,8 @@ class Claim(Hold):
 
         Sending the same claim again either returns its lease, or removes it from the queue.
         """
+        if _OWN_CLAIMS.get(self._own_key) is self:
+            del _OWN_CLAIMS[self._own_key]
         if self._pending_key:
             with suppress(RequestError):
                 yield from self._claim(self._call(0.001, GIVE_UP_S))
@@ -279,11 +315,12 @@ class Handle:
         """The lease id; empty outside the `with` block."""
         return self._hold.lease
 
-    def _begin(self, *, blocking: bool) -> None:
+    def _begin(self, owner: int, *, blocking: bool, is_in_block: bool) -> None:
         """Refuse a second, concurrent use, which would release the first one's lease. Raises RuntimeError, or without
         `blocking`, Held."""
         if self._hold.in_use.acquire(blocking=False):
             self._hold.adopt()
+            self._hold.owner, self._hold.is_in_block = owner, is_in_block
             return
         if blocking:
             raise RuntimeError("already in use; create a new one from the client for each `with` block")

@@ -1,0 +1,34 @@
+"""`json=` stores pydantic's models."""
+
+from __future__ import annotations
+
+from datetime import date
+
+import pytest
+from pydantic import BaseModel, Field, SecretStr
+
+from raftkv_client import Entry
+from raftkv_client.values import value_of
+
+
+class User(BaseModel, strict=True):
+    born: date = Field(alias="dateOfBirth")
+
+
+def test_a_model_comes_back_as_it_was_put():
+    """Aliases and strict fields work, also inside other values."""
+    users = {"ann": User(dateOfBirth=date(2000, 1, 2))}
+    entry = Entry("a", value_of(None, users), 1)
+    assert (entry.json(), entry.json(dict[str, User])) == ({"ann": {"dateOfBirth": "2000-01-02"}}, users)
+    with pytest.raises(ValueError, match="dateOfBirth"):
+        entry.json(User)
+
+
+def test_a_model_that_would_lose_its_secret_is_refused():
+    """pydantic writes asterisks in its place."""
+
+    class Login(BaseModel):
+        password: SecretStr
+
+    with pytest.raises(ValueError, match="Login masks its secrets"):
+        value_of(None, Login(password="a"))

@@ -1,0 +1,125 @@
+"""`locked` holds a lock during each call, and no thread waits for itself in silence."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv_client import AsyncClient, Client, Held
+from raftkv_testing.waiting import wait_for
+
+pytestmark = pytest.mark.http
+
+TTL_S = 600.0
+
+
+def test_threads_take_turns(db):
+    """Each call has a lock of its own, so one decorated function serves all threads."""
+    inside = threading.Lock()
+
+    @db.locked("a", ttl=TTL_S)
+    def count(number):
+        assert inside.acquire(blocking=False)
+        holders = db.line("a").holders
+        inside.release()
+        return number * len(holders)
+
+    with ThreadPoolExecutor(3) as threads:
+        assert [*threads.map(count, range(6))] == [*range(6)]
+    assert (count.__name__, db.line("a").holders) == ("count", [])
+
+
+def test_the_name_comes_from_the_arguments(db):
+    """Only a call with the name that is held is skipped. Defaults and attributes count."""
+
+    @db.locked("mail-{user.id}-{kind}", ttl=TTL_S, skip=True)
+    def send(user, kind="daily"):
+        return "sent"
+
+    ann, bob = SimpleNamespace(id=1), SimpleNamespace(id=2)
+    with db.lock("mail-1-daily", ttl=TTL_S):
+        assert [send(ann), send(user=ann, kind="daily"), send(ann, "weekly"), send(bob)] == [
+            None,
+            None,
+            "sent",
+            "sent",
+        ]
+
+
+def test_skipping_hides_no_error_of_the_function(db):
+    """Not even Held, and the lock is released."""
+
+    @db.locked("a", ttl=TTL_S, skip=True)
+    def fail():
+        raise Held("another lock", code="held")
+
+    with pytest.raises(Held, match="another lock"):
+        fail()
+    assert not db.lock("a").locked()
+
+
+def test_a_coroutine_holds_the_lock_while_it_runs(store_url):
+    """A second call is skipped meanwhile, and a task that asks again inside its block is refused."""
+
+    async def scenario():
+        async with AsyncClient(store_url) as db:
+
+            @db.locked("job-{number}", ttl=TTL_S, skip=True)
+            async def job(number):
+                with pytest.raises(Held, match="not reentrant"):
+                    await db.lock("job-1").acquire()
+                return ["ran", await asyncio.create_task(job(number))]
+
+            assert await job(1) == ["ran", None]
+
+    asyncio.run(scenario())
+
+
+def test_mistakes_are_named_before_any_request():
+    """Each of them would otherwise run the function without a lock that works."""
+    db, aio = Client("127.0.0.1:1"), AsyncClient("127.0.0.1:1")
+
+    def plain(day): ...
+
+    async def coroutine(): ...
+
+    def generator():
+        yield
+
+    for mistake, remedy in (
+        (lambda: db.locked(plain), "give the lock a name"),
+        (lambda: db.locked("{dya}")(plain), "the function's parameters are: day"),
+        (lambda: db.locked("{day}")(plain)(object()), "use one of its attributes"),
+        (lambda: db.locked("a")(coroutine), "of an AsyncClient"),
+        (lambda: aio.locked("a")(plain), "of a Client"),
+        (lambda: db.locked("a")(generator), "take the lock inside it"),
+    ):
+        with pytest.raises(TypeError, match=remedy):
+            mistake()
+
+
+def test_a_thread_does_not_wait_for_its_own_block(db, store_url):
+    """That holds for a second client too. The first lock stays, and readers may still nest."""
+    with db.lock("a", ttl=TTL_S), Client(store_url) as other:
+        for client in (db, other):
+            with pytest.raises(Held, match="same thread or task"), client.lock("a"):
+                pass
+        assert len(db.line("a").holders) == 1
+    with db.lock("a", ttl=TTL_S, shared=True), db.lock("a", ttl=TTL_S, shared=True):
+        assert len(db.line("a").holders) == 2
+
+
+def test_a_thread_is_warned_if_another_could_release_its_lock(db, caplog):
+    """It still gets the lock afterwards."""
+    first = db.lock("a", ttl=TTL_S).acquire()
+    with ThreadPoolExecutor(1) as threads:
+        released = threads.submit(
+            lambda: (wait_for(lambda: db.line("a").waiting, "the second claim"), first.release())
+        )
+        with db.lock("a", ttl=TTL_S):
+            released.result()
+    assert "'a' is held by the same thread or task that asks for it again" in caplog.text

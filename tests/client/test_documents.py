@@ -1,0 +1,89 @@
+"""`json=` stores a program's own types, and `Entry.json` returns them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import date, datetime, time, timezone
+from enum import Enum
+from typing import Any, Literal
+from uuid import UUID
+
+import pytest
+
+from raftkv_client import Entry
+from raftkv_client.transactions import put
+from raftkv_client.values import value_of
+
+ID = UUID(int=7)
+
+
+class Colour(Enum):
+    RED = "red"
+
+
+@dataclass
+class Item:
+    id: UUID
+    colour: Colour | None = None
+    size: tuple[float, Literal["cm"]] = (1.5, "cm")
+
+
+@dataclass
+class Order:
+    day: date
+    items: list[Item]
+    times: dict[int, datetime] = field(default_factory=dict)
+    more: Any = None
+
+
+ORDER = Order(date(2026, 1, 2), [Item(ID, Colour.RED), Item(ID)], {1: datetime(2026, 1, 2, tzinfo=timezone.utc)})
+
+
+def entry(value: bytes) -> Entry:
+    return Entry("a", value, 1)
+
+
+@pytest.mark.http
+def test_a_dataclass_comes_back_as_it_was_put(db):
+    """That includes transactions and changes. Other languages get plain JSON."""
+    db.put("a", json=ORDER)
+    db.txn(then=[put("b", json=[ORDER])])
+    assert (db.get("a").json(Order), db.get("b").json(list[Order])) == (ORDER, [ORDER])
+    assert next(db.watch(after=0)).json(Order) == ORDER
+    assert db.get("a").json()["items"][0] == {"id": str(ID), "colour": "red", "size": [1.5, "cm"]}
+
+
+@pytest.mark.parametrize("value", [ID, date(2026, 1, 2), datetime(2026, 1, 2, 3, 4, 5, 6), time(3, 4), 1.5, True])
+def test_a_single_value_keeps_its_type(value):
+    """It needs no object around it."""
+    found = entry(value_of(None, value)).json(type(value))
+    assert (type(found), found) == (type(value), value)
+
+
+def test_a_dataclass_reads_what_other_programs_wrote():
+    """Unknown fields are ignored, missing ones get their defaults, and Z means UTC."""
+    text = b'{"day": "2026-01-02", "items": [], "newer": 1, "times": {"1": "2026-01-02T00:00:00Z"}}'
+    assert entry(text).json(Order) == Order(ORDER.day, [], ORDER.times)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("[]", "the value is a list that does not fit dict"),
+        ('{"items": []}', "the value lacks the field 'day' of Order"),
+        ('{"day": "secret", "items": []}', r"the value\.day is a str that does not fit date$"),
+        ('{"day": "2026-01-02", "items": [{"id": 7}]}', r"the value\.items\[0\]\.id is a int that does not fit UUID"),
+    ],
+)
+def test_a_value_that_does_not_fit_is_refused(text, message):
+    """The error names the place, and not the value."""
+    with pytest.raises(ValueError, match=message):
+        entry(text.encode()).json(Order)
+
+
+def test_an_unknown_type_is_refused_both_ways():
+    """The errors name what works."""
+    with pytest.raises(TypeError, match="cannot store a set; convert it"):
+        value_of(None, {"a": {1}})
+    with pytest.raises(TypeError, match="use a model of pydantic"):
+        entry(b"1").json(complex)
