@@ -18,10 +18,12 @@ from dataclasses import replace
 from functools import partialmethod
 from typing import Any, Final
 
+from msgspec import structs
 from raftkv_transport_http_falcon.serving.in_process import InProcessHttp
 
 from raftkv_core import system
-from raftkv_core.config import Config
+from raftkv_core._util.files import free_bytes, used_bytes
+from raftkv_core.config import Config, LimitSettings
 from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
@@ -29,6 +31,7 @@ from raftkv_server._util.threads import thread_pool
 from raftkv_server.frontend.write_checks import selected_checks
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.storage.log_retention import growing_segment_bytes
+from raftkv_server.node.storage.space import LOW_BYTES_MIN
 from raftkv_server.process.datadir import DataDirectory
 
 __all__ = ["NodeThread"]
@@ -52,11 +55,19 @@ class _Logger:
         return self
 
 
+def _fit_to_disk(config: Config, data: DataDirectory) -> Config:
+    """On a disk with little room, let a small store keep less of it free than a server does."""
+    if (usual_bytes := config.limits.space_low_bytes) != LimitSettings().space_low_bytes:
+        return config
+    low_bytes = min(usual_bytes, max(LOW_BYTES_MIN, used_bytes(data.path), free_bytes(data.path) // 4))
+    return structs.replace(config, limits=structs.replace(config.limits, space_low_bytes=low_bytes))
+
+
 class _Runtime(NodeRuntime):
     """A node that is its own worker."""
 
     def __init__(self, config: Config, registry: Registry, data: DataDirectory, *, listens: bool) -> None:
-        super().__init__(config, registry, data, logger=_Logger())
+        super().__init__(_fit_to_disk(config, data), registry, data, logger=_Logger())
         self._env = replace(self._env, is_guest=True, make_checks=selected_checks(config, registry))
         self._listens = listens
         if reserve_bytes := config.storage.settings.get("reserve_bytes"):

@@ -173,6 +173,8 @@ class NodeRuntime:
             self._spawn(self._repair(), "repair")
             self._spawn(self.parts.reads.compare_digests(), "comparing digests")
             self._spawn(self.parts.status.preferred_leader.run(self.parts.status), "preferred leader")
+            if self.parts.closed_time is not None:
+                await self.parts.closed_time.catch_up(self.parts.engine.status().term)
             await self._start_transports()
             await self._settle()
             self._check_failure()

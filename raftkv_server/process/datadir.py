@@ -102,6 +102,7 @@ class Layout:
         self.socket_file = self.run / "socket"
         self.crashes_file = self.run / "crashes"
         self.hiding_file = self.run / "hiding"
+        self.clock_file = self.run / "clock"
         self.pid_file = self.run / "node.pid"
         self.transfer_file = self.run / "transferred"
 

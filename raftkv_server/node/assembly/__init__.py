@@ -30,6 +30,7 @@ from raftkv_server.node.assembly.repair import RepairParts
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.assembly.status import make_status
 from raftkv_server.node.assembly.writes import WriteParts
+from raftkv_server.node.closed_time import ClosedTime
 from raftkv_server.node.damage.triage import Triage
 from raftkv_server.node.faults import Fatal
 from raftkv_server.node.machine import NodeMachine
@@ -99,6 +100,7 @@ class Assembly:
             self.server.show(*self.machine.visible, state.storage.generation)
             self._publish_standing()
             self._opened = opened.pop_all()
+        self.closed_time = ClosedTime(env, self.machine, proposer, self._opened) if env.is_guest else None
         if triage is not None:
             damage.guard_writes()
 
@@ -194,6 +196,8 @@ class Assembly:
 
     def _on_acknowledged(self, index: int) -> None:
         """A guest has no socket, so its own store is told."""
+        assert self.closed_time is not None
+        self.closed_time.note()
         self.store.acknowledged(index)
         self.consensus.keep_log_short(index)
 

@@ -1,0 +1,156 @@
+"""Lets leases age while a store inside a program is closed. A program that runs for a second would never see one end.
+
+While there are leases, the node notes with each entry what its clock and the machine's clocks show. At the next start
+it sends ticks until its clock has caught up, before it answers anybody. The note names the goal and not an amount, so
+a crash on the way counts nothing twice. If the note may be outdated, no time is counted: a lease then ends late.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from struct import Struct
+from struct import error as StructError
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftkv_core import commands, system
+from raftkv_core.commands.cluster_settings import SETTINGS
+from raftkv_core.errors import RequestError
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.writes.batches import Batch, FutureSink
+from raftkv_server.node.writes.costly import COST_MAX
+from raftkv_server.node.writes.proposer import Proposer
+
+if TYPE_CHECKING:
+    from raftkv_server.node.assembly.environment import NodeEnvironment
+
+__all__ = ["ClosedTime"]
+
+TICKS_MAX: Final = 250
+"""Ticks in one entry, which leaves room for two changes of `tick_ms`."""
+TIMEOUT_S: Final = 30.0
+POLL_INTERVAL_S: Final = 0.002
+_TICK_MS: Final = SETTINGS["tick_ms"]
+_BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
+_NOTE: Final = Struct(">16sQQQdd36p")
+
+
+class _Reading(NamedTuple):
+    """What the clocks showed at one moment."""
+
+    clock_ms: int
+    boottime_s: float
+    now_s: float
+    boot_id: bytes
+    """b"" if the system has none."""
+
+    def seconds_since(self, earlier: _Reading) -> float:
+        """Without ids a reboot may go unnoticed. The boot clock then gives too little, which is safe."""
+        if self.boot_id == earlier.boot_id and self.boottime_s >= earlier.boottime_s:
+            return self.boottime_s - earlier.boottime_s
+        return max(0.0, self.now_s - earlier.now_s)
+
+
+class ClosedTime:
+    """Make it before the engine starts. Call `note` after the replay and before each answer, and `catch_up` once."""
+
+    def __init__(self, env: NodeEnvironment, machine: StateMachine, proposer: Proposer, opened: ExitStack) -> None:
+        """`opened` closes the note's file again."""
+        self._env = env
+        self._machine = machine
+        self._proposer = proposer
+        self._opened = opened
+        self._boot_id = _read_boot_id()
+        self._start = self._read_clocks()
+        self._has_replayed = False
+        self._closing: _Reading | None = None
+        """The last reading before the store was closed, until the clock has caught up with it."""
+        self._descriptor: int | None = None
+        self._has_failed = False
+
+    def _read_clocks(self) -> _Reading:
+        return _Reading(self._machine.state.clock_ms, self._env.clock.boottime(), self._env.now_s(), self._boot_id)
+
+    def note(self) -> None:
+        machine, path = self._machine, self._env.data.clock_file
+        if not self._has_replayed:
+            self._has_replayed, self._closing = True, self._read_note()
+        if not machine.state.leases or self._has_failed:
+            return
+        note = _NOTE.pack(machine.history_id, *machine.applied, *(self._closing or self._read_clocks()))
+        try:
+            if self._descriptor is None:
+                self._descriptor = system.open_file(path, os.O_WRONLY | os.O_CREAT)
+                self._opened.callback(os.close, self._descriptor)
+            system.write_at(self._descriptor, note, 0)
+        except OSError as error:
+            self._has_failed = True
+            self._env.logger.warning("leases will not age while the store is closed", reason=str(error))
+            with suppress(OSError):  # if the file cannot be changed, it is of an earlier term
+                os.truncate(path, 0)
+
+    def _read_note(self) -> _Reading | None:
+        """A note of another term is from before a server used the folder. It is not synced, so after a power loss it
+        may also be older than the last leases; only entries that nobody was told of may follow it."""
+        try:
+            history_id, index, term, *clocks = _NOTE.unpack(self._env.data.clock_file.read_bytes())
+        except (OSError, StructError):
+            return None
+        reading, applied = _Reading(*clocks), self._machine.applied
+        is_same_boot = reading.boot_id and reading.boot_id == self._boot_id
+        is_current = index == applied.index or (is_same_boot and index < applied.index)
+        return reading if is_current and (history_id, term) == (self._machine.history_id, applied.term) else None
+
+    async def catch_up(self, term: int) -> None:
+        """Advance the clock as the leader in `term`, and wait for the end of the leases that are over then."""
+        if not self._has_replayed:  # the engine takes no writes
+            return
+        try:
+            if self._closing is not None:
+                goal_ms = self._closing.clock_ms + int(self._start.seconds_since(self._closing) * 1_000)
+                while self._machine.state.leases and await self._tick(term, goal_ms - self._machine.state.clock_ms):
+                    await self._wait_for_expiries()
+                await self._wait_for_expiries()
+        except RequestError as error:
+            self._env.logger.warning(
+                "some of the time in which the store was closed is not counted", reason=str(error)
+            )
+        self._closing = None
+        self.note()
+
+    async def _tick(self, term: int, left_ms: int) -> bool:
+        """Send one entry of ticks, and return whether the clock advanced. For a long time, the entry raises
+        `tick_ms` and puts it back; its cost keeps other commands out of it, so it is never split."""
+        usual_ms, before_ms = self._machine.settings["tick_ms"], self._machine.state.clock_ms
+        step_ms = usual_ms if left_ms <= TICKS_MAX * usual_ms else _TICK_MS.maximum
+        intervals = [min(step_ms, left) for left in range(left_ms, _TICK_MS.minimum - 1, -step_ms)[:TICKS_MAX]]
+        if not (ticks := [commands.tick(term, each) for each in intervals]):
+            return False
+        if step_ms != usual_ms:
+            ticks = [commands.settings({"tick_ms": step_ms}), *ticks, commands.settings({"tick_ms": usual_ms})]
+        sink = FutureSink(asyncio.get_running_loop())
+        batch = Batch(sink, 0, ticks, self._env.clock.boottime() + TIMEOUT_S)
+        batch.cost = COST_MAX
+        self._proposer.add(batch, always=True)
+        await sink.future
+        return self._machine.state.clock_ms > before_ms
+
+    async def _wait_for_expiries(self) -> None:
+        """`LeaseExpirer` ends them. It leaves a damaged one, so give up when nothing changes."""
+        clock, machine = self._env.clock, self._machine
+        deadline, index = 0.0, -1
+        while (due := machine.leases.due(1)) and machine.leases.is_readable(due[0][0]):
+            if machine.applied.index != index:
+                deadline, index = clock.monotonic() + TIMEOUT_S, machine.applied.index
+            elif clock.monotonic() > deadline:
+                return
+            await clock.sleep(POLL_INTERVAL_S)
+
+
+def _read_boot_id() -> bytes:
+    try:
+        return _BOOT_ID_FILE.read_bytes().replace(b"-", b"").strip()
+    except OSError:
+        return b""

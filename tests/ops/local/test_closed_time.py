@@ -1,0 +1,114 @@
+"""Leases age while a `file:` store is closed, and a small store needs little disk."""
+
+from __future__ import annotations
+
+import subprocess
+import tempfile
+
+import pytest
+
+from raftkv_client import Client, NoSpace
+from raftkv_core import system
+from raftkv_server.node import closed_time
+from raftkv_server.node.environment import SystemClock
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]
+
+HOUR_S, DAY_S = 3_600, 86_400
+
+
+@pytest.fixture
+def db(tmp_path):
+    with Client(f"file:{tmp_path}/store") as db:
+        yield db
+
+
+@pytest.fixture
+def pass_time(db, monkeypatch):
+    """`pass_time(seconds)` closes the store, and moves the boot clock of the next node."""
+    passed = [0]
+    monkeypatch.setattr(SystemClock, "boottime", staticmethod(lambda: system.boottime() + sum(passed)))
+
+    def close_for(seconds):
+        db.close()
+        passed.append(seconds)
+
+    return close_for
+
+
+def change_note(tmp_path, **changes):
+    [file] = tmp_path.rglob("clock")
+    names = ("history_id", "index", "term", *closed_time._Reading._fields)
+    note = dict(zip(names, closed_time._NOTE.unpack(file.read_bytes()), strict=True))
+    file.write_bytes(closed_time._NOTE.pack(*(changes.get(name, lambda old: old)(note[name]) for name in names)))
+
+
+def hours_left(db, key):
+    return int(db.ttl(key) / HOUR_S)
+
+
+def test_closed_time_is_counted_once_before_the_first_answer(db, pass_time):
+    """What is over is gone at once, and the rest has aged. The store's settings stay as they were."""
+    db.put("long", "1", ttl=3 * DAY_S)
+    with db.lock("job", ttl=HOUR_S) as lock:
+        lock.keep_taken()
+    pass_time(DAY_S)
+    assert not db.lock("job").locked()
+    for _ in range(2):
+        assert hours_left(db, "long") == 48
+        pass_time(0)
+    db.put("short", "1", ttl=HOUR_S)
+    pass_time(1.01 * HOUR_S + 2)  # if `tick_ms` had stayed raised, the key would get a minute more
+    assert (db.get("short"), hours_left(db, "long")) == (None, 47)
+
+
+@pytest.mark.long
+def test_time_without_leases_does_not_age_a_later_one(db, pass_time):
+    """The note of an earlier lease is still there."""
+    db.put("a", "1", ttl=HOUR_S)
+    db.delete("a")
+    pass_time(DAY_S)
+    db.put("a", "1", ttl=2 * HOUR_S)
+    pass_time(HOUR_S)
+    assert hours_left(db, "a") == 1
+
+
+def other_boot(_old):
+    return b"another"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("changes", "hours"),
+    [
+        pytest.param({"now_s": lambda old: old - DAY_S}, 47, id="the wall clock was set forward"),
+        pytest.param({"index": lambda old: old - 1}, 47, id="killed before an answer"),
+        pytest.param({"boot_id": other_boot, "now_s": lambda old: old - DAY_S}, 24, id="reboot"),
+        pytest.param({"boot_id": other_boot, "now_s": lambda old: old + DAY_S}, 48, id="reboot into the past"),
+        pytest.param({"boot_id": other_boot, "now_s": lambda _old: 0, "index": lambda _old: 1}, 48, id="power loss"),
+        pytest.param({"term": lambda old: old - 1}, 48, id="a server has used the folder"),
+    ],
+)
+def test_only_a_trusted_note_ages_a_lease(db, pass_time, tmp_path, changes, hours):
+    """The wall clock counts only across a reboot, and an outdated note never ends a lease early."""
+    db.put("a", "1", ttl=2 * DAY_S)
+    pass_time(HOUR_S)
+    change_note(tmp_path, **changes)
+    assert hours_left(db, "a") == hours
+
+
+@pytest.mark.long
+@pytest.mark.needs("root", "mount")
+@pytest.mark.parametrize("address", ["file:{}/store", "memory:small disk"])
+def test_a_small_disk_takes_writes_until_it_is_nearly_full(tmp_path, monkeypatch, address):
+    """It then refuses them, and still deletes."""
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=20m", "tmpfs", tmp_path], check=True)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    try:
+        with Client(address.format(tmp_path)) as db:
+            db.put("a", "1")
+            with pytest.raises(NoSpace):
+                db.put_many((str(number), bytes(1_000)) for number in range(20_000))
+            assert db.delete("a")
+    finally:
+        subprocess.run(["umount", "--lazy", tmp_path], check=True)
