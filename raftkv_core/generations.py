@@ -20,6 +20,10 @@ A reader in another process:
 
     self.held = HeldGeneration(directory, name="mine", engine="1")    # `.folder` stays until `.close()`
 
+Many libraries create files as long as a store is open, and when they close it; RocksDB does. Such an engine must close
+a new store before `finish` and `discard`. Its writer also takes a `HeldGeneration` after `open` and each `switch`, and
+closes that after the store itself. Otherwise `tidy` removes the folder of an old store that snapshots keep open.
+
 Each step is synced before the next one. So after a crash
 
 - `unfinished/` can be removed;
@@ -127,7 +131,7 @@ class Generations:
         return folder
 
     def discard(self) -> None:
-        """Remove the folder that `begin` created."""
+        """Remove the folder that `begin` created. The store in it must be closed."""
         shutil.rmtree(self._directory / _UNFINISHED, ignore_errors=True)
 
     def finish(self) -> Path:
@@ -151,9 +155,9 @@ class Generations:
         self.number += 1
 
     def tidy(self) -> None:
-        """Remove every store except the valid one and those that readers hold. Call this again from time to time.
+        """Remove every store except the valid one and those that are held. Call this again from time to time.
 
-        Open files in removed stores stay usable until they are closed.
+        Open files in removed stores stay usable until they are closed, but no file can be created there.
         """
         with os_errors(self._name, "removing old stores"):
             shutil.rmtree(self._directory / _RETIRED, ignore_errors=True)
@@ -192,7 +196,7 @@ class Generations:
 
 
 class HeldGeneration:
-    """The store that is valid now, for a reader: the writer does not remove its folder before `close`.
+    """The store that is valid now: `tidy` does not remove its folder before `close`. Any process may hold it.
 
     This is a lock on the folder, which the kernel releases when the process ends, even if it is killed.
     """

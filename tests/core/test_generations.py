@@ -61,6 +61,18 @@ def test_a_store_stays_while_somebody_holds_it(tmp_path: Path) -> None:
     assert _names(tmp_path) == {"CURRENT", "generation-3"}
 
 
+def test_an_engine_can_create_files_when_it_closes_an_old_store(tmp_path: Path) -> None:
+    """The writer's own hold keeps the folder, and files that were created late are removed with it."""
+    generations = opened(tmp_path)
+    own = held(tmp_path)
+    replaced(generations, "second")
+    generations.tidy()
+    (own.folder / "flushed at close").write_text("rows")
+    own.close()
+    generations.tidy()
+    assert _names(tmp_path) == {"CURRENT", "generation-2"}
+
+
 def test_a_reader_on_its_way_in_gets_a_whole_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the store is replaced between reading CURRENT and taking the hold, the reader holds the new one."""
     from raftkv_core import generations as module
