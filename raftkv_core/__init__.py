@@ -18,6 +18,7 @@ from raftkv_core._version import __version__
 TYPE_CHECKING = False  # importing `typing` would slow down the start of every command
 
 if TYPE_CHECKING:
+    from raftkv_core.buffered_write import BufferedWrite
     from raftkv_core.errors import (
         Compacted,
         ConfigError,
@@ -59,6 +60,7 @@ __all__ = [
     "ROW_BYTES_MAX",
     "TABLES",
     "TABLE_KEY_BYTES_MAX",
+    "BufferedWrite",
     "Change",
     "CommandPlugin",
     "Compacted",
@@ -106,6 +108,7 @@ _HOMES = (
     "interfaces.consensus",
     "interfaces.transport",
     "interfaces.extensions",
+    "buffered_write",
     "generations",
     "following",
 )

@@ -151,7 +151,10 @@ class ReadTransaction(ABC):
 
 
 class WriteTransaction(ReadTransaction):
-    """One atomic change. It reads its own writes, and has no effect unless committed."""
+    """One atomic change. It reads its own writes, and has no effect unless committed.
+
+    For a library without transactions, subclass `raftkv_core.BufferedWrite`.
+    """
 
     @abstractmethod
     def put(self, table: str, key: bytes, value: bytes) -> None:

@@ -136,14 +136,10 @@ class _SimulatedWrite(_MemoryWrite):
         super().__init__(storage._tables)
         self._storage = storage
 
-    def commit(self) -> None:
+    def write_batch(self, changes: _Changes) -> None:
         self._storage.check_alive()
-        try:
-            self._storage.medium.commit(self._changed)
-        except StorageError:
-            self.close()
-            raise
-        super().commit()
+        self._storage.medium.commit(changes)
+        super().write_batch(changes)
 
 
 class _SimulatedRestore(_MemoryRestore):

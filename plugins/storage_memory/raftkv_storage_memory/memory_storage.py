@@ -11,13 +11,12 @@ allows: the node must refuse growth before the kernel kills it.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator
-from heapq import merge
+from collections.abc import Iterator, Mapping
 from itertools import islice
-from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
+from raftkv_core import BufferedWrite
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, Space, Storage, WriteTransaction
 from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
@@ -150,110 +149,30 @@ class _MemoryRead(ReadTransaction):
         return self._pin
 
 
-class _MemoryWrite(WriteTransaction):
-    """Collects changes until the commit; None marks a deleted row."""
-
+class _MemoryWrite(BufferedWrite):
     def __init__(self, tables: MemoryTables) -> None:
         tables.begin_write()
+        super().__init__(
+            _MemoryRead(tables),
+            name="memory",
+            key_bytes_max=MemoryStorage.key_bytes_max,
+            value_bytes_max=MemoryStorage.value_bytes_max,
+        )
         self._tables = tables
-        self._open = True
-        self._changed: dict[str, dict[bytes, bytes | None]] = {}
 
-    def get(self, table: str, key: bytes) -> bytes | None:
-        self._check_open()
-        _check_key(key)
-        changed = self._changed.get(table)
-        if changed is not None and key in changed:
-            return changed[key]
-        return self._tables.get(table, key, None)
+    def write_batch(self, changes: Mapping[str, Mapping[bytes, bytes | None]]) -> None:
+        self._tables.apply(changes)
 
-    def scan(
-        self,
-        table: str,
-        start: bytes = b"",
-        end: bytes | None = None,
-        *,
-        reverse: bool = False,
-        limit: int | None = None,
-    ) -> Iterator[tuple[bytes, bytes]]:
-        self._check_open()
-        rows = self._tables.scan(table, start, end, reverse, self._newest)
-        changed = self._changed.get(table)
-        if changed:
-            pending = sorted(
-                (
-                    (key, row)
-                    for key, row in changed.items()
-                    if row is not None and key >= start and (end is None or key < end)
-                ),
-                reverse=reverse,
-            )
-            kept = (row for row in rows if row[0] not in changed)
-            rows = merge(kept, pending, key=itemgetter(0), reverse=reverse)
-        return rows if limit is None else islice(rows, limit)
-
-    def put(self, table: str, key: bytes, value: bytes) -> None:
-        self.put_many(table, ((key, value),))
-
-    def put_many(self, table: str, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        added = dict(rows)
-        _check_keys(added)
-        if added and max(map(len, added.values())) > LARGE_ROW_BYTES_MAX:
-            raise StorageError(
-                f"memory: a row of table {table} is longer than {LARGE_ROW_BYTES_MAX} bytes: store less"
-            )
-        self._rows_of(table).update(added)
-
-    def delete(self, table: str, key: bytes) -> bool:
-        there = self.get(table, key) is not None
-        self._rows_of(table)[key] = None
-        return there
-
-    def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
-        removed: dict[bytes, bytes | None] = dict.fromkeys(keys)
-        _check_keys(removed)
-        self._rows_of(table).update(removed)
-
-    def commit(self) -> None:
-        self._check_open()
-        try:
-            self._tables.apply(self._changed)
-        finally:
-            self.close()
-
-    def close(self) -> None:
-        if self._open:
-            self._open = False
-            self._tables.end_write()
-
-    def _rows_of(self, table: str) -> dict[bytes, bytes | None]:
-        self._check_open()
-        rows = self._changed.get(table)
-        if rows is None:
-            self._tables.check_table(table)
-            rows = self._changed[table] = {}
-        return rows
-
-    def _newest(self) -> None:
-        """Check that the transaction is open. It needs no pin: there is only one writer, so the newest rows do not
-        change."""
-        self._check_open()
-
-    def _check_open(self) -> None:
-        if not self._open:
-            raise StorageError("memory: this write transaction has ended: begin another")
+    def check_storage(self) -> None:
         self._tables.check_open()
+
+    def release(self) -> None:
+        self._tables.end_write()
 
 
 def _check_key(key: bytes) -> None:
     if not 1 <= len(key) <= LONG_TABLE_KEY_BYTES_MAX:
         raise StorageError(f"memory: a table key must have 1 to {LONG_TABLE_KEY_BYTES_MAX} bytes, not {len(key)}")
-
-
-def _check_keys(keys: Collection[bytes]) -> None:
-    if keys and not 1 <= min(map(len, keys)) <= max(map(len, keys)) <= LONG_TABLE_KEY_BYTES_MAX:
-        for key in keys:
-            _check_key(key)
 
 
 def _memory_free_bytes() -> int:

@@ -93,7 +93,7 @@ class MemoryTables:
             return _row_at(found, key, pin)
 
     def scan(
-        self, table: str, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin | None]
+        self, table: str, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin]
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield rows in order, read in pieces. `pin_now` raises if the transaction has ended meanwhile."""
         found = self._tables[table]
@@ -101,7 +101,7 @@ class MemoryTables:
         return self._scan(found, start, end, reverse, pin_now)
 
     def _scan(
-        self, table: _Table, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin | None]
+        self, table: _Table, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin]
     ) -> Iterator[tuple[bytes, bytes]]:
         piece = _PIECE_ROWS_FIRST
         while True:
@@ -237,9 +237,6 @@ class MemoryTables:
         """Return a copy of the newest rows, by table."""
         with self._lock:
             return {name: dict(table.rows) for name, table in self._tables.items()}
-
-    def check_table(self, name: str) -> None:
-        self._tables[name]
 
     def check_open(self) -> None:
         if self._closed or self._lifetime.ended:
