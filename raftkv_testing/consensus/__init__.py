@@ -53,13 +53,14 @@ __all__ = [
 
 
 class ConsensusContract(
-    BasicsContract,
-    DurabilityContract,
-    LogsContract,
-    ReadsContract,
-    ReplicationContract,
-    MembershipContract,
+    # pytest runs the last base first, so the quick parts are last.
     FaultsContract,
+    MembershipContract,
+    ReplicationContract,
+    DurabilityContract,
     CopiesContract,
+    ReadsContract,
+    LogsContract,
+    BasicsContract,
 ):
     """All parts of the contract. Set `plugin`, and `settings` if they are not the defaults."""

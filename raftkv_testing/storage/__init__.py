@@ -30,12 +30,13 @@ __all__ = ["StorageContract", "StorageKit", "contents", "fill", "needs", "storag
 
 
 class StorageContract(
-    BasicsContract,
-    LongKeysContract,
+    # pytest runs the last base first, so the quick parts are last.
+    ModelContract,
+    DurableContract,
+    ProcessesContract,
     SnapshotsContract,
     RestoresContract,
-    ProcessesContract,
-    DurableContract,
-    ModelContract,
+    LongKeysContract,
+    BasicsContract,
 ):
     """All parts of the contract. Set `plugin`, and `settings` if they are not the defaults."""

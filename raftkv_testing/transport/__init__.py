@@ -49,12 +49,13 @@ __all__ = [
 
 
 class TransportContract(
+    # pytest runs the last base first, so the quick parts are last.
+    LifecycleContract,
+    LimitsContract,
+    ConnectionsContract,
+    WatchesContract,
+    FailuresContract,
     BytesContract,
     ReadsContract,
-    FailuresContract,
-    ConnectionsContract,
-    LimitsContract,
-    WatchesContract,
-    LifecycleContract,
 ):
     """All parts of the contract. Set `plugin`, `settings` and `claims`, and implement `connect`."""

@@ -53,6 +53,14 @@ def test_a_capability_can_be_tried_alone(author: pytest.Pytester) -> None:
     result.stdout.no_fnmatch_line("*::TestMine::test_a_new_store_is_empty")
 
 
+def test_quick_tests_come_first(author: pytest.Pytester) -> None:
+    """The author of a broken engine sees a simple failure before the model test spends minutes on shrinking one."""
+    author.makepyfile(CONTRACT.replace("frozenset()", 'frozenset({"durable"})'))
+    tests = [line for line in author.runpytest_subprocess("--collect-only", "-q").outlines if "::" in line]
+    assert tests[0].endswith("::test_a_new_store_is_empty")
+    assert tests[-1].endswith("::test_it_agrees_with_a_dictionary")
+
+
 def test_a_run_without_contracts_says_nothing(author: pytest.Pytester) -> None:
     """The plugin prints nothing in a run without contract classes."""
     author.makepyfile("def test_a(): pass")
