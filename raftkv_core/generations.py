@@ -20,9 +20,9 @@ A reader in another process:
 
     self.held = HeldGeneration(directory, name="mine", engine="1")    # `.folder` stays until `.close()`
 
-Many libraries create files as long as a store is open, and when they close it; RocksDB does. Such an engine must close
-a new store before `finish` and `discard`. Its writer also takes a `HeldGeneration` after `open` and each `switch`, and
-closes that after the store itself. Otherwise `tidy` removes the folder of an old store that snapshots keep open.
+An engine may create files as long as a store is open, and when it closes it; RocksDB does. It must close a new store
+before `finish` and `discard`. Its writer also takes a `HeldGeneration` after `open` and each `switch`, and closes
+that after the store itself. Otherwise `tidy` removes the folder of an old store that snapshots keep open.
 
 Each step is synced before the next one. So after a crash
 

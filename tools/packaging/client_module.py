@@ -1,8 +1,11 @@
 """Load `raftkv_client` from the distribution `raftkv`. setup.py packs this file as `raftkv_client.py`.
 
 The folder `raftkv_client/` belongs to the distribution `raftkv-client`, and no file may belong to two distributions.
-So `raftkv` has the same modules in `raftkv_client-stubs/`, where type checkers look too, and this module turns itself
-into that package. If both distributions are installed, Python imports the folder and never this file.
+So `raftkv` has the same modules in `raftkv_client-stubs/`, and this module turns itself into that package. If both
+distributions are installed, Python imports the folder and never this file.
+
+The folder holds running code, despite its name. Type checkers do not run this file, and `-stubs` is the only other
+name under which they look for a package (PEP 561). `raftkv` cannot require `raftkv-client` instead: no index has it.
 """
 
 from __future__ import annotations
