@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from setuptools import Distribution, setup
@@ -36,9 +36,20 @@ SOURCES = (
     "plugins/consensus_sidecar_grpc/sidecar/go.*",
 )
 """Sources of the program and of the tools that build it. The wheel has them in the same folder structure."""
+EXAMPLE_FILES = ("*.md", "*.py", "*.toml", "tox.ini", "raftkv_*/*.py", "tests/*.py")
+"""What `raftkv plugins new` copies from each example that has a tox.ini (raftkv_server/cli/plugin_project.py)."""
 sys.path.insert(0, str(PLUGIN))
 
 from packing import faults, stamp_of  # noqa: E402 - found through the path above
+
+
+def copy_files(source: Path, patterns: Iterable[str], folder: Path) -> None:
+    """Copy the matching files, except Go's tests, in the same folder structure."""
+    for path in (path for pattern in patterns for path in source.glob(pattern)):
+        if not path.name.endswith("_test.go"):
+            copy = folder / path.relative_to(source)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(path, copy)
 
 
 class Product(Distribution):
@@ -65,11 +76,12 @@ class Wheel(bdist_wheel):
         shutil.rmtree(built, ignore_errors=True)
         self._add_client(built)
         shutil.copytree(ROOT / "constraints", built / "raftkv_ops" / "constraints")  # for install.sh
+        self._add_examples(built / "raftkv_server" / "cli" / "examples")
         (built / "raftkv_core").mkdir()
         shutil.copy(ROOT / VERSION, built / "raftkv_core")
         if self.root_is_pure:
             self.warn(f'without the program of the consensus engine "sidecar": {self.distribution.missing()[0]}')
-            self._add_sources(built / PACKAGE / "source")
+            copy_files(ROOT, SOURCES, built / PACKAGE / "source")
         else:
             self._add_program(built / PACKAGE / "bin")
         os.environ.setdefault("SOURCE_DATE_EPOCH", "315532800")  # the first date that a zip file can have
@@ -89,7 +101,8 @@ class Wheel(bdist_wheel):
         shutil.copy(stamp_of(PROGRAM), folder)
 
     def _add_client(self, built: Path) -> None:
-        """Add the client's modules in a folder that `raftkv-client` lacks; see tools/packaging/client_module.py."""
+        """Add the client's running code in a folder of its own, as uninstalling `raftkv-client` would remove shared
+        files. Only under the name `-stubs` do type checkers find it there; see tools/packaging/client_module.py."""
         folder = f"{CLIENT}-stubs"
         self.distribution.packages = [name.replace(CLIENT, folder) for name in self.distribution.packages]
         self.distribution.package_dir[folder] = CLIENT
@@ -97,12 +110,9 @@ class Wheel(bdist_wheel):
         shutil.copy(ROOT / CLIENT / "__init__.py", built / folder / "__init__.pyi")  # else mypy reads the module
         shutil.copy(ROOT / "tools" / "packaging" / "client_module.py", built / f"{CLIENT}.py")
 
-    def _add_sources(self, folder: Path) -> None:
-        for path in (path for pattern in SOURCES for path in ROOT.glob(pattern)):
-            if not path.name.endswith("_test.go"):
-                copy = folder / path.relative_to(ROOT)
-                copy.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy(path, copy)
+    def _add_examples(self, folder: Path) -> None:
+        for tox in ROOT.glob("docs/examples/*/tox.ini"):
+            copy_files(tox.parent, EXAMPLE_FILES, folder / tox.parent.name)
 
     def get_tag(self) -> tuple[str, str, str]:
         """Return the wheel's tags: any Python, and any Linux on one processor, as the program is linked statically.

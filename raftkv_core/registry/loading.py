@@ -46,6 +46,7 @@ __all__ = [
     "CORE",
     "PluginEntryPoint",
     "default_capabilities",
+    "fault_of_name",
     "file_entry_point",
     "installed_entry_points",
     "load_entry_point",
@@ -282,11 +283,17 @@ def _call_hooks(callers: Sequence[pluggy.HookCaller], found: list[Descriptor]) -
     return "its hooks registered nothing" if known and not found else ""
 
 
-def _fault_of_descriptor(descriptor: Any) -> str:  # noqa: PLR0911  (one return a rule)
-    """Return why a descriptor is unusable, or ""."""
-    name = descriptor.name
+def fault_of_name(name: object) -> str:
+    """Return why no plugin can have this name, or ""."""
     if not isinstance(name, str) or not _NAME.fullmatch(name) or name == "use":
         return "a name must be lower-case letters and digits, with single - or _ between them, and not 'use'"
+    return ""
+
+
+def _fault_of_descriptor(descriptor: Any) -> str:  # noqa: PLR0911  (one return a rule)
+    """Return why a descriptor is unusable, or ""."""
+    if fault := fault_of_name(descriptor.name):
+        return fault
     command = getattr(descriptor, "command", None)
     if isinstance(descriptor, TransportPlugin) and bool(command) == bool(descriptor.load):
         return "a transport must set either `command` or `load`"

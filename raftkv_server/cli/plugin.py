@@ -12,7 +12,7 @@ _BY_GROUP: Final = {
     "Nodes": (
         ("serve", "serve:app", "Run one node from its configuration file."),
         ("config", "config:app", "Write, check and show configuration files."),
-        ("plugins", "plugins:plugins", "List the installed plugins and their errors."),
+        ("plugins", "plugins:app", "List the installed plugins, or begin one of your own."),
         ("version", "version:version", "Show the version."),
     ),
     "Backup and repair": (

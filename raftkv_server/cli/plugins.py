@@ -1,4 +1,4 @@
-"""`raftkv plugins`: list the installed plugins, their capabilities and their errors."""
+"""`raftkv plugins`: list the installed plugins, their capabilities and their errors, or begin a new one."""
 
 from __future__ import annotations
 
@@ -15,14 +15,18 @@ from raftkv_core.hookspecs import ConsensusPlugin, StoragePlugin
 from raftkv_core.registry import PluginRow, Registry
 from raftkv_server.cli.lazy import installed_plugins
 
-__all__ = ["plugins"]
+__all__ = ["app"]
+
+app = typer.Typer(add_completion=False)
 
 _JSON_KEYS = ("kind", "name", "distribution", "version", "capabilities", "status", "reason", "summary")
 """The keys of each plugin in JSON."""
 _COLOURS = {"ok": "green", "disabled": "yellow", "incomplete": "yellow"}
 
 
+@app.callback(invoke_without_command=True)
 def plugins(
+    context: typer.Context,
     as_json: Annotated[bool, typer.Option("--json", help="A JSON list, for programs.")] = False,
     config: Annotated[
         Path | None, typer.Option("--config", help="Apply `[plugins]` of this configuration file.")
@@ -33,6 +37,8 @@ def plugins(
     Capabilities apply to default settings. An unusable plugin only matters to a configuration that selects it. This
     command does not load engines; `raftkv config check` loads those that a file selects.
     """
+    if context.invoked_subcommand:
+        return
     registry = installed_plugins()
     if config is not None:
         from raftkv_core.config.loading import choose_plugins  # noqa: PLC0415
@@ -43,6 +49,22 @@ def plugins(
         typer.echo(json.dumps([{name: getattr(row, name) for name in _JSON_KEYS} for row in rows], indent=2))
     else:
         _print_table(rows)
+
+
+@app.command()
+def new(
+    kind: Annotated[str, typer.Argument(metavar="KIND", help="storage, transport, sign_in, write_check or service.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The name that selects it in a configuration.")],
+) -> None:
+    """Write a project for a plugin of your own into a new folder.
+
+    It has a small plugin that works, its contract tests, a configuration that selects it, and a README.
+    """
+    from raftkv_server.cli.plugin_project import write_project  # noqa: PLC0415
+
+    folder = write_project(kind.replace("-", "_"), name, Path())
+    typer.echo(f"wrote {folder}; install and test it with:")
+    typer.echo(f"  pip install -e './{folder}[test]'\n  pytest -x {folder}")
 
 
 def _checked(row: PluginRow, registry: Registry) -> PluginRow:

@@ -1,6 +1,6 @@
-"""The installed commit, which distinguishes installations from a git URL that have the same version.
+"""Where this installation came from. Its commit distinguishes installations that have the same version.
 
-pip records it next to the package. Installations from an index or a folder have none.
+pip records both next to the package. Installations from an index have neither, and those from a folder no commit.
 """
 
 from __future__ import annotations
@@ -8,13 +8,27 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, distribution
+from typing import Any
 
-__all__ = ["installed_commit"]
+__all__ = ["installed_commit", "installed_from"]
 
 
 def installed_commit() -> str:
     """Return the first twelve digits of the commit, or ""."""
-    with suppress(PackageNotFoundError, ValueError, KeyError):
-        origin = json.loads(distribution("raftkv").read_text("direct_url.json") or "{}")
-        return str(origin["vcs_info"]["commit_id"])[:12]
+    with suppress(KeyError):
+        return str(_origin()["vcs_info"]["commit_id"])[:12]
     return ""
+
+
+def installed_from() -> str:
+    """Return the URL of the folder, wheel or commit, as pip takes it, or ""."""
+    origin = _origin()
+    if vcs := origin.get("vcs_info"):
+        return f"{vcs['vcs']}+{origin['url']}@{vcs['commit_id']}"
+    return str(origin.get("url", ""))
+
+
+def _origin() -> Any:
+    with suppress(PackageNotFoundError, ValueError):
+        return json.loads(distribution("raftkv").read_text("direct_url.json") or "{}")
+    return {}

@@ -21,6 +21,7 @@ def copy_sources(folder: Path) -> None:
     install()
     for path in (*ROOT.glob("raftkv_*"), ROOT / "plugins", ROOT / "tools", ROOT / "constraints"):
         shutil.copytree(path, folder / path.name, ignore=shutil.ignore_patterns("*.egg-info", "tests", "__pycache__"))
+    shutil.copytree(ROOT / "docs/examples", folder / "docs/examples", ignore=shutil.ignore_patterns("*.egg-info"))
     for name in _FILES:
         shutil.copy(ROOT / name, folder)
 

@@ -123,6 +123,7 @@ def test_the_context_holds_the_packages_and_nothing_else() -> None:
         "LICENSE",
         "README.md",
         "constraints",
+        "docs",
         "plugins",
         "pyproject.toml",
         "raftkv_client",
@@ -138,7 +139,10 @@ def test_the_context_holds_the_packages_and_nothing_else() -> None:
     needed = {Path("tools", name) for name in (*names.split(), "progress.py", "sidecar.py", "venv.sh")}
     assert {path for path in files if path.parts[0] == "tools"} == needed
     assert not [path for path in files if "bin" in path.parts]  # it is built there
-    assert not [path for path in files if "tests" in path.parts or "__pycache__" in path.parts]
+    examples = {path for path in files if path.parts[0] == "docs"}  # `raftkv plugins new` writes them, with tests
+    assert {path.parts[1] for path in examples} == {"examples"}
+    assert not [path for path in files - examples if "tests" in path.parts]
+    assert not [path for path in files if "__pycache__" in path.parts]
 
 
 def test_the_image_stands_alone(image: Path) -> None:

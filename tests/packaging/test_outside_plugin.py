@@ -84,6 +84,12 @@ def test_the_example_keeps_what_was_written(followed: Path, tmp_path: Path, monk
         assert node.stop() == 0
 
 
+def test_a_new_project_needs_no_index_that_has_raftkv(followed: Path) -> None:
+    """Its tox.ini names the clone that the reader installed."""
+    tox = (followed / "raftkv-change-window/tox.ini").read_text("utf-8")
+    assert f"deps = raftkv[testing] @ {(followed / 'raftkv').as_uri()}\n" in tox
+
+
 def test_nothing_of_the_guide_is_left_out() -> None:
     """Every command of it was typed above: a page that is followed to the letter has no exceptions."""
     examples = blocks(GUIDE)

@@ -17,6 +17,7 @@ import pytest
 import typer
 
 from raftkv_client.cli import COMMANDS
+from raftkv_server.cli.plugin_project import EXAMPLES, example_files
 from tools.packaging.constraints import NO_WHEELS
 from tools.packaging.distributions import client, product
 from tools.testing.interpreters import SUPPORTED, dotted, fetch_interpreter, find_interpreters
@@ -67,6 +68,7 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "constraints",
     ):
         shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info", "tests"))
+    shutil.copytree(ROOT / "docs/examples", copy / "docs/examples")
     return copy
 
 
@@ -81,6 +83,8 @@ def test_the_wheel_holds_every_file_of_the_packages(wheels: dict[str, Path]) -> 
     """The core's and the plugins': modules, py.typed, generated code, the program; and nothing else."""
     expected = {"raftkv_client.py", "raftkv_client-stubs/__init__.pyi", "raftkv_core/VERSION"}
     expected |= {f"raftkv_ops/constraints/{pins.name}" for pins in ROOT.glob("constraints/*.txt")}
+    for kind, example in EXAMPLES.items():
+        expected |= {f"raftkv_server/cli/examples/{example}/{path}" for path in example_files(kind)}
     for package, folder in PRODUCT.roots.items():
         files = {path for path in folder.rglob("*") if path.is_file() and "__pycache__" not in path.parts}
         if package in CLIENT.packages:

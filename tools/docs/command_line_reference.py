@@ -28,10 +28,10 @@ def reference() -> str:
 def _contexts(command: Any, name: str, parent: Any) -> Iterator[Any]:
     context = command.make_context(name, [], parent=parent, resilient_parsing=True)
     real = context.command
-    if not hasattr(real, "commands"):
+    is_group = hasattr(real, "commands")
+    if not is_group or real.invoke_without_command:
         yield context
-        return
-    for each in real.list_commands(context):
+    for each in real.list_commands(context) if is_group else ():
         yield from _contexts(real.get_command(context, each), each, context)
 
 

@@ -1,0 +1,129 @@
+"""Makes a new plugin's project for `raftkv plugins new`: an example of the guide, under another name.
+
+The examples are working projects in `docs/examples`, so no template can differ from what the guide shows and tests.
+"""
+
+from __future__ import annotations
+
+import builtins
+import io
+import keyword
+import re
+import shutil
+import tokenize
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from raftkv_core import __version__
+from raftkv_core._util.suggest import did_you_mean
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_core.registry.loading import fault_of_name
+from raftkv_server.process.build_info import installed_from
+
+__all__ = ["EXAMPLES", "example_files", "write_project"]
+
+EXAMPLES: Final = {
+    "storage": "raftkv-storage-sqlite",
+    "transport": "raftkv-transport-lines",
+    "sign_in": "raftkv-introspect",
+    "write_check": "raftkv-freeze",
+    "service": "raftkv-webhook",
+}
+"""The example of each kind. The last word is the name of its plugin."""
+
+NAME_CHARACTERS_MAX: Final = 40
+
+_PATTERNS: Final = ("*.md", "*.py", "*.toml", "tox.ini", "raftkv_*/*.py", "tests/*.py")
+"""An example's own files, without what an installation or a node left there. setup.py packs the same."""
+
+
+def write_project(kind: str, name: str, parent: Path) -> Path:
+    """Write the project into a new folder in `parent`, and return it. Raises ConfigError for bad input."""
+    if kind not in EXAMPLES:
+        raise ConfigError(
+            f"there is no project for the kind {kind!r}; choose one of {', '.join(EXAMPLES)}."
+            + did_you_mean(kind, EXAMPLES)
+        )
+    example, files = EXAMPLES[kind], example_files(kind)
+    old = example.rpartition("-")[2]
+    folder = parent / _rename(example, old, name)
+    if fault := _fault_of(kind, name, folder.name) or _clash_in(files, old, name):
+        raise ConfigError(f"cannot name the plugin {name!r}: {fault}; choose another name")
+    renamed = {_rename(path, old, name): _rename(text, old, name) for path, text in files.items()}
+    _require_this_raftkv(renamed)
+    try:
+        folder.mkdir()
+    except FileExistsError:
+        raise ConfigError(f"{folder} exists and was not changed; move it away, or choose another name") from None
+    try:
+        for path, text in renamed.items():
+            (folder / path).parent.mkdir(exist_ok=True)
+            (folder / path).write_text(text, "utf-8")
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
+    return folder
+
+
+def example_files(kind: str) -> dict[str, str]:
+    """Return the texts of a kind's example, by path. A wheel has the examples beside this module."""
+    packed = Path(__file__).with_name("examples")
+    folder = (packed if packed.is_dir() else Path(__file__).parents[2] / "docs" / "examples") / EXAMPLES[kind]
+    paths = sorted(path for pattern in _PATTERNS for path in folder.glob(pattern))
+    if not paths:
+        raise ConfigError(f"this installation lacks the example {folder}; reinstall RaftKV")
+    return {path.relative_to(folder).as_posix(): path.read_text("utf-8") for path in paths}
+
+
+def _fault_of(kind: str, name: str, distribution: str) -> str:
+    """Return why a new plugin cannot have this name, or ""."""
+    if fault := fault_of_name(name):
+        return fault
+    if len(name) > NAME_CHARACTERS_MAX:
+        return f"it has more than {NAME_CHARACTERS_MAX} characters"
+    if keyword.iskeyword(name):
+        return "it is a keyword of Python"
+    if row := Registry.discover().find(kind, name):
+        return f"{row.distribution} has a plugin of that name"
+    if find_spec(module := distribution.replace("-", "_")):
+        return f"the module {module} exists already"
+    return ""
+
+
+def _clash_in(files: dict[str, str], old: str, name: str) -> str:
+    """Return which renamed class or constant would hide another one, or ""."""
+    used = {
+        token.string
+        for path, text in files.items()
+        if path.endswith(".py")
+        for token in tokenize.generate_tokens(io.StringIO(text).readline)
+        if token.type == tokenize.NAME
+    }
+    renamed = {_rename(each, old, name) for each in used if _rename(each, old, name) != each}
+    clashes = renamed & {*used, *dir(builtins)}
+    return f"{min(clashes)} means something else in its code" if clashes else ""
+
+
+def _rename(text: str, old: str, name: str) -> str:
+    """Replace the example's name, each time in the spelling of that place. `sqlite3` and `SQLite` stay."""
+    words = re.split("[-_]", name)
+    spellings = {
+        rf"(?<=_){old}(?![a-z0-9])|\b{old}(?=_)": "_".join(words),
+        rf"(?<=-){old}\b": "-".join(words),
+        rf"\b{old}\b": name,
+        rf"{old.title()}(?![a-z])": "".join(word.capitalize() for word in words),
+        rf"\b{old.upper()}\b": "_".join(words).upper(),
+    }
+    replacements = list(spellings.values())
+    pattern = "|".join(f"({each})" for each in spellings)
+    return re.sub(pattern, lambda match: replacements[(match.lastindex or 1) - 1], text)
+
+
+def _require_this_raftkv(files: dict[str, str]) -> None:
+    """Let the project depend on this release, and let tox install it from where this installation came."""
+    source = installed_from()
+    requirement = f"raftkv[testing] @ {source}" if source else f"raftkv[testing]=={__version__}"
+    files["tox.ini"] = re.sub(r"(?m)^deps = .*", lambda _line: f"deps = {requirement}", files["tox.ini"])
+    files["pyproject.toml"] = re.sub(r'"raftkv~=.*?"', f'"raftkv~={__version__}"', files["pyproject.toml"])
