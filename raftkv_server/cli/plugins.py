@@ -38,6 +38,8 @@ def plugins(
     command does not load engines; `raftkv config check` loads those that a file selects.
     """
     if context.invoked_subcommand:
+        if as_json or config:
+            raise ConfigError("--json and --config apply only to the list of plugins; leave them out")
         return
     registry = installed_plugins()
     if config is not None:

@@ -105,6 +105,11 @@ def test_bad_input_is_refused_before_anything_is_written(kind: str, name: str, s
     assert said in done.stderr
 
 
+def test_options_of_the_list_are_refused(tmp_path: Path) -> None:
+    """They would have no effect."""
+    assert (said_here("plugins", "--json", "new", "service", "mine").returncode, list(tmp_path.iterdir())) == (2, [])
+
+
 def test_an_existing_folder_is_not_changed() -> None:
     """A second run keeps the author's edits."""
     source = new_project("service", "mine") / "raftkv_mine.py"
