@@ -14,8 +14,8 @@ from raftkv_client import Client, Unavailable
 from raftkv_client.connections import addresses, attempts
 from raftkv_client.connections.nodes import Nodes, Overtaken
 from raftkv_client.connections.wire import Request
-from tests.client.test_attempts import NO_LEADER
-from tests.client.test_diagnosis import ask, ask_from_asyncio, ask_from_uvloop
+from tests.client.answers import NO_LEADER
+from tests.client.asking import ask, ask_from_asyncio, ask_from_uvloop
 
 pytestmark = pytest.mark.http
 REFUSING = 1

@@ -15,20 +15,13 @@ from raftkv_client.connections.attempts import Call, Pause, attempts
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.wire import NotSent, Request, Response
 from raftkv_client.errors import Held, OutcomeUnknown, PreconditionFailed, RequestError, Unauthorized, Unavailable
+from tests.client.answers import NO_LEADER, answer
 
 AWAY = NotSent("connection refused")
 SILENT = ConnectionResetError("reset")
 
 
-def answer(status: int, code: str = "", outcome: str = "not_applied", *, retryable: bool = False) -> Response:
-    made = Response()
-    made.status = status
-    made.body += json.dumps({"code": code, "detail": code, "outcome": outcome, "retryable": retryable}).encode()
-    return made
-
-
 DONE = answer(204)
-NO_LEADER = answer(503, "unavailable", retryable=True)
 UNKNOWN = answer(504, "outcome_unknown", "unknown", retryable=True)
 BAD_GATEWAY = answer(502)
 BAD_GATEWAY.body[:] = b"<html>"  # of a proxy, which cannot know whether the node got the request

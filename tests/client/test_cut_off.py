@@ -17,7 +17,7 @@ from plugins.transport_http_falcon.tests.conftest import run_at
 from raftkv_client import AsyncClient, Client
 from raftkv_core.values import LeaderState
 from raftkv_testing.deployment import DEADLINE_S, wait_for
-from tests.support.nodes import PATIENCE_S, Node, Nodes
+from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
 
 pytestmark = pytest.mark.http
 
@@ -85,7 +85,7 @@ def test_a_waiter_continues_at_another_node(serve: Callable[..., Any]) -> None:
 
 
 @pytest.fixture(params=[pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")])
-def members(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Node]]:
+def members(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[ClusterNode]]:
     nodes = Nodes(tmp_path, request.param)
     try:
         yield nodes.start_cluster("one", "two", "three")
@@ -95,7 +95,7 @@ def members(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Nod
 
 @pytest.mark.long
 @pytest.mark.lmdb
-def test_real_nodes_notice_that_they_are_cut_off(members: list[Node]) -> None:
+def test_real_nodes_notice_that_they_are_cut_off(members: list[ClusterNode]) -> None:
     """A leader and a follower both end a long poll while their peers are frozen, and serve the watch afterwards."""
     for leads in (True, False):
         leader = members[0].leader()

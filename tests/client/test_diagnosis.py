@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import threading
 from collections.abc import Callable, Iterator
@@ -10,32 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import uvloop
 
 from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, CLIENT_CERTIFICATE, EXPIRED_CERTIFICATE
-from raftkv_client import AsyncClient, Client, RequestError
+from raftkv_client import RequestError
+from tests.client.asking import ask, ask_from_asyncio, ask_from_uvloop
 from tests.support.certificates import Authority
-
-FOR_EVER_S = 1e6
-"""A timeout that no test reaches, because these errors must come at once."""
-
-
-def ask(url: str) -> None:
-    with Client(url, timeout=FOR_EVER_S) as db:
-        db.put("a", "1")
-
-
-async def put(url: str) -> None:
-    async with AsyncClient(url, timeout=FOR_EVER_S) as db:
-        await db.put("a", "1")
-
-
-def ask_from_asyncio(url: str) -> None:
-    asyncio.run(put(url))
-
-
-def ask_from_uvloop(url: str) -> None:
-    uvloop.run(put(url))
 
 
 def said(ask: Callable[[str], None], url: str) -> str:

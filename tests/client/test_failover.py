@@ -11,7 +11,7 @@ import pytest
 
 from raftkv_client import Client
 from raftkv_testing.deployment import wait_for
-from tests.support.nodes import PATIENCE_S, Node, Nodes
+from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj]
 
@@ -21,7 +21,7 @@ CALLS = 20
 
 
 @pytest.fixture
-def members(tmp_path: Path) -> Iterator[list[Node]]:
+def members(tmp_path: Path) -> Iterator[list[ClusterNode]]:
     nodes = Nodes(tmp_path, "pysyncobj")
     try:
         yield nodes.start_cluster("one", "two", "three")
@@ -30,7 +30,7 @@ def members(tmp_path: Path) -> Iterator[list[Node]]:
 
 
 @pytest.mark.long
-def test_callers_wait_while_a_new_leader_is_elected(members: list[Node]) -> None:
+def test_callers_wait_while_a_new_leader_is_elected(members: list[ClusterNode]) -> None:
     """Each call is carried out once, the lock is kept, and the watch misses no change."""
     leader = next(node for node in members if node.node_id == members[0].leader())
     others = [node for node in members if node is not leader]

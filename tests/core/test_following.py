@@ -7,7 +7,8 @@ import pytest
 
 from raftkv_core import Compacted, commands, follow, following
 from raftkv_testing.machine_store import MachineStore
-from tests.server.frontend.test_write_checks import on_a_loop
+from tests.support.loops import on_a_loop
+from tests.support.waiting import until
 
 POSITION = b"raftkv/positions/hook"
 
@@ -15,11 +16,6 @@ POSITION = b"raftkv/positions/hook"
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
     monkeypatch.setattr(following, "SAVE_INTERVAL_S", 0.002)
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110 - any condition
-        await asyncio.sleep(0.001)
 
 
 @asynccontextmanager

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd.servers import Node, three_nodes
+from tests.etcd.servers import EtcdNode, three_nodes
 from tests.etcd.third_party import python_clients
 
 
@@ -18,6 +18,6 @@ def clients() -> Path:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[list[Node]]:
+def cluster(tmp_path: Path) -> Iterator[list[EtcdNode]]:
     with three_nodes(tmp_path) as nodes:
         yield nodes

@@ -14,7 +14,7 @@ from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
 from raftkv_testing.ports import free_ports
 
 
-class Node(Deployment):
+class EtcdNode(Deployment):
     """A node that also serves etcd's clients, at `etcd_port`."""
 
     def __init__(self, folder: Path, *, etcd_port: int = 0, extra: str = "", **options: Any) -> None:
@@ -37,14 +37,16 @@ class Node(Deployment):
 
 
 @contextmanager
-def three_nodes(folder: Path, engine: str = "pysyncobj") -> Iterator[list[Node]]:
+def three_nodes(folder: Path, engine: str = "pysyncobj") -> Iterator[list[EtcdNode]]:
     """Run a cluster. The block begins when each node knows the client URLs of all."""
     peers = {f"node{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
     members = "[cluster.members]\n" + "".join(f'{name} = "{peer}"\n' for name, peer in peers.items())
     with ExitStack() as stack:
         nodes = []
         for name, peer in peers.items():
-            node = Node(folder / name, node_id=name, consensus=engine, raft=peer, bootstrap=not nodes, extra=members)
+            node = EtcdNode(
+                folder / name, node_id=name, consensus=engine, raft=peer, bootstrap=not nodes, extra=members
+            )
             stack.callback(node.clean_up)
             node.start(wait=False)
             nodes.append(node)
@@ -59,7 +61,7 @@ def three_nodes(folder: Path, engine: str = "pysyncobj") -> Iterator[list[Node]]
         yield nodes
 
 
-def leader_of(nodes: list[Node]) -> Node:
+def leader_of(nodes: list[EtcdNode]) -> EtcdNode:
     running = [node for node in nodes if node.process is not None]
     return wait_for(
         lambda: next((node for node in running if node.status()["role"] == "leader"), None), "an election"

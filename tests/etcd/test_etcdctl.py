@@ -15,7 +15,7 @@ import pytest
 
 from benchmarks.peers import etcd
 from raftkv_testing.deployment import wait_for
-from tests.etcd.servers import Gateway, Node, leader_of, text, three_nodes
+from tests.etcd.servers import EtcdNode, Gateway, leader_of, text, three_nodes
 from tests.etcd.third_party import ETCDCTL
 from tools.go.programs import build
 
@@ -29,7 +29,7 @@ pytestmark = [
 
 
 class Etcdctl:
-    def __init__(self, program: str | Path, nodes: list[Node], urls: Sequence[str] = ()) -> None:
+    def __init__(self, program: str | Path, nodes: list[EtcdNode], urls: Sequence[str] = ()) -> None:
         self.program, self.nodes = program, nodes
         self._urls = urls or [node.url for node in nodes]
 
@@ -204,7 +204,7 @@ def test_what_is_not_served_names_the_remedy(etcdctl: Etcdctl, command: str, rem
 
 def test_a_saved_snapshot_is_restored(etcdctl: Etcdctl, tmp_path: Path) -> None:
     """A follower's snapshot has the write that the leader has just acknowledged."""
-    leader, file, restored = leader_of(etcdctl.nodes), tmp_path / "snapshot", Node(tmp_path / "restored")
+    leader, file, restored = leader_of(etcdctl.nodes), tmp_path / "snapshot", EtcdNode(tmp_path / "restored")
     etcdctl.at(leader.url)("put", "saved", "1")
     follower = next(node for node in etcdctl.nodes if node is not leader)
     assert "Snapshot saved" in etcdctl.at(follower.url)("snapshot", "save", str(file))
@@ -219,7 +219,7 @@ def test_a_token_is_the_password(etcdctl: Etcdctl, tmp_path: Path) -> None:
     token = "a-token-of-sufficient-length-0123456789"
     (tmp_path / "token").write_text(token)
     (tmp_path / "token").chmod(0o600)
-    with Node(tmp_path, extra=f'token_file = "{tmp_path}/token"\n').started() as node:
+    with EtcdNode(tmp_path, extra=f'token_file = "{tmp_path}/token"\n').started() as node:
         guarded = etcdctl.at(node.url)
         assert "user name is empty" in guarded("put", "a", "1", fails=True)
         assert "authentication failed" in guarded("--user=me:wrong", "put", "a", "1", fails=True)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import DEADLINE_S, wait_for
-from tests.etcd.servers import Gateway, Node, leader_of, text, three_nodes
+from tests.etcd.servers import EtcdNode, Gateway, leader_of, text, three_nodes
 from tests.etcd.third_party import ETCDCTL
 from tools.go.programs import build
 
@@ -39,7 +39,7 @@ def suspended(*pids: int) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
-def count(key: str, nodes: list[Node]) -> subprocess.Popen[str]:
+def count(key: str, nodes: list[EtcdNode]) -> subprocess.Popen[str]:
     """Begin a put. The key's version counts how often it was applied."""
     endpoints, patience = ",".join(node.url for node in nodes), f"{DEADLINE_S:.0f}s"
     options = f"--endpoints={endpoints}", f"--command-timeout={patience}", f"--dial-timeout={patience}"
@@ -47,7 +47,7 @@ def count(key: str, nodes: list[Node]) -> subprocess.Popen[str]:
     return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
 
 
-def counted(key: str, node: Node) -> int:
+def counted(key: str, node: EtcdNode) -> int:
     with closing(Gateway(node.url)) as gateway:
         status, answer = gateway.post("/v3/kv/range", {"key": text(key.encode())})
     assert status == 200, answer

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import wait_for
-from tests.etcd.servers import Node
-from tests.etcd.test_patroni import check_replication, pair_at
+from tests.etcd.patroni import check_replication, pair_at
+from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import ETCDCTL
 from tests.support.apiserver import real_etcd
 from tools.go.programs import build
@@ -30,7 +30,7 @@ EXPORT, IMPORT, MIRROR = re.findall(r"(?m)^\$ (.*)", PAGE)
 class Shell:
     """Knows both servers as $ETCD and $RAFTKV."""
 
-    def __init__(self, folder: Path, etcd: str, node: Node) -> None:
+    def __init__(self, folder: Path, etcd: str, node: EtcdNode) -> None:
         (folder / "etcdctl").symlink_to(build(ETCDCTL))
         self.folder, self.etcd = folder, etcd
         self.environ = {"PATH": f"{folder}:{Path(sys.executable).parent}:{os.environ['PATH']}", "ETCD": etcd}
@@ -42,14 +42,14 @@ class Shell:
 
 
 @pytest.fixture
-def shell(tmp_path: Path, cluster: list[Node]) -> Iterator[Shell]:
+def shell(tmp_path: Path, cluster: list[EtcdNode]) -> Iterator[Shell]:
     with real_etcd(tmp_path / "old") as url:
         shell = Shell(tmp_path, url, cluster[1])
         wait_for(lambda: "OK" in shell("etcdctl put a 1 || true"), "etcd")
         yield shell
 
 
-def test_tokens_rise_watches_are_told_and_there_is_a_way_back(shell: Shell, cluster: list[Node]) -> None:
+def test_tokens_rise_watches_are_told_and_there_is_a_way_back(shell: Shell, cluster: list[EtcdNode]) -> None:
     """The revisions also outlast a kill of all nodes."""
     token = "etcdctl lock job -- sh -c 'echo $ETCD_LOCK_REV'"
     before = int(shell(token))
@@ -72,7 +72,7 @@ def test_tokens_rise_watches_are_told_and_there_is_a_way_back(shell: Shell, clus
 
 
 @pytest.mark.needs("postgresql", "user_namespaces", "safe_path")
-def test_patroni_moves_without_a_restart_of_postgresql(shell: Shell, clients: Path, cluster: list[Node]) -> None:
+def test_patroni_moves_without_a_restart_of_postgresql(shell: Shell, clients: Path, cluster: list[EtcdNode]) -> None:
     """The primary stays the same."""
     pause, resume = map(str.split, re.findall("`patronictl (.*?)`", PAGE))
     with pair_at(shell.folder, clients, [shell.etcd.removeprefix("http://")]) as (first, second):

@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.peers import etcd
 from tests.etcd.random_requests import EDGE, Requests
-from tests.etcd.servers import Gateway, Node, leader_of, three_nodes
+from tests.etcd.servers import EtcdNode, Gateway, leader_of, three_nodes
 
 pytestmark = [pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.needs("go")]
 
@@ -58,10 +58,10 @@ def drop_leases_of_bare_keys(request: Any, answer: Any) -> None:
 
 
 @contextmanager
-def served_by(folder: Path, engine: str) -> Iterator[Node]:
+def served_by(folder: Path, engine: str) -> Iterator[EtcdNode]:
     """Run one node, or three and yield a follower, which must forward each write."""
     if engine == "solo":
-        with Node(folder).started() as node:
+        with EtcdNode(folder).started() as node:
             yield node
     else:
         with three_nodes(folder, engine) as nodes:

@@ -17,7 +17,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from raftkv_testing.namespaces import Network
-from tests.etcd.servers import Node
+from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import HERE, concurrency_tests
 
 pytestmark = [pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.timeout(1_200)]
@@ -87,7 +87,7 @@ def test_the_suite_of_a_python_client_passes(tmp_path: Path, clients: Path, name
     with Network(["host"]) as network:
         host = network.hosts["host"]
         extra = "[cluster.settings]\ntick_ms = 250\n"  # the suites expect leases to end within half a second
-        with Node(tmp_path / "node", etcd_port=2379, netns=host.netns, extra=extra).started():
+        with EtcdNode(tmp_path / "node", etcd_port=2379, netns=host.netns, extra=extra).started():
             environ = {"PATH": os.environ["PATH"], **ENVIRON}
             subprocess.run([*host.enter, *command], cwd=clients / suite.folder, env=environ, check=False)
     cases = list(ET.parse(report).iter("testcase"))
@@ -97,7 +97,7 @@ def test_the_suite_of_a_python_client_passes(tmp_path: Path, clients: Path, name
 
 
 @pytest.mark.needs("go")
-def test_the_suite_of_gos_concurrency_passes(tmp_path: Path, cluster: list[Node]) -> None:
+def test_the_suite_of_gos_concurrency_passes(tmp_path: Path, cluster: list[EtcdNode]) -> None:
     """Sessions, locks, elections and software transactions, with the examples, on three nodes."""
     command = [concurrency_tests(tmp_path), "-test.v", "-test.timeout=10m"]
     done = subprocess.run(command, env={"SERVER": cluster[1].url}, capture_output=True, text=True, check=False)

@@ -6,8 +6,9 @@ import struct
 
 import pytest
 
-from tests.fuzz.test_targets import pytestmark  # noqa: F401
 from tests.fuzz.trial import load_target, try_input
+
+pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.pysyncobj, pytest.mark.sidecar, pytest.mark.memory]
 
 FINDS = {
     "message that is not UTF-8": ("members", b"\x06\x91\x92\xa5new\x93r\x10", "refused"),

@@ -24,7 +24,7 @@ from raftkv_server.cli.errors import ExitCode
 from raftkv_server.fsm.storage.checksums import CheckedStorage
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, STATE_KEY, read_state
 from raftkv_testing.deployment import wait_for
-from tests.support.nodes import Node, Nodes, raftkv
+from tests.support.nodes import ClusterNode, Nodes, raftkv
 
 __all__ = ["Operations"]
 
@@ -393,7 +393,7 @@ def change(what: str, node_id: str, url: str) -> None:
     wait_for(changed, f"{what} {node_id}", 120.0)
 
 
-def write_until(over: threading.Event, node: Node) -> None:
+def write_until(over: threading.Event, node: ClusterNode) -> None:
     """Write one value after another. Each is an entry, and members compare digests every 1,024 entries."""
     with closing(HTTPConnection("127.0.0.1", node.port, timeout=60)) as connection:
         while not over.is_set():

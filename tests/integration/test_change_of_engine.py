@@ -18,7 +18,7 @@ from raftkv_server.fsm.storage.meta import read_meta, read_state
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.verify import contradictions
 from tests.integration.killing import killed_at
-from tests.support.nodes import PATIENT, Node, Nodes, raftkv
+from tests.support.nodes import PATIENT, ClusterNode, Nodes, raftkv
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj, pytest.mark.sidecar]
 
@@ -39,7 +39,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 
 @contextmanager
-def stored(node: Node) -> Iterator[ReadTransaction]:
+def stored(node: ClusterNode) -> Iterator[ReadTransaction]:
     """Open a read transaction on a stopped node's store, which must be sound."""
     registry = Registry.discover()
     plugin = registry.storage("lmdb")
@@ -52,7 +52,7 @@ def stored(node: Node) -> Iterator[ReadTransaction]:
         storage.close()
 
 
-def rows(node: Node) -> dict[str, dict[bytes, bytes]]:
+def rows(node: ClusterNode) -> dict[str, dict[bytes, bytes]]:
     """Return the clients' data in the store, including the changes above the compacted revision."""
     with stored(node) as txn:
         first = (read_state(txn).compacted + 1).to_bytes(8, "big")
@@ -60,14 +60,14 @@ def rows(node: Node) -> dict[str, dict[bytes, bytes]]:
         return {**tables, "changes": dict(txn.scan("changes", first))}
 
 
-def fill(node: Node, round_: str) -> None:
+def fill(node: ClusterNode, round_: str) -> None:
     for number in range(KEYS):
         headers = {"Idempotency-Key": f"{round_}{number}"} if number % 10 == 0 else {}
         node.put(f"{round_}{number % 40}", b"%d" % number, headers)
     wait_for(lambda: node.request("DELETE", f"/v1/kv/{round_}7").status in (200, 204), "a removal")
 
 
-def seal(nodes: list[Node], cluster: str) -> dict[str, Any]:
+def seal(nodes: list[ClusterNode], cluster: str) -> dict[str, Any]:
     """Seal the cluster at one node, and return the seal that all nodes report."""
     node = nodes[-1]
     refused = raftkv("seal", "--config", node.config)
@@ -86,7 +86,7 @@ def seal(nodes: list[Node], cluster: str) -> dict[str, Any]:
     return statuses[0]
 
 
-def refuses_writes_and_serves_reads(nodes: list[Node], round_: str) -> None:
+def refuses_writes_and_serves_reads(nodes: list[ClusterNode], round_: str) -> None:
     for node in nodes:
         answer = node.served("PUT", f"/v1/kv/{round_}1", b"late")
         assert (answer.status, answer.json()["code"], answer.json()["outcome"]) == (409, "sealed", "not_applied")
@@ -100,7 +100,7 @@ def refuses_writes_and_serves_reads(nodes: list[Node], round_: str) -> None:
     assert "the store is sealed" in " ".join(shown.stdout.split())
 
 
-def migrate(node: Node, to: str, digest: str, steps: range) -> int:
+def migrate(node: ClusterNode, to: str, digest: str, steps: range) -> int:
     """Kill `migrate` at one step after another, until a run completes. Return the number of kills."""
     words = ["migrate", "--config", node.config, "--to", to, "--digest", digest, "--yes"]
     kills = 0
@@ -118,7 +118,7 @@ def migrate(node: Node, to: str, digest: str, steps: range) -> int:
     return kills
 
 
-def change_engine(made: list[Node], to: str) -> dict[str, Any]:
+def change_engine(made: list[ClusterNode], to: str) -> dict[str, Any]:
     """Seal the cluster and change its engine. Return the status from before the change."""
     fill(made[0], to)
     before = seal(made, "raftkv")
@@ -141,7 +141,7 @@ def change_engine(made: list[Node], to: str) -> dict[str, Any]:
     return before
 
 
-def goes_on(made: list[Node], before: dict[str, Any], engine: str, round_: str) -> None:
+def goes_on(made: list[ClusterNode], before: dict[str, Any], engine: str, round_: str) -> None:
     """Start the nodes, and check that their state is unchanged and that they accept writes."""
     for node in made:
         node.engine = engine
@@ -167,7 +167,7 @@ def goes_on(made: list[Node], before: dict[str, Any], engine: str, round_: str) 
     assert old.body == b"1", "history is kept"
 
 
-def joins(newcomer: Node, made: list[Node], before: dict[str, Any], round_: str) -> None:
+def joins(newcomer: ClusterNode, made: list[ClusterNode], before: dict[str, Any], round_: str) -> None:
     """Add a newcomer. It gets everything below the seal as a stream, so its log begins above."""
     newcomer.engine = made[0].engine
     newcomer.configure(join=made[1].management, more=SETTINGS)
@@ -181,7 +181,7 @@ def joins(newcomer: Node, made: list[Node], before: dict[str, Any], round_: str)
     assert newcomer.status()["compacted_revision"] == before["compacted_revision"]
 
 
-def check_directories(made: list[Node]) -> None:
+def check_directories(made: list[ClusterNode]) -> None:
     """Check that the directory ids passed from engine to engine, so that a lost disk is still recognised."""
     from raftkv_consensus_pysyncobj.membership import decode_members
 

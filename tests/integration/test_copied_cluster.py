@@ -13,27 +13,27 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import wait_for
-from tests.support.nodes import PATIENCE_S, Node, Nodes, raftkv
+from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes, raftkv
 from tests.support.old_code import released
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.timeout(300)]
 
-Clusters = tuple[list[Node], list[Node], tuple[str, ...]]
+Clusters = tuple[list[ClusterNode], list[ClusterNode], tuple[str, ...]]
 
 
-def start(*nodes: Node) -> None:
+def start(*nodes: ClusterNode) -> None:
     for node in nodes:
         node.start(wait=False)
     for node in nodes:
         node.wait_ready(PATIENCE_S)
 
 
-def stop(*nodes: Node) -> None:
+def stop(*nodes: ClusterNode) -> None:
     for node in nodes:
         assert node.stop() == 0, node.output()
 
 
-def awaits_witness(node: Node) -> bool:
+def awaits_witness(node: ClusterNode) -> bool:
     return '"awaits_witness"' in raftkv("doctor", "--json", "--url", f"http://127.0.0.1:{node.port}").stdout
 
 

@@ -19,32 +19,12 @@ import pytest
 
 from raftkv_testing.deployment import Deployment, wait_for
 from raftkv_testing.ports import free_ports
+from tests.integration.planted import PLANTED
 from tests.robustness.cluster import Cluster
 from tests.support.commands import run_here, said_here
 from tests.support.doctor import findings_of
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
-
-PLANTED = """
-import os, time
-from pathlib import Path
-from raftkv_server.fsm.keys import puts
-from raftkv_server.wal import disk
-
-def has(fault):
-    return Path(os.environ["RAFTKV_RESOLVED"]).with_name(fault).exists()
-
-def write(self, offset, data, *, sync, real=disk._RealFile.write):
-    while has("stalled"):
-        time.sleep(0.05)
-    real(self, offset, data, sync=sync)
-
-def row_hash(row, real=puts._hash):
-    return real(row + b"!" * (b"damaged" in row and has("damaged")))
-
-disk._RealFile.write, puts._hash = write, row_hash
-"""
-"""A `sitecustomize` for the nodes: a file in `run/` stalls the log's disk, or damages one key."""
 
 
 class Patient:

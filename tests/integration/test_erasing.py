@@ -9,7 +9,7 @@ import pytest
 
 from raftkv_testing.deployment import wait_for
 from tests.support.commands import said_here
-from tests.support.nodes import PATIENT, Node, Nodes, raftkv
+from tests.support.nodes import PATIENT, ClusterNode, Nodes, raftkv
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.http]
 
@@ -22,7 +22,7 @@ def holders(folder: Path) -> set[str]:
     return {"/".join(file.relative_to(folder).parts[0:3:2]) for file in files}
 
 
-def start(cluster: list[Node]) -> None:
+def start(cluster: list[ClusterNode]) -> None:
     for node in cluster:
         node.start(wait=False)
     for node in cluster:
@@ -68,7 +68,7 @@ def test_an_erased_secret_is_in_no_file(tmp_path: Path, engine: str) -> None:
         assert (again.returncode, "erased nothing" in again.stderr) == (2, True), again.stderr
 
         start(cluster)
-        assert {(each["digest"], each["revision"]) for each in map(Node.status, cluster)} == {
+        assert {(each["digest"], each["revision"]) for each in map(ClusterNode.status, cluster)} == {
             (before["digest"], before["revision"])
         }
         three.put("later", b"2")

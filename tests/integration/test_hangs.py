@@ -13,7 +13,7 @@ import pytest
 
 from raftkv_server.process.heartbeat_table import STACK_BYTES_MAX, STACK_SIGNAL
 from raftkv_testing.deployment import DEADLINE_S, wait_for
-from tests.etcd.servers import Node
+from tests.etcd.servers import EtcdNode
 from tests.robustness.hangs import SERVICE
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
@@ -31,7 +31,7 @@ def probe(node, path):
 
 def test_a_hung_node_ends_watches_and_recovers(tmp_path):
     """Watches on both ports end, writes are refused as not applied, and the node is alive but not ready."""
-    with Node(tmp_path, environ={TIMEOUT: "0"}).started() as node:
+    with EtcdNode(tmp_path, environ={TIMEOUT: "0"}).started() as node:
         assert node.served("PUT", "/v1/kv/a", b"1").status < 300
         ours, etcds = (
             http.client.HTTPConnection("127.0.0.1", each, DEADLINE_S) for each in (node.port, node.etcd_port)
@@ -57,7 +57,7 @@ def test_a_hung_node_ends_watches_and_recovers(tmp_path):
 @pytest.mark.parametrize("who", ["node", "engine", "master", "worker", "service"])
 def test_a_hung_process_is_replaced(tmp_path, who):
     """The node serves its data again, and has a finding."""
-    with Node(tmp_path, consensus="sidecar", environ={TIMEOUT: "10", **SERVICE}).started() as node:
+    with EtcdNode(tmp_path, consensus="sidecar", environ={TIMEOUT: "10", **SERVICE}).started() as node:
         assert node.served("PUT", "/v1/kv/a", b"1").status < 300
         stopped = {*node.pids(who)}
         for pid in stopped:
@@ -74,7 +74,7 @@ def test_a_hung_process_is_replaced(tmp_path, who):
 @pytest.mark.sidecar
 def test_each_process_gives_its_stack(tmp_path):
     """Each one writes it into the table of heartbeats when asked, and goes on."""
-    with Node(tmp_path, consensus="sidecar", environ=SERVICE).started() as node:
+    with EtcdNode(tmp_path, consensus="sidecar", environ=SERVICE).started() as node:
         wait_for(lambda: "the service runs" in node.output(), "the service")
         asked = {*node.pids()} - {node.process.pid}
         [path] = [
@@ -95,7 +95,7 @@ def test_each_process_gives_its_stack(tmp_path):
 @pytest.mark.long
 def test_a_hung_supervisor_fails_the_liveness_probe(tmp_path):
     """It is a finding too. The node serves meanwhile, and no process is killed when the supervisor resumes."""
-    with Node(tmp_path, environ={TIMEOUT: "10"}).started() as node:
+    with EtcdNode(tmp_path, environ={TIMEOUT: "10"}).started() as node:
         pids = node.pids()
         node.process.send_signal(signal.SIGSTOP)
         try:
@@ -117,5 +117,5 @@ def test_the_supervisor_beats_for_systemd(tmp_path, timeout_s, message):
         systemd.settimeout(DEADLINE_S)
         address = "@" + systemd.getsockname()[1:].decode()
         environ = {TIMEOUT: timeout_s, "NOTIFY_SOCKET": address, "WATCHDOG_USEC": "120000000"}
-        with Node(tmp_path, environ=environ).started():
+        with EtcdNode(tmp_path, environ=environ).started():
             assert next(each for each in iter(lambda: systemd.recv(99), b"") if b"WATCHDOG" in each) == message

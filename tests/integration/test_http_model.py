@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from raftkv_testing.deployment import wait_for
 from tests.integration.http_model import ROUTES, Answer, Api, Request
 from tests.server.fsm.strategies import examples, weighted
-from tests.support.nodes import PATIENT, Node, Nodes
+from tests.support.nodes import PATIENT, ClusterNode, Nodes
 
 pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj]
 
@@ -31,7 +31,7 @@ NAMES = [b"locks/a", b"locks/a/b", b"elections/a", b"semaphores/a"]
     scope="module",
     params=[pytest.param(("solo", 1), id="one"), pytest.param(("pysyncobj", 3), id="three", marks=pytest.mark.long)],
 )
-def nodes(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[list[Node]]:
+def nodes(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[list[ClusterNode]]:
     engine, count = request.param
     cluster = Nodes(tmp_path_factory.mktemp(engine), engine)
     try:
@@ -50,7 +50,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReque
 
 @given(st.data())
 @examples(30)
-def test_all_nodes_answer_as_the_model_does(nodes: list[Node], data: st.DataObject) -> None:
+def test_all_nodes_answer_as_the_model_does(nodes: list[ClusterNode], data: st.DataObject) -> None:
     """This holds for any requests, nodes and order. At the end, all nodes show the same history."""
     api = emptied(nodes[0])
     requests, places = requests_to(api), st.integers(0, len(nodes) - 1)
@@ -61,7 +61,7 @@ def test_all_nodes_answer_as_the_model_does(nodes: list[Node], data: st.DataObje
             agree(api, node, request)
 
 
-def emptied(node: Node) -> Api:
+def emptied(node: ClusterNode) -> Api:
     """Remove all keys and leases, and return a new model. The revision differs each time."""
     for lease in ask(node, Request("leases", query={"limit": 1_000})).document["leases"]:
         ask(node, Request("revoke", lease["lease"].encode()))
@@ -210,7 +210,7 @@ def again(api: Api, back: int) -> Request:
 # ------------------------------------------------------------------ sending requests
 
 
-def agree(api: Api, node: Node, request: Request) -> None:
+def agree(api: Api, node: ClusterNode, request: Request) -> None:
     if request.route == "changes":  # changes come from this node's own data
         ask(node, Request("list", query=here(api)))
     said = ask(node, request)
@@ -220,7 +220,7 @@ def agree(api: Api, node: Node, request: Request) -> None:
     assert said == expected, request
 
 
-def ask(node: Node, request: Request) -> Answer:
+def ask(node: ClusterNode, request: Request) -> Answer:
     """Send a request, and retry while there is no leader; such a failure changes nothing."""
     method, path = ROUTES[request.route]
     path += quote(request.name) if path.endswith("/") else ""

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import wait_for
+from tests.integration.members import compare, lead
 from tests.robustness.invariants import rows
 from tests.robustness.load import Ledger, Load
-from tests.support.nodes import PATIENCE_S, PATIENT, Node, Nodes
+from tests.support.nodes import PATIENCE_S, PATIENT, ClusterNode, Nodes
 
 pytestmark = [
     *(pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj, pytest.mark.sidecar, pytest.mark.sqlite),
@@ -33,7 +34,7 @@ def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Nodes]:
 
 
 @pytest.fixture
-def members(nodes: Nodes) -> list[Node]:
+def members(nodes: Nodes) -> list[ClusterNode]:
     """Three nodes, each with a different storage engine."""
     made = [node for storage in STORAGES for node in nodes.make(storage, storage=storage)]
     for node in made:
@@ -45,32 +46,13 @@ def members(nodes: Nodes) -> list[Node]:
     return made
 
 
-def lead(node: Node) -> None:
-    """Make the node the leader."""
-    handed = f"/v1/leader?node_id={node.node_id}"
-    wait_for(lambda: node.request("POST", handed, port=node.management_port).status == 204, "a hand-over")
-    wait_for(lambda: node.status()["role"] == "leader", f"{node.node_id} leads")
-
-
-def applied_all(node: Node, others: Sequence[Node]) -> None:
+def applied_all(node: ClusterNode, others: Sequence[ClusterNode]) -> None:
     """Wait until the node has applied everything that the others have committed by now."""
     wanted = max(other.status()["commit_index"] for other in others)
     wait_for(lambda: node.status()["applied_index"] >= wanted, f"{node.node_id} has caught up", PATIENCE_S)
 
 
-def compare(members: Sequence[Node]) -> None:
-    """Check that all members applied the same entries, hold the same data and report no difference."""
-
-    def at_rest() -> list[dict[str, object]]:
-        said = [node.status() for node in members]
-        return said if len({each["applied_index"] for each in said}) == 1 else []
-
-    said = wait_for(at_rest, "all have applied the same", PATIENCE_S)
-    assert len({(each["digest"], each["revision"]) for each in said}) == 1, said
-    assert [each["alarms"] for each in said] == [[]] * len(members)
-
-
-def unharmed(ledger: Ledger, members: Sequence[Node]) -> None:
+def unharmed(ledger: Ledger, members: Sequence[ClusterNode]) -> None:
     """Check that every storage has all acknowledged writes and no refused ones."""
     assert ledger.acknowledged > COMPARED_EVERY
     for node in members:
@@ -78,7 +60,7 @@ def unharmed(ledger: Ledger, members: Sequence[Node]) -> None:
 
 
 @pytest.mark.long
-def test_different_storages_agree_through_kills(members: list[Node]) -> None:
+def test_different_storages_agree_through_kills(members: list[ClusterNode]) -> None:
     """A follower of each engine is killed with all its processes and comes back, while clients write at all
     nodes. The members' digests keep agreeing."""
     with ExitStack() as stack:
@@ -108,7 +90,7 @@ def test_different_storages_agree_through_kills(members: list[Node]) -> None:
     unharmed(ledger, members)
 
 
-def test_a_stream_goes_from_any_storage_to_another(nodes: Nodes, members: list[Node]) -> None:
+def test_a_stream_goes_from_any_storage_to_another(nodes: Nodes, members: list[ClusterNode]) -> None:
     """While clients write, a leader on each engine streams its store to a new member on the next, which serves it."""
     with Load(members[0], clients=8) as load:
         load.wait_for(COMPARED_EVERY, 240.0)

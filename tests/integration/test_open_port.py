@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.release import Node
+from tests.released.release import ReleaseNode
 from tests.support.commands import said_here
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd]
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.http, pytest.mark.etcd]
 @pytest.mark.long
 def test_it_starts_and_warns_everywhere(tmp_path: Path) -> None:
     """The check, the log and the status name the open port and the remedy."""
-    node = Node(tmp_path, storage="memory")
+    node = ReleaseNode(tmp_path, storage="memory")
     warning = (
         f"transport.http lets EVERYBODY in as an admin at 127.0.0.1:{node.port}, although transport.etcd asks for a "
         "credential; set transport.http.token_file, or turn it off"

@@ -21,7 +21,7 @@ from tests.support.commands import run_here
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb, pytest.mark.long]
 
 
-class Node(Deployment):
+class RatedNode(Deployment):
     etcd_port: int
     red: dict[str, str]
 
@@ -37,7 +37,7 @@ class Node(Deployment):
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
+def node(tmp_path: Path) -> Iterator[RatedNode]:
     (tmp_path / "admin").write_text("boss")
     [port] = free_ports(1)
     extra = f"""workers = 2
@@ -49,14 +49,14 @@ access = "names"
 [security]
 audit_file = "{tmp_path / "audit"}"
 """
-    made = Node(tmp_path, storage="lmdb", extra=extra, environ={"RAFTKV_TRANSPORT__USE": "http,etcd"})
+    made = RatedNode(tmp_path, storage="lmdb", extra=extra, environ={"RAFTKV_TRANSPORT__USE": "http,etcd"})
     with made.started():
         made.etcd_port = port
         made.red = {"Authorization": "Bearer " + made.run("token", "add", "red", "--team", "red").strip()}
         yield made
 
 
-def test_both_transports_spend_one_rate(node: Node) -> None:
+def test_both_transports_spend_one_rate(node: RatedNode) -> None:
     """A debt made over HTTP holds on etcd's port, in every worker, and the limit outlasts a restart."""
     node.run("token", "add", "blue", "--team", "blue")
     node.run("token", "limit", "red", "--write-bytes", "1000/s")
@@ -82,7 +82,7 @@ def test_both_transports_spend_one_rate(node: Node) -> None:
     ]
 
 
-def test_the_watches_of_a_killed_worker_are_forgotten(node: Node) -> None:
+def test_the_watches_of_a_killed_worker_are_forgotten(node: RatedNode) -> None:
     """Until then they count for the other transport too."""
     node.run("token", "limit", "red", "--watches", "2")
     body = json.dumps({"create_request": {"key": b64encode(b"red/a").decode()}})
@@ -105,7 +105,7 @@ def test_the_watches_of_a_killed_worker_are_forgotten(node: Node) -> None:
         wait_for(has_room, "room for a watch")
 
 
-def test_doctor_names_who_used_up_the_history(node: Node) -> None:
+def test_doctor_names_who_used_up_the_history(node: RatedNode) -> None:
     """Its command is one that works."""
     node.run("settings", "history_bytes=4000000")
     with Client(f"http://127.0.0.1:{node.port}", token=node.red["Authorization"].split()[1]) as db:

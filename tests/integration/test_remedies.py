@@ -25,7 +25,7 @@ from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
 from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
 from raftkv_testing.ports import free_http_port
-from tests.integration.test_doctor import PLANTED
+from tests.integration.planted import PLANTED
 from tests.robustness.cluster import NAMES, Cluster
 from tests.support.admin_env import read_admin_env
 from tests.support.certificates import Authority

@@ -12,9 +12,9 @@ import pytest
 from raftkv_client import Client, InvalidRequest
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
 from raftkv_testing.deployment import wait_for
-from tests.integration.test_mixed_storage import compare, lead
+from tests.integration.members import compare, lead
 from tests.support.commands import run_here, said_here
-from tests.support.nodes import PATIENCE_S, PATIENT, Node, Nodes
+from tests.support.nodes import PATIENCE_S, PATIENT, ClusterNode, Nodes
 
 pytestmark = [
     *(pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj, pytest.mark.sidecar, pytest.mark.sqlite),
@@ -36,17 +36,17 @@ def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Nodes]:
     made.close()
 
 
-def url_of(node: Node) -> str:
+def url_of(node: ClusterNode) -> str:
     return f"http://127.0.0.1:{node.port}"
 
 
-def check_data(node: Node) -> None:
+def check_data(node: ClusterNode) -> None:
     with Client(url_of(node), timeout=PATIENCE_S) as db:
         assert [entry.key for entry in db.range(STEM, keys_only=True)] == KEYS
         assert db.get(KEYS[0]).value == LARGE
 
 
-def check_adding_fails(nodes: Nodes, member: Node) -> None:
+def check_adding_fails(nodes: Nodes, member: ClusterNode) -> None:
     """An operator adds a node that has not said what it holds. It stops before it gets a vote."""
     (added,) = nodes.make("added", storage="sqlite")
     added.configure(more=PATIENT)

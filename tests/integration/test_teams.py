@@ -21,7 +21,7 @@ EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 CONNECTIONS_MAX = 40
 
 
-class Node(Deployment):
+class TeamsNode(Deployment):
     def run(self, *words, team="admin"):
         environ = {"RAFTKV_URL": f"http://127.0.0.1:{self.port}", "RAFTKV_TOKEN_FILE": str(self.folder / team)}
         environ["RAFTKV_MANAGEMENT_URL"] = f"http://127.0.0.1:{self.management_port}"
@@ -64,7 +64,7 @@ use = ["freeze"]
 use = ["introspect"]
 introspect.url = "http://127.0.0.1:{issuer.server_port}/introspect"
 """
-        made = Node(folder, storage="lmdb", extra=extra, environ={"RAFTKV_TRANSPORT__USE": "http,etcd"})
+        made = TeamsNode(folder, storage="lmdb", extra=extra, environ={"RAFTKV_TRANSPORT__USE": "http,etcd"})
         made.etcd_port = port
         with made.started():
             yield made

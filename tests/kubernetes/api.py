@@ -111,7 +111,7 @@ class Api:
             list(pool.map(some, range(clients)))
 
 
-def until(condition: Callable[[], Any], what: str) -> None:
+def poll_slowly(condition: Callable[[], Any], what: str) -> None:
     """Wait for something that takes Kubernetes seconds."""
     deadline = time.monotonic() + PATIENCE_S
     while not condition():

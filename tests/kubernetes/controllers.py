@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 
-from tests.kubernetes.api import Api, until
+from tests.kubernetes.api import Api, poll_slowly
 from tests.support.apiserver import Apiserver
 
 
@@ -33,6 +33,6 @@ def controllers(server: Apiserver) -> Iterator[None]:
             stack.callback(processes[program].kill)
         with closing(Api(server)) as api:
             account = "/api/v1/namespaces/default/serviceaccounts/default"
-            until(lambda: api.status_of(account) == 200, "the controllers' first work")
+            poll_slowly(lambda: api.status_of(account) == 200, "the controllers' first work")
         yield
         assert [program for program, process in processes.items() if process.poll() is not None] == [], "they ended"

@@ -12,7 +12,7 @@ from urllib.parse import quote
 import pytest
 
 from tests.etcd.servers import three_nodes
-from tests.kubernetes.api import CONFIGMAPS, Api, ApiError, until
+from tests.kubernetes.api import CONFIGMAPS, Api, ApiError, poll_slowly
 from tests.kubernetes.controllers import controllers
 from tests.kubernetes.marks import ENGINES, MARKS
 from tests.support.apiserver import Apiserver
@@ -50,7 +50,7 @@ def define(api: Api, group: str, plural: str = "things", properties: Any = None)
         "versions": [version],
     }
     api.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", f"{plural}.{group}", spec=spec)
-    until(lambda: api.status_of(f"/apis/{group}/v1/{plural}") == 200, "a served definition")
+    poll_slowly(lambda: api.status_of(f"/apis/{group}/v1/{plural}") == 200, "a served definition")
     return {"apiVersion": f"{group}/v1", "kind": "Thing"}
 
 
@@ -69,9 +69,11 @@ def test_200_pods_are_scheduled_and_collected(api: Api) -> None:
     pod = {"containers": [{"name": "c", "image": "none"}], "tolerations": [{"operator": "Exists"}]}
     template = {"metadata": {"labels": labels}, "spec": pod}
     api.create(deployments, "many", spec={"replicas": 200, "selector": {"matchLabels": labels}, "template": template})
-    until(lambda: len(api.names(f"{pods}?fieldSelector=spec.nodeName%3Dpretend")) == 200, "200 scheduled pods")
+    poll_slowly(lambda: len(api.names(f"{pods}?fieldSelector=spec.nodeName%3Dpretend")) == 200, "200 scheduled pods")
     api.delete(f"{deployments}/many")
-    until(lambda: all("deletionTimestamp" in pod["metadata"] for pod in api.get(pods)["items"]), "their collection")
+    poll_slowly(
+        lambda: all("deletionTimestamp" in pod["metadata"] for pod in api.get(pods)["items"]), "their collection"
+    )
 
 
 @pytest.mark.parametrize("resource", ["configmaps", "secrets"])
@@ -130,7 +132,7 @@ def test_a_long_missing_name_is_not_found(api: Api) -> None:
 
 def test_pages_and_exact_lists_show_one_revision(api: Api) -> None:
     path = api.namespace("pages") + "/configmaps"
-    until(lambda: api.names(path) == {"kube-root-ca.crt"}, "the namespace's certificate")
+    poll_slowly(lambda: api.names(path) == {"kube-root-ca.crt"}, "the namespace's certificate")
     api.fill(path, 299, data={"v": "old"})
     page = api.get(f"{path}?limit=40")
     version, items = page["metadata"]["resourceVersion"], page["items"]
@@ -162,7 +164,7 @@ def test_a_watch_gets_changes_and_a_bookmark(api: Api) -> None:
         kinds[:] = [event["type"] for event in api.events(f"{path}?{query}")]
         return "BOOKMARK" in kinds
 
-    until(has_bookmark, "a bookmark")
+    poll_slowly(has_bookmark, "a bookmark")
     assert kinds[:4] == ["ADDED", "MODIFIED", "DELETED", "BOOKMARK"]
 
 
@@ -193,7 +195,7 @@ def test_events_expire(api: Api) -> None:
     path = api.namespace("happenings") + "/events"
     api.fill(path, 1_100, involvedObject={"kind": "Pod", "namespace": "happenings", "name": "p"}, reason="Test")
     assert api.names(f"{path}?limit=1")
-    until(lambda: not api.names(f"{path}?limit=1"), "the end of all events")
+    poll_slowly(lambda: not api.names(f"{path}?limit=1"), "the end of all events")
 
 
 def test_the_apiserver_compacts(api: Api) -> None:
@@ -201,14 +203,14 @@ def test_the_apiserver_compacts(api: Api) -> None:
     api.create(CONFIGMAPS, "after")
     exact = f"{CONFIGMAPS}?resourceVersion={old}&resourceVersionMatch=Exact"
     assert api.status_of(exact) == 200
-    until(lambda: api.status_of(exact) == 410, "the end of the old version")
+    poll_slowly(lambda: api.status_of(exact) == 410, "the end of the old version")
 
 
 def test_a_namespace_is_deleted(api: Api) -> None:
     here = api.namespace("doomed")
     api.fill(f"{here}/configmaps", 100)
     api.delete(here)
-    until(lambda: api.status_of(here) == 404, "the end of the namespace")
+    poll_slowly(lambda: api.status_of(here) == 404, "the end of the namespace")
     assert api.names(f"{here}/configmaps") == set()
 
 

@@ -22,8 +22,8 @@ import pytest
 from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
 from raftkv_testing.ports import free_ports
-from tests.etcd.servers import Node, leader_of
-from tests.kubernetes.api import CONFIGMAPS, Api, ApiError, until
+from tests.etcd.servers import EtcdNode, leader_of
+from tests.kubernetes.api import CONFIGMAPS, Api, ApiError, poll_slowly
 from tests.kubernetes.marks import ENGINES, MARKS
 from tests.support.apiserver import Apiserver
 from tests.support.old_code import THEN, released
@@ -34,7 +34,7 @@ KILLS = 3
 EVENTS = "/api/v1/namespaces/default/events"
 
 
-class SecureNode(Node):
+class SecureNode(EtcdNode):
     """It admits only names, and the test's token over HTTP. `folder`'s parent has the credentials."""
 
     def __init__(self, folder: Path, engine: str, peers: dict[str, str]) -> None:
@@ -156,7 +156,7 @@ class Traffic:
 
     def goes_on(self) -> None:
         goal = len(self.acknowledged) + 10
-        until(lambda: len(self.acknowledged) >= goal or any(task.done() for task in self._tasks), "more writes")
+        poll_slowly(lambda: len(self.acknowledged) >= goal or any(task.done() for task in self._tasks), "more writes")
         for task in self._tasks:
             assert not task.done(), task.exception()
 
@@ -186,7 +186,7 @@ def restore(nodes: Sequence[SecureNode], apis: Sequence[Api], backup: Path) -> N
     nodes[0].raftkv("backup", backup, "--config", nodes[0].config)
     before = first.names(CONFIGMAPS)
     first.create(CONFIGMAPS, "lost")
-    until(lambda: all("lost" in api.names(f"{CONFIGMAPS}?resourceVersion=0") for api in apis), "fresh caches")
+    poll_slowly(lambda: all("lost" in api.names(f"{CONFIGMAPS}?resourceVersion=0") for api in apis), "fresh caches")
     for node in nodes:
         node.kill_all()
     for node in nodes:
@@ -198,10 +198,10 @@ def restore(nodes: Sequence[SecureNode], apis: Sequence[Api], backup: Path) -> N
     def shows_the_backup(api: Api) -> bool:
         return api.server.is_ready() and api.cached_names(CONFIGMAPS) == before
 
-    until(lambda: all(map(shows_the_backup, apis)), "caches that show the backup")
+    poll_slowly(lambda: all(map(shows_the_backup, apis)), "caches that show the backup")
     first.create(CONFIGMAPS, "later")
     assert second.names(CONFIGMAPS) == before | {"later"}
-    until(lambda: second.status_of(f"{EVENTS}/old") == 404, "the end of the event")
+    poll_slowly(lambda: second.status_of(f"{EVENTS}/old") == 404, "the end of the event")
 
 
 @pytest.mark.parametrize("engine", ENGINES)
@@ -223,7 +223,7 @@ def test_through_an_upgrade_kills_and_a_restore(tmp_path: Path, engine: str) -> 
                 two.goes_on()
         one.check(apis[1].names(CONFIGMAPS))
         two.check(apis[0].names(CONFIGMAPS))
-        until(lambda: all("b-last" in (api.cached_names(CONFIGMAPS) or ()) for api in apis), "caches")
+        poll_slowly(lambda: all("b-last" in (api.cached_names(CONFIGMAPS) or ()) for api in apis), "caches")
 
         with Traffic("c-", *servers).running() as forth, Traffic("d-", *reversed(servers)).running() as back:
             for node in nodes:

@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from raftkv_testing.deployment import wait_for
-from tests.etcd.servers import Gateway, Node, text
+from tests.etcd.servers import EtcdNode, Gateway, text
 from tests.kubernetes.marks import MARKS
 from tests.support.commands import run_here
 
@@ -18,7 +18,7 @@ ALARM = "the history fills the disk"
 
 def test_the_history_stays_and_raises_the_alarm_until_the_client_compacts(tmp_path: Path) -> None:
     """It grows beyond the default limit of 128 MiB."""
-    node = Node(tmp_path, environ={"RAFTKV_STORAGE__LMDB__SIZE_MAX": "400MiB"})
+    node = EtcdNode(tmp_path, environ={"RAFTKV_STORAGE__LMDB__SIZE_MAX": "400MiB"})
     with node.started(), closing(Gateway(node.url)) as gateway:
         url = f"--url=http://127.0.0.1:{node.management_port}"
         unlimited = run_here("settings", "history_revisions=unlimited", "history_bytes=unlimited", url, environ={})

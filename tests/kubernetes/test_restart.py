@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd.servers import Node
-from tests.kubernetes.api import Api, until
+from tests.etcd.servers import EtcdNode
+from tests.kubernetes.api import Api, poll_slowly
 from tests.kubernetes.marks import ENGINES, MARKS
 from tests.support.apiserver import Apiserver
 
@@ -23,12 +23,12 @@ COUNT = 140
 @pytest.mark.parametrize("engine", ENGINES)
 def test_an_apiserver_restarts_with_many_large_secrets(tmp_path: Path, engine: str) -> None:
     value = base64.b64encode(bytes(1_000 << 10)).decode()
-    node = Node(tmp_path, consensus=engine)
+    node = EtcdNode(tmp_path, consensus=engine)
     server = Apiserver(tmp_path / "plane", node.url)
     with node.started():
         with server, closing(Api(server)) as api:
             api.fill(SECRETS, COUNT, data={"v": value})
         with server, closing(Api(server)) as api:
             last = f"{SECRETS}?resourceVersion=0&fieldSelector=metadata.name%3Dc{COUNT - 1:05}"  # from the cache
-            until(lambda: api.status_of(last) == 200, "a filled cache")
+            poll_slowly(lambda: api.status_of(last) == 200, "a filled cache")
             assert [each["data"]["v"] == value for each in api.get(last)["items"]] == [True]

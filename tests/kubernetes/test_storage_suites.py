@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd.servers import Node
+from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import GO
 from tests.kubernetes.marks import ENGINES, MARKS
 from tools.go.programs import BUILT, find_go, run_go
@@ -61,7 +61,7 @@ def build_tests(package: str, program: Path) -> Path:
     return copy / "pkg/storage" / package
 
 
-class Store(Node):
+class Store(EtcdNode):
     """A node that starts at once, and sooner for lack of the HTTP transport."""
 
     def __init__(self, parent: Path, engine: str, progress_ms: int = 0) -> None:

@@ -61,3 +61,16 @@ def test_simulated_parts_need_no_test_library() -> None:
     program = f"import sys; sys.modules.update(pytest=None, hypothesis=None); import {', '.join(parts)}"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+def test_no_test_module_is_imported() -> None:
+    """What several test modules need is in a module beside them or in tests/support, so each can change alone."""
+    statement = re.compile(r"^ *(?:from|import) (?:tests|plugins|\.)(?:[\w., ]|\([^)]*\))*", re.MULTILINE)
+    paths = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("plugins/*/tests/**/*.py")]
+    assert len(paths) > 100
+    assert [
+        f"{path.relative_to(ROOT)}: {found}"
+        for path in paths
+        for found in statement.findall(path.read_text("utf-8"))
+        if re.search(r"\btest_", found)
+    ] == []

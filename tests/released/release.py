@@ -56,7 +56,7 @@ def for_gateway(message: Any) -> bytes:
     return json.dumps(message, default=lambda data: base64.b64encode(data).decode()).encode()
 
 
-class Node(Deployment):
+class ReleaseNode(Deployment):
     """Also serves etcd's port, which asks for a token, so that names can write there. HTTP is open."""
 
     def __init__(self, folder: Path, *, extra: str = "", **options: Any) -> None:
@@ -150,7 +150,7 @@ def leased(round_: str) -> list[Request]:
     ]
 
 
-def revoke_many(node: Node) -> None:
+def revoke_many(node: ReleaseNode) -> None:
     """Revokes a lease with more keys than one command of this release deletes."""
     node.called("lease/grant", {"ID": 99, "TTL": 86_400})
     for first in range(0, 1_200, 120):
@@ -160,14 +160,14 @@ def revoke_many(node: Node) -> None:
     wait_for(lambda: not node.request("GET", "/v1/kv?prefix=many/").json()["rows"], "the end of its keys")
 
 
-def compact_at_deletes(node: Node) -> None:
+def compact_at_deletes(node: ReleaseNode) -> None:
     """The compacted revision is one that deleted keys, which a watch from there misses in this release."""
     deleted = node.called("kv/deleterange", {"key": b"key5", "range_end": b"key7"})
     assert deleted["deleted"] == "2"
     node.called("kv/compaction", {"revision": deleted["header"]["revision"]})
 
 
-def write_by_name(node: Node, round_: str) -> None:
+def write_by_name(node: ReleaseNode, round_: str) -> None:
     """What format 4 brought: a name with tokens, its lease with keys, and a wide transaction."""
     path = f"/v1/names/{round_}"
     rules = {"read": ["key*", "withdrawn"], "write": [f"{round_}/*"], "metrics": True, "subject": f"cn-{round_}"}
@@ -196,7 +196,7 @@ def write_by_name(node: Node, round_: str) -> None:
 LONG_KEY = "long/" + "k" * 4_000
 
 
-def write_with_times(node: Node, round_: str) -> None:
+def write_with_times(node: ReleaseNode, round_: str) -> None:
     """What format 5 brought: a long key, a large value, a token that expires, a delete with its writer, a revert, and
     the times of all these."""
     node.manage("POST", f"/v1/names/{round_}", {"ttl_s": 1_500_000_000})
@@ -210,7 +210,7 @@ def write_with_times(node: Node, round_: str) -> None:
     )
 
 
-def write_with_limits(node: Node, round_: str) -> None:
+def write_with_limits(node: ReleaseNode, round_: str) -> None:
     """What format 6 brought: quotas, of which one is full, limits on a name, and the right to take backups."""
     requests: list[Request] = [
         ("PUT", f"/v1/quotas?prefix={round_}/", '{"keys_max": 100, "bytes_max": 5000}', JSON),
@@ -228,12 +228,12 @@ def write_with_limits(node: Node, round_: str) -> None:
     node.manage("DELETE", f"/v1/names/{round_}?backup=true")
 
 
-def skip_revisions(node: Node) -> None:
+def skip_revisions(node: ReleaseNode) -> None:
     """What format 7 brought besides the checksums of rows: a new store goes on at a later revision."""
     assert node.served("POST", "/v1/revision?revision=5000").json() == {"revision": 5_000}
 
 
-def write(node: Node, round_: str) -> None:
+def write(node: ReleaseNode, round_: str) -> None:
     """Some of everything."""
     text = {"Content-Type": "text/plain"}
     for request in claimed(round_):
@@ -264,7 +264,7 @@ def ask(node: Deployment, request: Request, port: int | None = None) -> Answer:
     return node.request(method, path, body.encode() if body else None, headers, port=port)
 
 
-def answers(node: Node, rounds: Sequence[str], *, form: int = FORMAT) -> dict[str, Any]:
+def answers(node: ReleaseNode, rounds: Sequence[str], *, form: int = FORMAT) -> dict[str, Any]:
     """What the node says of its data, and to clients that ask again after these rounds of `write`. `form`: the format
     of the release that wrote it."""
     status = node.status()
@@ -320,7 +320,7 @@ def answers_on_leases(node: Deployment, rounds: Sequence[str]) -> dict[str, Any]
     }
 
 
-def answers_on_names(node: Node) -> dict[str, Any]:
+def answers_on_names(node: ReleaseNode) -> dict[str, Any]:
     """The same of what format 4 brought: the names, and what each token gets for its own keys and for all."""
     reads = {}
     for round_, pair in node.tokens.items():
@@ -652,7 +652,7 @@ VARYING = {"cluster_id", "member_id", "raft_term", "leader", "raftIndex", "raftT
 VARYING |= {"dbSizeInUse", "hash", "peerURLs", "authRevision"}
 
 
-def talk_etcd(node: Node) -> dict[str, list[Any]]:
+def talk_etcd(node: ReleaseNode) -> dict[str, list[Any]]:
     """Status, outcome, code and messages of each answer, by request. The last ones are sent without a valid token."""
     calls = [(method, message, ADMIN) for method, message in ETCD_CONVERSATION]
     calls += [
@@ -697,7 +697,7 @@ def pack(folder: Path, archive: Path) -> None:
     subprocess.run(["tar", "-cJf", archive, *nobody, "--exclude=./run", "-C", folder, "."], check=True)
 
 
-def noted(node: Node, archive: Path, rounds: Sequence[str]) -> dict[str, Any]:
+def noted(node: ReleaseNode, archive: Path, rounds: Sequence[str]) -> dict[str, Any]:
     """Packs what the node left behind, and has the release open it."""
     pack(node.data, archive)
     with node.started():
@@ -711,7 +711,7 @@ def back_up_to_target(folder: Path, archive: Path) -> dict[str, Any]:
     key, target = x25519.Identity.generate(), folder / "packed/target"
     target.mkdir(parents=True)
     target.with_name("backup.key").write_text(f"{key}\n")
-    node = Node(folder / "node", storage="lmdb", extra=SETTINGS.replace("history_revisions = 40\n", ""))
+    node = ReleaseNode(folder / "node", storage="lmdb", extra=SETTINGS.replace("history_revisions = 40\n", ""))
     with node.started():
         write(node, "one")
     service = f'[service.backup]\ntarget = "{target}"\nrecipients = ["{key.to_public()}"]\ninterval_s = 1\n'
@@ -750,7 +750,7 @@ def record(into: Path) -> None:
         folder = Path(name)
         told["target"] = back_up_to_target(folder / "target", into / "target.tar.xz")
         for storage in ("lmdb", "memory"):
-            node = Node(folder / storage, storage=storage, extra=SETTINGS + LAZY)
+            node = ReleaseNode(folder / storage, storage=storage, extra=SETTINGS + LAZY)
             with node.started():
                 skip_revisions(node)
                 write(node, "one")
@@ -762,7 +762,7 @@ def record(into: Path) -> None:
                 write(node, "two")
                 node.kill("supervisor")  # and with it all others
             told[f"{storage}-killed"] = noted(node, into / f"{storage}-killed.tar.xz", ["one", "two"])
-        node = Node(folder / "restored", storage="memory", extra=SETTINGS)
+        node = ReleaseNode(folder / "restored", storage="memory", extra=SETTINGS)
         node.tokens |= told["backup"]["tokens"]
         raftkv("restore", into / "backup", "--config", node.config)
         with node.started():
@@ -770,7 +770,7 @@ def record(into: Path) -> None:
             node.kill("supervisor")
         told["memory-restored"] = noted(node, into / "memory-restored.tar.xz", ["one", "three"])
         for engine in ("sidecar", "pysyncobj"):
-            node = Node(folder / engine, storage="lmdb", consensus=engine, extra=SETTINGS + LAZY)
+            node = ReleaseNode(folder / engine, storage="lmdb", consensus=engine, extra=SETTINGS + LAZY)
             with node.started():
                 skip_revisions(node)
                 write(node, "one")
@@ -787,7 +787,7 @@ def record(into: Path) -> None:
             told["lmdb-pysyncobj-migrating"] = answers(node, ["one"])
         with Deployment(folder / "talk", storage="memory").started() as node:
             conversation = talk(node)
-        with Node(folder / "etcd", storage="lmdb").started() as node:
+        with ReleaseNode(folder / "etcd", storage="lmdb").started() as node:
             save(talk_etcd(node), into / "etcd-conversation.json")
     save(told, into / "answers.json")
     save(conversation, into / "conversation.json")

@@ -13,7 +13,7 @@ import pytest
 import raftkv_client
 import raftkv_core
 from raftkv_core._moved import MOVED, RENAMED
-from tests.released.test_offered import OFFERED
+from tests.released.offered import OFFERED
 
 MODULES = sorted({name for file in Path(__file__).parent.glob("modules-*.txt") for name in file.read_text().split()})
 

@@ -19,22 +19,9 @@ from raftkv_core.testing.deployment import Deployment
 from raftkv_core.config import load_config
 from raftkv_core.registry import Registry
 from raftkv_server.auth import Authenticator
-from tests.released.release import Node, talk, talk_etcd, within
+from tests.released.offered import HERE, OFFERED, sections
+from tests.released.release import ReleaseNode, talk, talk_etcd, within
 
-HERE = Path(__file__).parent
-
-
-def sections(file: Path) -> dict[str, list[str]]:
-    found: dict[str, list[str]] = {}
-    for line in file.read_text().splitlines():
-        if line.startswith("["):
-            lines = found[line.strip("[]")] = []
-        elif line and not line.startswith("#"):
-            lines.append(line)
-    return found
-
-
-OFFERED = sections(HERE / "offered.txt")
 REGISTRY = Registry.discover([])
 
 
@@ -237,7 +224,7 @@ def test_clients_get_the_answers_they_got(tmp_path: Path) -> None:
 def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
     """Status, outcome, code and messages of each, in a conversation with a new node. There may not be more in
     them than etcd 3.6 added: the gateway leaves out what is false or zero."""
-    with Node(tmp_path, storage="lmdb").started() as node:
+    with ReleaseNode(tmp_path, storage="lmdb").started() as node:
         now = talk_etcd(node)
     quota = now["49 maintenance/status"][-1][0]["dbSizeQuota"]
     assert int(quota) > 0

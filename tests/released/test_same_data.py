@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from collections.abc import Sequence
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -13,15 +9,12 @@ from typing import Any
 import msgpack
 import pytest
 from raftkv_core.machine import commands
-from raftkv_core.machine.entries import ProposalId, encode_entry
 
 from raftkv_core.commands.principal import encode_principal as author_of
 from raftkv_core.commands.principal import principal_head as head_of
 from raftkv_core.values import Status
+from tests.released.applying import applied_by, entries_of
 from tests.released.archives import unpack
-from tests.server.fsm.harness import HISTORY, genesis
-
-PROGRAM = Path(__file__).with_name("apply_entries.py")
 
 
 @pytest.fixture(scope="module")
@@ -30,25 +23,6 @@ def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
     folder = tmp_path_factory.mktemp("released")
     unpack(Path(__file__).with_name(f"code-{request.param}.tar.xz"), folder)
     return folder, request.param
-
-
-def entries_of(batches: Sequence[Sequence[bytes]]) -> list[bytes]:
-    """The entries of a new history with these commands."""
-    return [
-        encode_entry(HISTORY, ProposalId("n", 1, number), batch)
-        for number, batch in enumerate([[genesis()], *batches], 1)
-    ]
-
-
-def applied_by(code: Path | None, entries: Sequence[bytes]) -> list[str]:
-    """What the code there makes of them, or (None) today's."""
-    lines = "\n".join(f"1 {entry.hex()}" for entry in entries)
-    environ = {**os.environ, "PYTHONPATH": str(code or Path(__file__).parents[2])}
-    done = subprocess.run(
-        [sys.executable, PROGRAM], input=lines, env=environ, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout.splitlines()
 
 
 ODD = [None, True, 0, -1, 1 << 63, b"", b"a", "a", [], {}, [1], 1.0, b"x" * 16, b"k" * 481, {"t": "x"}, {1: 2}]

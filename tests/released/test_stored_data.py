@@ -15,7 +15,7 @@ from tests.released.archives import unpack
 from tests.released.release import (
     ADMIN,
     EVERYTHING,
-    Node,
+    ReleaseNode,
     answers,
     answers_on_names,
     answers_on_quotas,
@@ -46,17 +46,17 @@ def raftkv(*words: str | Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def answers_as(name: str, node: Node) -> dict[str, Any]:
+def answers_as(name: str, node: ReleaseNode) -> dict[str, Any]:
     """Today's answers to what the release was asked when it noted `name`."""
     form = int(name.partition("/")[0].removeprefix("format-"))
     node.tokens = NOTED[name].get("tokens", {})
     return answers(node, NOTED[name]["rounds"], form=form)
 
 
-def unpacked(name: str, folder: Path) -> Node:
+def unpacked(name: str, folder: Path) -> ReleaseNode:
     """A node on a copy of what the release left."""
     storage, *rest = name.partition("/")[2].split("-")
-    node = Node(folder, storage=storage, consensus=rest[0] if rest[0] in ENGINES else "solo")
+    node = ReleaseNode(folder, storage=storage, consensus=rest[0] if rest[0] in ENGINES else "solo")
     unpack(HERE / f"{name}.tar.xz", node.data)
     return node
 
@@ -104,7 +104,7 @@ def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> Non
     """Its keys are there, requests that it remembers are not carried out again, and the node takes writes."""
     name = f"{release}/backup"
     noted = NOTED[name]
-    node = Node(tmp_path, storage=storage)
+    node = ReleaseNode(tmp_path, storage=storage)
     raftkv("restore", HERE / release / "backup", "--config", node.config)
     with node.started():
         (newest,) = (answer for path, answer in noted["reads"].items() if "count=true" in path)
@@ -123,7 +123,7 @@ def test_a_backup_target_is_restored(name: str, tmp_path: Path) -> None:
     noted, file = NOTED[name], tmp_path / "fetched"
     unpack(HERE / f"{name}.tar.xz", tmp_path)
     raftkv("backups", "fetch", file, "--target", tmp_path / "target", "--key-file", tmp_path / "backup.key")
-    node = Node(tmp_path / "node", storage="lmdb")
+    node = ReleaseNode(tmp_path / "node", storage="lmdb")
     raftkv("restore", file, "--config", node.config)
     with node.started():
         assert read(node, "/v1/kv?limit=1000")["rows"] == noted["reads"]["/v1/kv?limit=1000&count=true"]["rows"]

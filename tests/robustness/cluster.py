@@ -30,7 +30,7 @@ from raftkv_testing.ports import free_ports
 from tests.robustness.client import ADMIN_TOKEN, AS_ADMIN
 from tests.robustness.invariants import duplicate_leaders, rows, unsound
 
-__all__ = ["AUDITED", "NAMES", "Cluster", "Node", "output_tail"]
+__all__ = ["AUDITED", "NAMES", "Cluster", "SoakNode", "output_tail"]
 
 NAMES = ("node1", "node2", "node3")
 CLUSTER_ID = "c1" * 16
@@ -54,7 +54,7 @@ AUDITED = "heavy/"
 ResultT = TypeVar("ResultT")
 
 
-class Node(Deployment):
+class SoakNode(Deployment):
     etcd_address = ""
     etcd_port = 0
 
@@ -143,9 +143,9 @@ class Cluster:
         self.nodes = {name: self._make(name, name, addresses[name], named) for name in machines}
         """The nodes, by machine."""
 
-    def _make(self, machine: str, node_id: str, address: str, named: str) -> Node:
+    def _make(self, machine: str, node_id: str, address: str, named: str) -> SoakNode:
         audit = f'[security]\naudit_file = "{self._folder / node_id}/audit.jsonl"\naudit_prefixes = ["{AUDITED}"]\n'
-        made = Node(
+        made = SoakNode(
             self._folder / node_id,
             storage=self._storage,
             extra=self._cluster + named + audit * self._audited + self._common,

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
-from tests.robustness.cluster import Node
+from tests.robustness.cluster import SoakNode
 
 __all__ = ["compacting"]
 
@@ -18,7 +18,9 @@ ANSWER_S: Final = 2.0
 
 
 @contextmanager
-def compacting(nodes: Mapping[str, Node], revision: Callable[[], int], done: Callable[[], None]) -> Iterator[None]:
+def compacting(
+    nodes: Mapping[str, SoakNode], revision: Callable[[], int], done: Callable[[], None]
+) -> Iterator[None]:
     """Within the block, a thread compacts up to `revision()` at random nodes, and calls `done` after each success.
     A revision that is still ahead is asked for again and again, and so compacted as soon as it exists.
     """

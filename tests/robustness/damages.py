@@ -32,7 +32,7 @@ from raftkv_testing.deployment import wait_for
 from tests.robustness.damage_model import Model, ask
 from tests.robustness.damaged_files import KINDS, damage_file
 from tests.robustness.invariants import duplicate_leaders
-from tests.support.nodes import PATIENCE_S, Node, raftkv
+from tests.support.nodes import PATIENCE_S, ClusterNode, raftkv
 
 __all__ = ["CYCLE", "Tally", "soak"]
 
@@ -106,9 +106,9 @@ class Rig:
         for node in self._members:
             node.clean_up()
 
-    def _make(self, node_id: str = "") -> Node:
+    def _make(self, node_id: str = "") -> ClusterNode:
         name = f"node{next(self._numbers)}"
-        return Node(self._folder / name, node_id or name, self._engine, self._storage)
+        return ClusterNode(self._folder / name, node_id or name, self._engine, self._storage)
 
     def run(self, case: Case) -> None:
         self._dice.seed(f"{self._storage} {case.seed}")
@@ -133,7 +133,7 @@ class Rig:
                 earlier.outcome, earlier.unseen = "mended", "met by a later write"
         assert not (found := duplicate_leaders(log.read_text() for log in self._folder.glob("*/output.log"))), found
 
-    def _has_all(self, node: Node) -> bool:
+    def _has_all(self, node: ClusterNode) -> bool:
         assert not _has_ended(node), f"{node.node_id} has ended: {_last_errors(node)}"
         hidden = self._model.hidden_from_list(node)
         assert not hidden, f"{node.node_id} has lost {sorted(hidden)}"
@@ -141,7 +141,7 @@ class Rig:
 
     # ---------------------------------------------------------------- damages
 
-    def _damage(self, case: Case, victim: Node, others: list[Node]) -> str:
+    def _damage(self, case: Case, victim: ClusterNode, others: list[ClusterNode]) -> str:
         state = self._dice.choice(("running", "killed", "stopped", "stopped"))
         if state != "running":
             (victim.kill_all if state == "killed" else victim.stop)()
@@ -159,7 +159,7 @@ class Rig:
         outcome = self._settle(case, victim, others)
         return "mended" if rewritten and outcome == "harmless" else outcome
 
-    def _roll_back(self, case: Case, victim: Node, others: list[Node]) -> str:
+    def _roll_back(self, case: Case, victim: ClusterNode, others: list[ClusterNode]) -> str:
         snapshot = victim.folder / "snapshot"
         _copy(victim, snapshot)
         self._model.write([victim], self._dice, 10)
@@ -172,7 +172,7 @@ class Rig:
         assert outcome == "refused" or not followed, "its leader took it back without entries that it had synced"
         return outcome
 
-    def _clone(self, case: Case, victim: Node, others: list[Node]) -> str:
+    def _clone(self, case: Case, victim: ClusterNode, others: list[ClusterNode]) -> str:
         """The remedy is to stop the clone."""
         clone = self._make(victim.node_id)
         clone.configure(more=f'raft_advertise = "{victim.raft}"')
@@ -202,7 +202,7 @@ class Rig:
 
     # ---------------------------------------------------------------- outcomes
 
-    def _settle(self, case: Case, victim: Node, others: list[Node]) -> str:
+    def _settle(self, case: Case, victim: ClusterNode, others: list[ClusterNode]) -> str:
         """Read from the victim until it is refused, or serves after a scrub that began after the damage."""
         since_s = time.time()
 
@@ -238,7 +238,7 @@ class Rig:
             return "mended"
         return "harmless"
 
-    def _replace(self, victim: Node, others: list[Node]) -> None:
+    def _replace(self, victim: ClusterNode, others: list[ClusterNode]) -> None:
         victim.clean_up()
         new = self._members[self._members.index(victim)] = self._make()
         new.configure()
@@ -249,39 +249,39 @@ class Rig:
         victim.lose_disk()
 
 
-def _status(node: Node) -> dict[str, Any]:
+def _status(node: ClusterNode) -> dict[str, Any]:
     answer = ask(node, "GET", "/v1/status")
     return answer.json() if answer else {}
 
 
-def _findings(node: Node, check: str) -> list[str]:
+def _findings(node: ClusterNode, check: str) -> list[str]:
     return [each["summary"] for each in _status(node).get("findings", []) if each["check"] == check]
 
 
-def _forget_repair(node: Node) -> bool:
+def _forget_repair(node: ClusterNode) -> bool:
     """Return whether the node has repaired itself, and let it do so again, as if a day had passed."""
     if has_repaired := (node.data / "repaired").exists():
         (node.data / "repaired").unlink()
     return has_repaired
 
 
-def _has_ended(node: Node) -> bool:
+def _has_ended(node: ClusterNode) -> bool:
     return node.process is None or node.process.poll() is not None
 
 
-def _refusal(node: Node) -> str:
+def _refusal(node: ClusterNode) -> str:
     """Return why the node has ended, or why its peers refuse it; "" if neither has happened."""
     if _has_ended(node):
         return f"it ended: {_last_errors(node)}"
     return "".join(each for each in _status(node).get("reasons", []) if f"members replace {node.node_id} " in each)
 
 
-def _last_errors(node: Node) -> str:
+def _last_errors(node: ClusterNode) -> str:
     return " | ".join([line for line in node.output().splitlines()[-40:] if "[info" not in line][-4:])
 
 
 @contextmanager
-def _suspended(node: Node) -> Iterator[None]:
+def _suspended(node: ClusterNode) -> Iterator[None]:
     """Keep the node's files still."""
     pids = node.pids()
 
@@ -297,7 +297,7 @@ def _suspended(node: Node) -> Iterator[None]:
         send(signal.SIGCONT)
 
 
-def _copy(node: Node, target: Path) -> None:
+def _copy(node: ClusterNode, target: Path) -> None:
     """Take a snapshot of the node's disk. `run` is left out, as it names a socket outside of the directory."""
     with _suspended(node):
         subprocess.run(["cp", "-a", "--sparse=always", node.data, target], check=True)

@@ -13,15 +13,12 @@ from raftkv_testing.deployment import wait_for
 from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
 from tests.robustness.cluster import NAMES, Cluster
+from tests.robustness.engines import ALL, APART, IN_THE_NODE
 from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, Run
 from tests.robustness.hangs import HANGS, SERVICE
 from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run
 
-IN_THE_NODE = [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj)]
-APART = [pytest.param("sidecar", marks=pytest.mark.sidecar)]
-"""Engines that run in their own process."""
-ALL = [*IN_THE_NODE, *APART]
 pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.etcd, pytest.mark.timeout(600)]
 each_engine = pytest.mark.parametrize("engine", ALL)
 Report = Callable[[Outcome], None]

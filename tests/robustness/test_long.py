@@ -22,11 +22,11 @@ import pytest
 from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
 from tests.robustness.conftest import KILLS, MINUTES
+from tests.robustness.engines import ALL, APART
 from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, REJECTS, Run
 from tests.robustness.hangs import ENGINE_HANGS, HANGS, SERVICE
 from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run, slow_restarts
-from tests.robustness.test_cluster import ALL, APART
 from tests.support.old_code import released
 from tools.testing.needs import missing
 

@@ -14,10 +14,10 @@ import pytest
 
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.mounts import Mounts
+from tests.robustness.engines import ALL
 from tests.robustness.faults import Run, cut_power
 from tests.robustness.run import Outcome, run
 from tests.robustness.stalls import BUDGET_S, PLANTED
-from tests.robustness.test_cluster import ALL
 from tools.go.programs import build
 from tools.sidecar import PROGRAM
 

@@ -16,7 +16,7 @@ import pytest
 
 from raftkv_testing.deployment import Answer, Deployment, wait_for
 from tests.released.release import JSON, for_gateway
-from tests.robustness.cluster import PATIENCE_S, Cluster, Node
+from tests.robustness.cluster import PATIENCE_S, Cluster, SoakNode
 from tests.robustness.faults import Run
 from tests.robustness.run import Outcome, run
 from tests.support.old_code import THEN, released
@@ -81,14 +81,14 @@ def ask_for_what_is_corrected(run: Run) -> None:
             fill_a_quota(node)
 
 
-def fill_a_quota(node: Node) -> None:
+def fill_a_quota(node: SoakNode) -> None:
     """Members of both releases must refuse the same write, or their data differs."""
     assert node.served("PUT", "/v1/quotas?prefix=full/", b'{"keys_max": 1}', JSON).status < 300
     assert node.served("PUT", "/v1/kv/full/a", b"x").status == 204
     assert node.served("PUT", "/v1/kv/full/b", b"x").json()["code"] == "quota_exceeded"
 
 
-def call(node: Node, method: str, message: Any) -> Answer:
+def call(node: SoakNode, method: str, message: Any) -> Answer:
     """Call etcd's gateway, again for as long as the node is unavailable."""
     answers: list[Answer] = []
 
@@ -103,7 +103,7 @@ def call(node: Node, method: str, message: Any) -> Answer:
     return answers[-1]
 
 
-def revoke_many_keys(node: Node) -> int:
+def revoke_many_keys(node: SoakNode) -> int:
     """Revoke a new lease with thousands of keys; return the number of revisions that deleted them."""
     lease = node.served("POST", "/v1/leases?ttl_s=3600").json()["lease"]
     prefix = f"revoked/{lease}/"

@@ -32,7 +32,7 @@ from raftkv_backup.api import make_key
 from benchmarks.large_data import Data
 from benchmarks.processes import own_memory_mib
 from raftkv_testing.deployment import Answer, wait_for
-from tests.support.nodes import PATIENCE_S, Node, Nodes
+from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
 
 ITEMS = 7
 LOCK_TTL_S = 3
@@ -95,7 +95,7 @@ class Proof:
         self._patience_s = PATIENCE_S + 600 * gigabytes
         self._writers = [Writer("a"), Writer("b"), Writer("c", with_names=True)]
         self._tokens = [0]
-        self._nodes: list[Node] = []
+        self._nodes: list[ClusterNode] = []
         self._destroyed = threading.Event()
         self._service_mib = 0.0
         key, recipient = make_key()
@@ -187,7 +187,7 @@ class Proof:
                         promised = self._wait_saved(jobs)
                 self._pause()
                 destroyed_s = time.time()
-                list(pool.map(Node.kill_all, self._nodes))
+                list(pool.map(ClusterNode.kill_all, self._nodes))
             finally:
                 self._destroyed.set()
         for job in jobs:
@@ -204,8 +204,8 @@ class Proof:
                     yield answer.json()
                 self._service_mib = max([self._service_mib, *map(own_memory_mib, node.pids("service"))])
 
-    def _leader(self) -> Node:
-        def find() -> Node | None:
+    def _leader(self) -> ClusterNode:
+        def find() -> ClusterNode | None:
             leading = {status["node_id"] for status in self._statuses() if status["role"] == "leader"}
             return next((node for node in self._nodes if node.node_id in leading), None)
 

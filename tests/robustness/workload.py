@@ -24,7 +24,7 @@ from typing import TypeVar
 
 from raftkv_testing.deployment import wait_for
 from tests.robustness.client import Client, Session, Unanswered
-from tests.robustness.cluster import Node
+from tests.robustness.cluster import SoakNode
 from tests.robustness.compactor import compacting
 from tests.robustness.etcd_client import RELAY, EtcdSession, relay
 from tests.robustness.history import History
@@ -54,7 +54,7 @@ class Workload:
 
     def __init__(
         self,
-        nodes: Mapping[str, Node],
+        nodes: Mapping[str, SoakNode],
         history: History,
         *,
         seed: int,

@@ -13,7 +13,7 @@ from typing import Any
 from raftkv_testing.deployment import Deployment, wait_for
 from raftkv_testing.ports import free_ports
 
-__all__ = ["PATIENT", "Node", "Nodes", "raftkv"]
+__all__ = ["PATIENT", "ClusterNode", "Nodes", "raftkv"]
 
 PATIENCE_S = 120.0
 PATIENT = """
@@ -35,7 +35,7 @@ def raftkv(*words: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
 
 
-class Node(Deployment):
+class ClusterNode(Deployment):
     """One node. Call `configure` before starting it."""
 
     def __init__(self, folder: Path, node_id: str, engine: str, storage: str) -> None:
@@ -127,14 +127,14 @@ class Nodes:
     def __init__(self, root: Path, engine: str) -> None:
         self._root = root
         self._engine = engine
-        self.all: dict[str, Node] = {}
+        self.all: dict[str, ClusterNode] = {}
 
-    def make(self, *node_ids: str, storage: str = "lmdb") -> list[Node]:
+    def make(self, *node_ids: str, storage: str = "lmdb") -> list[ClusterNode]:
         for node_id in node_ids:
-            self.all[node_id] = Node(self._root / node_id, node_id, self._engine, storage)
+            self.all[node_id] = ClusterNode(self._root / node_id, node_id, self._engine, storage)
         return [self.all[node_id] for node_id in node_ids]
 
-    def start_cluster(self, *node_ids: str) -> list[Node]:
+    def start_cluster(self, *node_ids: str) -> list[ClusterNode]:
         """Make the nodes of a new cluster, and return when all are ready."""
         made = self.make(*node_ids)
         for node in made:

@@ -8,32 +8,23 @@ import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, ClassVar, get_args
+from typing import Any
 
 import pytest
 
-from raftkv_core.addresses import Address
 from raftkv_core.commands import Status
 from raftkv_core.errors import NoSpace, OutcomeUnknown
 from raftkv_core.hookspecs import Listener
 from raftkv_core.interfaces.transport import InProcessTransport
 from raftkv_testing import transport_client
-from raftkv_testing.transport import Client, Operation, TransportClaim, TransportContract
+from raftkv_testing.transport import Operation, TransportContract
 from raftkv_testing.transport import host as transport_host
 from raftkv_testing.transport import kit as transport_kit
 from tests.testing import broken_transports as broken
+from tests.testing.reference_contract import ReferenceContract
 from tests.testing.reference_transport import IN_PROCESS, PROCESS, ReferenceClient
 
 ROOT = Path(__file__).parents[2]
-
-
-class ReferenceContract(TransportContract):
-    plugin = IN_PROCESS
-    settings: ClassVar[Mapping[str, Any]] = {"bind": "127.0.0.1:{port}", "workers": 2, "graceful_timeout_s": 1.0}
-    claims = frozenset(get_args(TransportClaim))
-
-    def connect(self, address: Address, *, credential: bool) -> Client:
-        return ReferenceClient(address, "secret" if credential else "")
 
 
 class TestInProcess(ReferenceContract):

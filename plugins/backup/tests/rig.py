@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from raftkv_backup.target import Target
 from raftkv_core import commands
 from raftkv_testing.machine_store import MachineStore
 from tests.support.commands import run_here
+from tests.support.waiting import until
 
 EPOCH = (b"h" * 16).hex()
 SECRET = "hunter2"
@@ -30,13 +31,6 @@ def write_credentials(folder: Path, port: int, **changed: str) -> Path:
     values |= {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}", "AWS_ALLOW_HTTP": "true", **changed}
     (file := folder / "backup.env").write_text("".join(f"{name}={value}\n" for name, value in values.items()))
     return file
-
-
-async def until(condition: Callable[[], object]) -> None:
-    deadline = asyncio.get_running_loop().time() + 60
-    while not condition():
-        assert asyncio.get_running_loop().time() < deadline, "waited for a minute"
-        await asyncio.sleep(0.002)
 
 
 class Site:

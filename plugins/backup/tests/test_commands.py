@@ -19,9 +19,10 @@ from raftkv_backup.epochs import time_of
 from raftkv_backup.manifest import Cut, Manifest, Part
 from raftkv_backup.target import Target
 
-from plugins.backup.tests.rig import EPOCH, Rig, until
+from plugins.backup.tests.rig import EPOCH, Rig
 from raftkv_testing import machine_store
 from tests.support.commands import run_here
+from tests.support.waiting import until
 
 
 @pytest.fixture

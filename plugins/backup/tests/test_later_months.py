@@ -15,10 +15,11 @@ from raftkv_backup.catalog import Catalog
 from raftkv_backup.manifest import Cut, chain_id, newest_chain, part_name
 from raftkv_backup.target import Target
 
-from plugins.backup.tests.rig import EPOCH, Rig, until
+from plugins.backup.tests.rig import EPOCH, Rig
 from raftkv_core import commands
 from raftkv_server.backups import Follower
 from raftkv_testing.machine_store import MachineStore
+from tests.support.waiting import until
 
 DAY_S = 86_400
 

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from raftkv_backup import api, restore
 
+from plugins.backup.tests.real_nodes import table, wait_saved
 from plugins.backup.tests.rig import EPOCH, Site
-from plugins.backup.tests.test_real_nodes import table, wait_saved
 from raftkv_client import Client
 from raftkv_client.cli.keyspace import revert
 from raftkv_testing.deployment import Deployment, wait_for

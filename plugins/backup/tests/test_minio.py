@@ -17,10 +17,11 @@ import pytest
 from raftkv_backup.catalog import Catalog
 from raftkv_backup.target import Target
 
-from plugins.backup.tests.rig import EPOCH, Rig, until, write_credentials
+from plugins.backup.tests.rig import EPOCH, Rig, write_credentials
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_ports
 from tests.support.conda import conda_programs
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("conda")]
 

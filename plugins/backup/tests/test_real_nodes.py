@@ -4,61 +4,27 @@ from __future__ import annotations
 
 import os
 import re
-import socket
-import subprocess
-import sys
 import urllib.request
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from plugins.backup.tests import real_nodes
+from plugins.backup.tests.real_nodes import figure, table, wait_saved
 from plugins.backup.tests.rig import SECRET, Site, write_credentials
 from raftkv_testing.deployment import Deployment, wait_for
-from raftkv_testing.ports import free_ports
 from tests.support.nodes import PATIENCE_S, PATIENT, Nodes
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
+s3_port = real_nodes.s3_port
 
 PLUGIN = Path(__file__).parents[1]
 PREFIX = "raftkv_node_figures_services_backup_"
 
 
-def table(site: Site, target: object, more: str = "") -> str:
-    settings = f'target = "{target}"\nrecipients = ["{site.recipient}"]\ninterval_s = 0.2\n{more}'
-    return f'\n[service]\nuse = ["backup"]\n[service.backup]\n{settings}\n'
-
-
-def figure(node: Deployment, name: str) -> Any:
-    return node.status()["figures"].get("services", {}).get("backup", {}).get(name)
-
-
 def checks(node: Deployment) -> set[str]:
     return {each["check"] for each in node.status()["findings"] if each["check"].startswith(("backup", "service"))}
-
-
-def wait_saved(node: Deployment) -> None:
-    wait_for(lambda: figure(node, "saved_revision") == node.status()["revision"], "the upload", PATIENCE_S)
-
-
-@pytest.fixture
-def s3_port() -> Iterator[int]:
-    """A server without a bucket."""
-    [port] = free_ports(1)
-
-    def listens() -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
-        try:
-            wait_for(listens, "moto", PATIENCE_S)
-            yield port
-        finally:
-            server.kill()
 
 
 def test_a_bucket_from_its_first_failure_to_a_restore(s3_port: int, tmp_path: Path) -> None:

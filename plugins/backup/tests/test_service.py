@@ -17,10 +17,11 @@ from raftkv_backup.manifest import Manifest, new_upload, part_name
 from raftkv_backup.plugin import BACKUP
 from raftkv_backup.target import Target
 
-from plugins.backup.tests.rig import EPOCH, Rig, Site, until
+from plugins.backup.tests.rig import EPOCH, Rig, Site
 from raftkv_core import commands
 from raftkv_server.backups import Follower
 from raftkv_testing.service import ServiceContract
+from tests.support.waiting import until
 
 
 class TestContract(ServiceContract):

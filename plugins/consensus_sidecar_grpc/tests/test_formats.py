@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_core.limits import FORMATS_REPORTED
-from tests.etcd.servers import Gateway, Node, text
+from tests.etcd.servers import EtcdNode, Gateway, text
 
 SOURCE = Path(__file__).parents[1] / "sidecar" / "internal" / "entries" / "entries.go"
 
@@ -26,7 +26,7 @@ def test_the_program_accepts_the_newest_format() -> None:
 def test_a_real_node_applies_commands_of_format_4(tmp_path: Path) -> None:
     """A nested transaction and a new name pass through the real program."""
     nested = {"request_txn": {"success": [{"request_put": {"key": text(b"a"), "value": text(b"nested")}}]}}
-    with Node(tmp_path, consensus="sidecar").started() as node, closing(Gateway(node.url)) as gateway:
+    with EtcdNode(tmp_path, consensus="sidecar").started() as node, closing(Gateway(node.url)) as gateway:
         status, answer = gateway.post("/v3/kv/txn", {"success": [nested]})
         assert status == 200, answer
         assert node.served("GET", "/v1/kv/a").body == b"nested"

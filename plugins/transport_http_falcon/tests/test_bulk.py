@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import socket
 from collections.abc import Callable, Iterator
@@ -12,23 +11,11 @@ from typing import Any
 
 import pytest
 
-from plugins.transport_http_falcon.tests.conftest import Answer, Endpoint, read_all, read_answer
+from plugins.transport_http_falcon.tests.conftest import Endpoint, read_all
+from plugins.transport_http_falcon.tests.imports import load
 from raftkv_core import commands
 from raftkv_core.errors import Overloaded, Unavailable
 from raftkv_testing.deployment import DEADLINE_S
-
-LINES = {"Content-Type": "application/x-ndjson"}
-
-
-def load(server: Endpoint, body: Any, path: str = "/v1/import", **headers: str) -> Answer:
-    """POST an import; a body that is not bytes is sent in chunks."""
-    connection = http.client.HTTPConnection("127.0.0.1", server.port, timeout=DEADLINE_S)
-    try:
-        with suppress(ConnectionError):  # who refuses a line does not wait for the rest
-            connection.request("POST", path, body, {**LINES, **headers})
-        return read_answer(connection.getresponse())
-    finally:
-        connection.close()
 
 
 def export(server: Endpoint, query: str = "") -> tuple[list[Any], Any]:

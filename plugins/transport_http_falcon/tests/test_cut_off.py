@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from plugins.transport_http_falcon.tests.test_watch import watching
+from plugins.transport_http_falcon.tests.event_streams import watching
 from raftkv_core.values import LeaderState
 from raftkv_testing.deployment import wait_for
 

@@ -15,7 +15,7 @@ from raftkv_transport_http_falcon.api.messages import events, large
 from raftkv_transport_http_falcon.api.messages.answers import change_row
 from raftkv_transport_http_falcon.api.messages.documents import decode_json, decode_msgpack
 
-from plugins.transport_http_falcon.tests.test_watch import watching
+from plugins.transport_http_falcon.tests.event_streams import watching
 from raftkv_core.interfaces.transport import Change, ChangesPage
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
 from raftkv_core.values import Record

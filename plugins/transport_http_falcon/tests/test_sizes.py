@@ -7,7 +7,7 @@ from urllib.parse import quote, urlencode
 
 import pytest
 
-from plugins.transport_http_falcon.tests.test_bulk import load
+from plugins.transport_http_falcon.tests.imports import load
 from raftkv_core import commands
 from raftkv_core.limits import KEY_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
 

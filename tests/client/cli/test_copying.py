@@ -11,7 +11,7 @@ from plugins.transport_http_falcon.tests.conftest import Run
 from raftkv_client import Client
 from raftkv_client.cli.keyspace import syncing
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX
-from tests.client.cli.test_import import stored
+from tests.client.cli.contents import stored
 
 pytestmark = pytest.mark.http
 

@@ -22,14 +22,11 @@ from raftkv_core.errors import InvalidRequest
 from raftkv_server.cli import main
 from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import free_ports, wait_for
+from tests.client.cli.contents import stored
 
 pytestmark = pytest.mark.http
 
 PRUNE = ("import", "--prefix", "app/", "--prune")
-
-
-def stored(db: Client) -> dict[str, bytes]:
-    return {entry.key: entry.value for entry in db.range()}
 
 
 def variables(count: int) -> bytes:

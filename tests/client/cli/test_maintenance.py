@@ -15,7 +15,7 @@ from raftkv_server.cli.errors import ExitCode
 from raftkv_server.node.storage.backup import read_backup
 from raftkv_server.reads.backups import BackupStream
 from raftkv_testing.deployment import Deployment, wait_for
-from tests.client.cli.test_tokens import Cluster
+from tests.client.cli.admin_cluster import Cluster
 from tests.support.commands import said_here
 
 pytestmark = pytest.mark.http

@@ -15,7 +15,7 @@ from raftkv_client import AsyncClient, Client, InvalidRequest, Quota, QuotaExcee
 from raftkv_client.cli.sizes import parse_size
 from raftkv_core.errors import Unavailable
 from raftkv_server.cli.errors import ExitCode
-from tests.client.cli.test_tokens import Cluster
+from tests.client.cli.admin_cluster import Cluster
 
 pytestmark = pytest.mark.http
 

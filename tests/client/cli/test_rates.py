@@ -10,11 +10,11 @@ import pytest
 
 from raftkv_client import AsyncClient, Client, Overloaded
 from raftkv_testing.deployment import DEADLINE_S, wait_for
-from tests.client.cli import test_tokens
-from tests.client.cli.test_tokens import Cluster
+from tests.client.cli import admin_cluster
+from tests.client.cli.admin_cluster import Cluster
 
 pytestmark = pytest.mark.http
-cluster = test_tokens.cluster
+cluster = admin_cluster.cluster
 
 
 @pytest.fixture(autouse=True)

@@ -20,34 +20,19 @@ from apscheduler.events import EVENT_JOB_EXECUTED
 from apscheduler.jobstores.base import ConflictingIdError, JobLookupError
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
-from apscheduler.schedulers.base import STATE_RUNNING, STATE_STOPPED, BaseScheduler
+from apscheduler.schedulers.base import STATE_RUNNING, STATE_STOPPED
 from apscheduler.triggers.cron import CronTrigger
 
 from raftkv_client import Client
 from raftkv_client.contrib.apscheduler import JobStore
 from raftkv_testing.deployment import DEADLINE_S, wait_for
+from tests.client.contrib.schedulers import JOB, ByHand
 from tests.support.commands import said_here
 
 pytestmark = pytest.mark.http
 
-JOB = "time:time"
 HOUR = timedelta(hours=1)
 Start = Callable[..., Any]
-
-
-class ByHand(BaseScheduler):
-    """Looks for due jobs only when the test says so."""
-
-    def wakeup(self) -> None:
-        pass
-
-    def shutdown(self, wait: bool = True) -> None:
-        super().shutdown(wait)
-
-    def turn(self) -> None:
-        if (timetable := self._lookup_jobstore("default")._runs._timetable) is not None:
-            timetable.view.wait_for(max([0, *(each.revision for each in self.db.range("jobs/"))]))
-        self._process_jobs()
 
 
 @pytest.fixture

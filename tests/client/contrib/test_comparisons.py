@@ -22,7 +22,7 @@ from raftkv_client import Client
 from raftkv_client.contrib.apscheduler import JobStore
 from raftkv_client.contrib.celery import Scheduler
 from raftkv_client.contrib.pydantic_settings import SettingsSource
-from tests.client.contrib.test_apscheduler import JOB, ByHand
+from tests.client.contrib.schedulers import JOB, ByHand
 from tests.support.commands import said_here
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))]

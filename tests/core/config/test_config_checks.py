@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,35 +13,12 @@ from raftkv_core.addresses import Address
 from raftkv_core.config import Resolution, load_config
 from raftkv_core.config.checks import capabilities, check_machine, insecure_listeners, listeners
 from raftkv_core.errors import ConfigError
-from raftkv_core.hookspecs import ConsensusPlugin, Listener, StoragePlugin, TransportPlugin
+from raftkv_core.hookspecs import ConsensusPlugin, Listener, TransportPlugin
 from raftkv_core.registry import Registry
 from raftkv_testing.registry import registry_of
+from tests.core.config.resolving import RAFT, refusal, registry, resolve
 
 MEMBERS = "cluster.members = { node1 = '127.0.0.1:8088', node2 = '127.0.0.1:8089' }\n"
-RAFT = "consensus.use = 'raft'\n"
-
-
-def registry(*bound: Listener) -> Registry:
-    """A replicated engine, a durable storage, and a transport that listens there."""
-    return registry_of(
-        ConsensusPlugin("raft", "a:B", lambda _settings: frozenset({"replicated", "membership"})),
-        StoragePlugin("lmdb", "a:B", lambda _settings: frozenset({"durable", "shared_readers"})),
-        TransportPlugin("http", command=lambda _settings: ["true"], listeners=lambda _settings: bound),
-    )
-
-
-def resolve(
-    tmp_path: Path, text: str, bound: Sequence[Listener] = (), options: Mapping[str, Any] | None = None
-) -> Resolution:
-    file = tmp_path / "raftkv.toml"
-    file.write_text(text)
-    return load_config(file, environ={}, options=options or {}, registry=registry(*bound))
-
-
-def refusal(tmp_path: Path, text: str, bound: Sequence[Listener] = ()) -> str:
-    with pytest.raises(ConfigError) as caught:
-        resolve(tmp_path, text, bound)
-    return str(caught.value).replace(str(tmp_path / "raftkv.toml"), "FILE")
 
 
 def test_several_members_need_an_engine_that_replicates(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_core.hookspecs import Listener
-from tests.core.config.test_config_checks import RAFT, refusal
+from tests.core.config.resolving import RAFT, refusal
 
 HOSTS = ["node4..lan", "x" * 64, "."]
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from raftkv_client.cli import formats
 from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit
-from tests.client.cli.test_formats import SAMPLES
+from tests.client.cli.samples import SAMPLES
 
 EXPECTED = {"read", "refused"}
 _TYPED = 128

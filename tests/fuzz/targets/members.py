@@ -16,7 +16,7 @@ from raftkv_consensus_pysyncobj.messages import Forward, Message
 from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
 
 from plugins.consensus_pysyncobj.tests.rig import entry
-from plugins.consensus_pysyncobj.tests.test_wire import SECRET, Rig
+from plugins.consensus_pysyncobj.tests.wire_rig import SECRET, Rig
 from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault
 from raftkv_testing.simulation.virtual import run_virtual

@@ -16,8 +16,7 @@ from raftkv_ops.init.cluster import Cluster, Files
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.machines import Machines
 from raftkv_ops.init.options import edit, parse
-from tests.ops.init.test_init import contents
-from tests.ops.init.test_restore import init
+from tests.ops.init.folders import contents, init
 
 pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb]
 

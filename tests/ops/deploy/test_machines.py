@@ -15,8 +15,7 @@ from raftkv_ops.deploy.rollout import CommandFailed
 from raftkv_ops.deploy.ssh import Ssh
 from raftkv_ops.init.cluster import Cluster, Files
 from raftkv_ops.init.options import parse
-from tests.ops.init.test_init import contents
-from tests.ops.init.test_restore import init
+from tests.ops.init.folders import contents, init
 
 pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb]
 

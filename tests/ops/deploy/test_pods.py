@@ -12,8 +12,7 @@ import pytest
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy import pods
 from raftkv_ops.init.cluster import Cluster
-from tests.ops.init.test_init import contents
-from tests.ops.init.test_restore import init
+from tests.ops.init.folders import contents, init
 
 pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.long]
 

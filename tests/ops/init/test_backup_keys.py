@@ -13,8 +13,7 @@ import pytest
 from raftkv_backup import api
 
 from plugins.backup.tests.rig import Rig
-from tests.ops.init.test_init import configuration, contents
-from tests.ops.init.test_restore import BACKUP, init
+from tests.ops.init.folders import BACKUP, configuration, contents, init
 from tests.support.commands import said_here
 from tools.docs.check import ROOT
 

@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from plugins.backup.tests.conftest import no_cloud_variables  # noqa: F401 - a fixture of every test
+from plugins.backup.tests.real_nodes import s3_port  # noqa: F401 - a fixture
 from plugins.backup.tests.rig import write_credentials
-from plugins.backup.tests.test_real_nodes import s3_port  # noqa: F401 - a fixture
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_http_port
-from tests.ops.init.test_restore import init
+from tests.ops.init.folders import init
 from tests.support.admin_env import read_admin_env
 from tests.support.commands import run_here
 from tests.support.machines import PATIENT

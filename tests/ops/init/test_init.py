@@ -10,25 +10,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
-from raftkv_core.registry import Registry
 from raftkv_ops.init.hosts import parse_hosts
+from tests.ops.init.folders import configuration, contents
 from tests.support.commands import said_here
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.sidecar, pytest.mark.lmdb]
 
 HOSTS = "kv1.example.org,10.0.0.2,2001:db8::3"
-
-
-def contents(folder: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
-
-
-def configuration(folder: Path) -> Config:
-    resolution = load_config(folder / "raftkv.toml", environ={}, options={}, registry=Registry.discover())
-    assert resolution.warnings == []
-    return resolution.config
 
 
 @pytest.fixture

@@ -7,16 +7,15 @@ import re
 import shlex
 import subprocess
 import sys
-from base64 import b64decode
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from raftkv_testing.deployment import DEADLINE_S, wait_for
+from tests.ops.init.folders import mounted, objects
 from tests.support.apiserver import Apiserver, real_etcd
 from tests.support.commands import said_here
 from tests.support.containers import Image
@@ -32,11 +31,6 @@ def cluster(tmp_path: Path) -> Path:
     done = said_here("init", tmp_path / "kv", "--kubernetes", "--namespace", "on", "--etcd")  # YAML's word for true
     assert (done.returncode, done.stderr) == (0, "")
     return tmp_path / "kv"
-
-
-def objects(cluster: Path) -> dict[str, Any]:
-    found = [each for path in cluster.glob("kubernetes/*.yaml") for each in yaml.safe_load_all(path.read_text())]
-    return {f"{each['kind']}/{each['metadata']['name']}": each for each in found}
 
 
 def changed(before: dict[str, Any], after: dict[str, Any]) -> set[str]:
@@ -126,16 +120,6 @@ def test_a_real_apiserver_accepts_them(cluster: Path, tmp_path: Path) -> None:
         assert container() == kept | {"command": ["sleep"], "args": ["infinity"]}
         server.kubectl(*apply, cluster / "kubernetes")
         assert container() == serving
-
-
-def mounted(manifests: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the files of the pods' projected volume."""
-    for source in manifests["StatefulSet/kv"]["spec"]["template"]["spec"]["volumes"][0]["projected"]["sources"]:
-        if "secret" in source:
-            data = manifests[f"Secret/{source['secret']['name']}"]["data"]
-            yield from ((name, b64decode(content).decode()) for name, content in data.items())
-        else:
-            yield from manifests[f"ConfigMap/{source['configMap']['name']}"]["data"].items()
 
 
 def start_pod(manifests: dict[str, Any], pod: str, machine: Machine, steps: Sequence[str]) -> subprocess.Popen[bytes]:

@@ -4,7 +4,6 @@ machines are in tests/hosts/test_recovery_page.py."""
 from __future__ import annotations
 
 import hashlib
-import subprocess
 from base64 import b64decode
 from pathlib import Path
 
@@ -13,23 +12,14 @@ import pytest
 from raftkv_core import commands
 from raftkv_ops.init.options import parse
 from raftkv_testing.ports import free_http_port
-from tests.ops.init.test_init import configuration, contents
-from tests.ops.init.test_kubernetes import objects
+from tests.ops.init.folders import BACKUP, configuration, contents, init, objects
 from tests.server.fsm.harness import Node, Storages
 from tests.support.admin_env import read_admin_env
 from tests.support.commands import run_here, said_here
-from tools.docs.check import ROOT
 
 pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.backup]
 
-BACKUP = ROOT / "tests/released/format-5/backup"
 HOSTS = "kv1,kv2,kv3"
-
-
-def init(*words: str | Path) -> subprocess.CompletedProcess[str]:
-    done = said_here("init", *words)
-    assert done.returncode == 0, done.stderr
-    return done
 
 
 def variable(folder: Path, name: str) -> str:

@@ -9,9 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_ops.init.options import Options, dump, edit, parse
-from tests.ops.init.test_init import contents
-from tests.ops.init.test_kubernetes import mounted, objects
-from tests.ops.init.test_restore import BACKUP, init
+from tests.ops.init.folders import BACKUP, contents, init, mounted, objects
 from tests.released.archives import unpack
 from tests.support.commands import said_here
 from tests.support.old_code import RELEASED

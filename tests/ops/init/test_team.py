@@ -11,8 +11,7 @@ from raftkv_backup import api
 from raftkv_client.cli.cluster.folder_remedies import use_folder
 from raftkv_ops.deploy.differences import describe_changes
 from raftkv_ops.init.cluster import Cluster
-from tests.ops.init.test_init import contents
-from tests.ops.init.test_restore import init
+from tests.ops.init.folders import contents, init
 from tests.support.admin_env import read_admin_env
 from tests.support.commands import said_here
 

@@ -19,7 +19,7 @@ from raftkv_ops.up.layout import ClusterOptions, lay_out
 from raftkv_server.process import datadir
 from raftkv_testing.ports import free_http_port
 from raftkv_testing.waiting import DEADLINE_S, wait_for
-from tests.ops.local.test_any_system import RAFTKV, python, started
+from tests.ops.local.programs import RAFTKV, python, started
 from tests.support.commands import run_here
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]

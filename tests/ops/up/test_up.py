@@ -29,7 +29,7 @@ from raftkv_ops.up.member import ANSWER_S, LocalMember
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_http_port
 from raftkv_testing.registry import registry_of
-from tests.server.process.test_serve import COUNTS_IMPORTS
+from tests.server.process.import_counter import COUNTS_IMPORTS
 from tests.support.screen import Screen
 from tools.testing.needs import PLUGINS
 

@@ -31,10 +31,6 @@ class Teams:
         self.tokens[name] = (await self.names.add(name, **rights))["token"].encode()
         return self.door.enter(self.tokens[name])
 
-    async def until(self, condition):
-        while not condition():  # noqa: ASYNC110 - any condition
-            await asyncio.sleep(0.001)
-
 
 @pytest.fixture(autouse=True)
 def patient_names(monkeypatch):

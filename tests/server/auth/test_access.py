@@ -10,6 +10,7 @@ from raftkv_core.errors import Refused, Unavailable
 from raftkv_server.auth import Forbidden, Unauthorized, subject_of, user_cache
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.locks import HolderInfo
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -36,7 +37,7 @@ async def test_a_token_file_gives_admins_and_admits_names(token_file, teams):
     admin = door.enter(b"old")
     admin.require("admin")
     watching = asyncio.ensure_future(anext(admin.watch(teams.store.revision)))
-    await teams.until(lambda: teams.store.asked)
+    await until(lambda: teams.store.asked)
     token_file.write_text("another\n")
     for request in (watching, admin.propose(commands.put(b"a", b""))):
         with pytest.raises(Unauthorized):
@@ -68,7 +69,7 @@ async def test_tokens_rotate_without_a_failed_request(teams):
     new = await teams.add("red")
     teams.store.hold()
     writes = [asyncio.ensure_future(store.propose(commands.add(b"red/n", 1))) for store in (teams.red, new)]
-    await teams.until(lambda: len(teams.store.held) == 2)
+    await until(lambda: len(teams.store.held) == 2)
     teams.store.apply(commands.name_remove("red", token_id=bytes.fromhex(old)))
     teams.store.release()
     refused, outcome = await asyncio.gather(*writes, return_exceptions=True)
@@ -92,7 +93,7 @@ async def test_requests_on_their_way_do_not_outlive_the_right(teams, what, error
             red.propose(commands.txn([], [commands.op_get(b"red/a")])),
         )
     ]
-    await teams.until(lambda: len(teams.store.held) == len(requests))
+    await until(lambda: len(teams.store.held) == len(requests))
     number = teams.store.apply(commands.name_remove("red", **what)).payload
     assert await teams.store.names_unconfirmed(number, timeout_s=60) == []
     teams.store.release()
@@ -116,17 +117,17 @@ async def test_watches_and_waits_end_with_their_right(teams):
     locks = teams.red.claims(b"locks")
     holder = await locks.claim("red-job", HolderInfo(), ttl_ms=600_000)
     waiter = asyncio.ensure_future(locks.claim("red-job", HolderInfo(), ttl_ms=600_000, wait_s=600))
-    await teams.until(lambda: teams.store.revision == 2)
+    await until(lambda: teams.store.revision == 2)
     ending = [
         waiter,
         asyncio.ensure_future(locks.changed("red-job", holder.token, 600)),
         asyncio.ensure_future(anext(teams.red.watch(2, start=b"locks/red", end=b"locks/ree", heartbeat_s=600))),
     ]
     other = asyncio.ensure_future(anext(teams.red.watch(2, start=b"red/", end=b"red0", heartbeat_s=600)))
-    await teams.until(lambda: [what for what, _options in teams.store.asked].count("changes") >= 3)
+    await until(lambda: [what for what, _options in teams.store.asked].count("changes") >= 3)
     await teams.names.remove("red", write=["locks/red*"])
     assert {type(each) for each in await asyncio.gather(*ending, return_exceptions=True)} == {Forbidden}
-    await teams.until(lambda: teams.store.revision == 3)
+    await until(lambda: teams.store.revision == 3)
     assert [key for key, _record in (await teams.store.range(b"", None)).rows] == [holder.key]
     assert (await other).changes == []
 
@@ -174,7 +175,7 @@ async def test_refusals_cannot_flood_the_audit_log(teams, monkeypatch):
                 teams.door.enter(b"almost-a-secret", address="192.0.2.1")
         with pytest.raises(Forbidden):
             teams.red.require("admin")
-    await teams.until(lambda: len(teams.store.audited) == 13)
+    await until(lambda: len(teams.store.audited) == 13)
     logged = [(event["name"], event["left_out"]) for event in teams.store.audited]
     assert logged == [*[("", 0)] * 10, ("red", 0), ("", 15), ("red", 0)]
     assert "192.0.2.1" in str(teams.store.audited)
@@ -197,7 +198,7 @@ async def test_a_listener_refuses_an_expired_token_by_its_own_date(date, teams):
     date[0] = ending.whoami()["expires"] - 0.001
     await ending.propose(commands.put(b"red/a", b""))
     watching = asyncio.ensure_future(anext(ending.watch(1, start=b"red/", end=b"red0", heartbeat_s=600)))
-    await teams.until(lambda: "changes" in dict(teams.store.asked))
+    await until(lambda: "changes" in dict(teams.store.asked))
     date[0] += 1
     for request in (watching, ending.get(b"red/a"), ending.propose(commands.put(b"red/b", b""))):
         with pytest.raises(Unauthorized, match="the token expired at 20"):

@@ -11,7 +11,8 @@ from raftkv_core.errors import Refused, Unavailable
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_server.auth import SignInPending, Unauthorized, exchange, sign_ins, user_cache
 from raftkv_server.auth.tokens import derive_token, digest_of
-from tests.server.auth.test_sign_ins import Table, access_with, later
+from tests.server.auth.sign_ins import Table, access_with, later
+from tests.support.waiting import until
 
 END_S = int(time.time()) + 86_400
 
@@ -35,7 +36,7 @@ async def test_the_token_outlives_the_credential_and_cannot_be_extended(teams, m
     async with access_with(teams, mine=jobs()) as access:
         door = access.door(names=True)
         made = await door.exchange(b"job")
-        await teams.until(lambda: len(door.enter(b"plain")._caller.tokens) == 2)
+        await until(lambda: len(door.enter(b"plain")._caller.tokens) == 2)
         assert made.expires_s == door.enter(made.token).whoami()["expires"] == END_S + 600
         assert [await door.exchange(each) for each in (made.token, b"plain", teams.tokens["red"])] == [None] * 3
         await door.enter(made.token).propose(commands.put(b"red/a", b""))
@@ -63,7 +64,7 @@ async def test_the_token_ends_with_its_name(teams):
     async with access_with(teams, mine=jobs()) as access:
         door = access.door(names=True)
         made = await door.exchange(b"job")
-        await teams.until(lambda: len(door.enter(b"plain")._caller.tokens) == 2)
+        await until(lambda: len(door.enter(b"plain")._caller.tokens) == 2)
         teams.store.apply(commands.name_remove("red"))
         with pytest.raises(Unauthorized, match="does not exist"):
             await door.exchange(b"other job")
@@ -88,7 +89,7 @@ async def test_the_end_of_another_token_does_not_fail_an_exchange(teams):
         [other] = door.enter(b"plain")._caller.tokens
         teams.store.apply(commands.name_remove("red", token_id=other.id))
         made = await door.exchange(b"job")
-        await teams.until(lambda: door.enter(b"plain")._caller.tokens)
+        await until(lambda: door.enter(b"plain")._caller.tokens)
         assert door.enter(made.token).name == "red"
 
 
@@ -98,7 +99,7 @@ async def test_a_new_token_works_at_a_worker_that_has_not_heard_of_it(teams):
     async with access_with(teams, mine=jobs()) as access, access_with(teams) as behind:
         behind._tasks[0].cancel()
         made = await access.door(names=True).exchange(b"job")
-        await teams.until(behind._tasks[0].done)
+        await until(behind._tasks[0].done)
         behind._users._trust.until = float("inf")
         door = behind.door(names=True)
         with pytest.raises(SignInPending):
@@ -181,6 +182,6 @@ async def test_tokens_of_an_issuer_that_is_gone_are_reported_until_they_are_revo
         assert door.enter(made.token).name == "red"
         assert [each.command for each in findings["issuers"]] == ["raftkv token revoke --issuer https://ci"]
         teams.store.apply(commands.tokens_revoke("https://ci"))
-        await teams.until(lambda: not findings["issuers"])
+        await until(lambda: not findings["issuers"])
         with pytest.raises(Unauthorized):
             door.enter(made.token)

@@ -12,6 +12,7 @@ from raftkv_core.interfaces.consensus import Member
 from raftkv_core.interfaces.transport import Finding, Store
 from raftkv_server.auth import Administration, Forbidden, Unauthorized
 from raftkv_server.locks import HolderInfo
+from tests.support.waiting import until
 
 
 def is_one(key):
@@ -70,7 +71,7 @@ async def test_requests_beyond_the_rights_never_reach_the_store(teams, method):
     with pytest.raises(Forbidden, match=r"^red "):
         await REFUSED[method](teams.red)
     assert teams.store.asked == []
-    await teams.until(lambda: teams.store.audited)
+    await until(lambda: teams.store.audited)
     assert [(event["event"], event["name"]) for event in teams.store.audited] == [("refused", "red")]
 
 
@@ -152,7 +153,7 @@ async def test_a_query_is_checked_again_before_it_returns(teams):
     """A name that lost its rights while the query waited gets no data."""
     teams.store.hold()
     reading = asyncio.ensure_future(teams.red.query(c.txn([], [c.op_get(b"config/a")])))
-    await teams.until(lambda: teams.store.held)
+    await until(lambda: teams.store.held)
     (waiter,) = teams.store.held
     teams.store.held.clear()
     teams.store.release()

@@ -18,7 +18,7 @@ from raftkv_server.rates import allowance, meter, metered_store
 from raftkv_server.rates.ledger import SILENT_S, Ledger
 from raftkv_server.rates.tally import Tally
 from raftkv_server.rates.waivers import BURST, Waivers
-from tests.server.auth.test_sign_ins import Table, later
+from tests.server.auth.sign_ins import Table, later
 
 
 class Clock:

@@ -2,45 +2,15 @@
 
 import asyncio
 import time
-from contextlib import asynccontextmanager
 
 import pytest
 
-from raftkv_core import ConfigError, InvalidRequest, SignedIn, SignIn, commands
+from raftkv_core import ConfigError, InvalidRequest, SignedIn, commands
 from raftkv_core.config import Config, Selected
 from raftkv_core.errors import Unavailable
-from raftkv_server.auth import Access, Forbidden, Unauthorized, sign_ins, user_cache
-
-
-class Table(SignIn):
-    """Answers from a table, whose values may be exceptions."""
-
-    def __init__(self, settings):
-        self.table = settings
-        self.asked = []
-        self.failures = []
-
-    async def run(self):
-        if self.failures:
-            raise self.failures.pop(0)
-
-    def identify(self, credential):
-        self.asked.append(credential)
-        if isinstance(answer := self.table.get(credential), Exception):
-            raise answer
-        return answer
-
-
-def later(name, seconds=3_600):
-    return SignedIn(name, time.time() + seconds)
-
-
-@asynccontextmanager
-async def access_with(teams, **plugins):
-    access = Access(teams.store, plugins)
-    await access.start()
-    yield access
-    await access.close()
+from raftkv_server.auth import Forbidden, Unauthorized, sign_ins, user_cache
+from tests.server.auth.sign_ins import Table, access_with, later
+from tests.support.waiting import until
 
 
 async def test_the_name_has_its_rules_and_signing_in_writes_nothing(teams):
@@ -81,7 +51,7 @@ async def test_a_watch_ends_with_the_credential(teams, monkeypatch, why):
     async with access_with(teams, mine=mine) as access:
         store = access.door(names=True).enter(b"badge")
         watching = asyncio.ensure_future(anext(store.watch(teams.store.revision, start=b"red/", end=b"red0")))
-        await teams.until(lambda: teams.store.asked)
+        await until(lambda: teams.store.asked)
         now = time.time() + (3_601 if why == "expired" else user_cache.SIGN_IN_KEEP_S + 1)
         if why == "withdrawn":
             mine.table.clear()
@@ -176,5 +146,5 @@ async def test_failed_background_work_is_a_finding_until_it_runs_again(teams, mo
     mine = Table({})
     mine.failures = [ConfigError("no issuer"), OSError("password")]
     async with access_with(teams, mine=mine):
-        await teams.until(lambda: len(told) == 3)
+        await until(lambda: len(told) == 3)
     assert told == [["the sign-in mine failed: no issuer"], ["the sign-in mine failed: OSError"], []]

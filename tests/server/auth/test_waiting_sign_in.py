@@ -7,7 +7,7 @@ import pytest
 from raftkv_core import InvalidRequest, Unavailable
 from raftkv_server.auth import SignInPending, waiting_sign_in
 from raftkv_server.auth.waiting_sign_in import ASK_AGAIN_S, ASKING_MAX, KEEP_S, WaitingSignIn
-from tests.server.auth.test_sign_ins import Table, later
+from tests.server.auth.sign_ins import Table, later
 
 
 class Issuer(Table):

@@ -1,7 +1,6 @@
 """What increments contain, when there are none, and what a merge refuses."""
 
 import asyncio
-import time
 import tracemalloc
 
 import msgspec
@@ -12,46 +11,15 @@ from raftkv_core.errors import StreamInvalid, Unavailable
 from raftkv_server.backups import BackupGap, Follower, merge_backup, verify_backup
 from raftkv_server.backups import follower as follower_module
 from raftkv_server.fsm.snapshots import increment_pages
-from raftkv_server.fsm.snapshots.epochs import base_revision, begin_new_epoch
 from raftkv_server.fsm.snapshots.labels import read_label
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.times import time_of
 from raftkv_server.node.storage.backup import read_members
 from tests.server.backups.following import DrivenStore, promised, take_full, take_increment
-from tests.server.fsm.harness import Node, genesis
+from tests.server.backups.increments import OTHER_EPOCH, begin, do, merged, restored
+from tests.server.fsm.harness import Node
 
 TOKEN = b"t" * 32
-OTHER_EPOCH = b"e" * 16
-
-
-def do(node, *commands, **options):
-    outcomes = node.do(*commands, **options)
-    assert [outcome.status for outcome in outcomes] == [0] * len(commands), outcomes
-
-
-async def begin(store):
-    follower = Follower(store)
-    _position, full = await take_full(follower)
-    return follower, full
-
-
-def merged(tmp_path, full, *increments):
-    merge_backup([full], [[each] for each in increments], tmp_path / "merged")
-    return (tmp_path / "merged").read_bytes()
-
-
-def restored(node, backup):
-    """Return a node in a new epoch on the backup's data."""
-    new = Node(node.storages)
-    new.install(backup)
-    with new.storage.write() as txn:
-        begin_new_epoch(txn)
-        txn.commit()
-    new.machine.reload()
-    base = base_revision(new.machine.revision, new.machine.identity, time.time())
-    do(new, genesis(history=OTHER_EPOCH, base_revision=base, base=new.machine.state.base))
-    new.commit()
-    return new
 
 
 async def test_an_idle_store_yields_nothing(node, store):

@@ -7,8 +7,8 @@ from raftkv_core.commands import Status
 from raftkv_core.values import Quota
 from raftkv_server.fsm import quotas
 from tests.server.backups.following import take_increment
-from tests.server.backups.test_increments import begin, do, merged, restored
-from tests.server.fsm.test_quotas import listed
+from tests.server.backups.increments import begin, do, merged, restored
+from tests.server.fsm.rows import listed
 
 
 async def test_quotas_are_exact_after_a_merge(node, store, tmp_path):

@@ -22,8 +22,8 @@ from raftkv_testing.deployment import wait_for
 from raftkv_testing.registry import registry_of
 from raftkv_testing.transport import Served
 from raftkv_testing.transport.host import ProcessHost
+from tests.testing.reference_contract import ReferenceContract
 from tests.testing.reference_transport import PROCESS, ReferenceSettings, frame
-from tests.testing.test_transport_contract import ReferenceContract
 
 
 @pytest.fixture(scope="module")

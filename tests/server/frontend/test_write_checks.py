@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from functools import wraps
+from collections.abc import Callable, Mapping
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -31,6 +30,7 @@ from raftkv_server.locks import Claims, HolderInfo
 from raftkv_testing.machine_store import MachineStore
 from raftkv_testing.registry import registry_of
 from raftkv_testing.write_check import WriteCheckContract
+from tests.support.loops import on_a_loop
 
 LEASE = 0xABC
 
@@ -88,14 +88,6 @@ class Worker:
         await Administration(self.store).add(name, **rights)
         version = decode_users((await self.store.names()).row)[1][name].rights_version
         return lambda command: as_principal(encode_principal(name, version), command)
-
-
-def on_a_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    @wraps(test)
-    def run(*arguments: Any, **options: Any) -> None:
-        asyncio.run(test(*arguments, **options))
-
-    return run
 
 
 @pytest.fixture(autouse=True)

@@ -9,8 +9,8 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_core.commands import Operator, Status, Target
-from tests.core.commands.test_entries import resealed
 from tests.server.fsm.harness import Node, small_bounds
+from tests.support.entries import resealed
 
 MANY = [commands.compare(b"a", Target.VALUE, Operator.NOT_EQUAL, b"") for _ in range(9)]
 

@@ -11,14 +11,9 @@ from raftkv_core.commands import Status
 from raftkv_core.commands.principal import encode_principal, principal_head
 from tests.server.fsm.harness import Node, genesis, small_bounds
 from tests.server.fsm.model import Model
+from tests.server.fsm.rows import attach
 
 RED = encode_principal("red", 1)
-
-
-def attach(count: int, value: bytes = b"", lease: int = 7) -> list[bytes]:
-    puts = [c.op_put(b"%d/%05d" % (lease, number), value, lease=lease) for number in range(count)]
-    size = 1 if value else 1_000
-    return [c.txn([], puts[first : first + size]) for first in range(0, count, size)]
 
 
 @pytest.mark.parametrize("is_revoked", [True, False])

@@ -15,18 +15,14 @@ from raftkv_core.errors import StreamInvalid
 from raftkv_core.values import Quota
 from raftkv_server.fsm import quotas
 from raftkv_server.fsm.storage.meta import USAGE_KEY
-from tests.server.fsm.checks import Pending
 from tests.server.fsm.harness import Node
+from tests.server.fsm.rows import listed
 
 OK, EXCEEDED = Status.OK, Status.QUOTA_EXCEEDED
 
 
 def statuses(node: Node, *batch: bytes) -> list[int]:
     return [outcome.status for outcome in node.do(*batch)]
-
-
-def listed(node: Node) -> list[Quota]:
-    return quotas.read_quotas(Pending(node.machine))
 
 
 def test_a_refusal_names_the_quota_and_its_use(begun: Node) -> None:

@@ -30,8 +30,8 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.meta import read_state
+from tests.released.applying import applied_by, entries_of
 from tests.released.archives import unpack
-from tests.released.test_same_data import applied_by, entries_of
 from tests.server.fsm.harness import Node, Storages
 
 LONG = b"k" * LONG_KEY_BYTES_MAX

@@ -51,7 +51,7 @@ class Wire(asyncio.Transport):
         self.ended = True
 
 
-class Node(FrameProtocol[NodeFrame, NodeMessage]):
+class Sender(FrameProtocol[NodeFrame, NodeMessage]):
     """The sending side."""
 
     def __init__(self) -> None:
@@ -77,7 +77,7 @@ class Worker(FrameProtocol[NodeFrame, WorkerMessage]):
 
 
 async def sent(*messages: NodeMessage) -> list[bytes]:
-    node = Node()
+    node = Sender()
     for message in messages:
         node.send(message)
     await asyncio.sleep(0)
@@ -88,7 +88,7 @@ def test_what_is_said_in_one_tick_is_one_frame(virtual: Virtual) -> None:
     """All messages of one tick take one write; those of the next tick form the next frame."""
 
     async def work() -> None:
-        node = Node()
+        node = Sender()
         node.send(News(1))
         node.send(News(2))
         await asyncio.sleep(0)

@@ -22,6 +22,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import DataDirectory, Layout, write_file
 from raftkv_testing.simulation.virtual import run_virtual
+from tests.support.waiting import until
 
 TIMEOUT_S = 110.0
 HISTORY = b"h" * 16
@@ -61,15 +62,10 @@ def run() -> Run:
     return lambda work: asyncio.run(asyncio.wait_for(work, TIMEOUT_S))
 
 
-async def _eventually(condition: Callable[[], object]) -> None:
-    while not condition():  # noqa: ASYNC110 - an arbitrary condition has no event
-        await asyncio.sleep(0.001)
-
-
 @pytest.fixture
 def eventually() -> Callable[[Callable[[], object]], Coroutine[Any, Any, None]]:
     """`await eventually(condition)` returns once it is true; `run` supplies the timeout."""
-    return _eventually
+    return until
 
 
 class Tape:
@@ -172,7 +168,7 @@ def start_node(tmp_path: Path, logger: Log) -> StartNode:
             stop = asyncio.Event()
             try:
                 if wait_for_report:  # of its formats; until then, a new node refuses long keys and newer commands
-                    await _eventually(lambda: not node.ready or node.parts.machine.members)
+                    await until(lambda: not node.ready or node.parts.machine.members)
                 yield node
                 if crash:
                     node.parts.node_machine.fatal("the test kills it")

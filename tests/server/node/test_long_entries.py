@@ -12,7 +12,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Status
 from raftkv_core.errors import StorageError
 from tests.server.node.conftest import Run, Tape
-from tests.server.node.test_machine import Bench, feed
+from tests.server.node.machine_bench import Bench, feed
 
 KEYS = [b"many/%04d" % number for number in range(1_000)]
 LOAD = commands.txn([], commands.op_puts(KEYS, KEYS))

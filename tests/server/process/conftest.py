@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
@@ -10,6 +9,7 @@ from typing import TypeVar
 import pytest
 
 from raftkv_core.config import Config, Selected
+from raftkv_testing.waiting import wait_for
 
 Value = TypeVar("Value")
 Until = Callable[[Callable[[], Value]], Value]
@@ -17,16 +17,8 @@ Until = Callable[[Callable[[], Value]], Value]
 
 @pytest.fixture(scope="session")
 def until() -> Until[object]:
-    """`until(condition)` returns its first true value; fails when there is none within two minutes."""
-
-    def wait(condition: Callable[[], object]) -> object:
-        deadline = time.monotonic() + 120
-        while not (value := condition()):
-            assert time.monotonic() < deadline, f"still not true: {condition}"
-            time.sleep(0.005)
-        return value
-
-    return wait
+    """`until(condition)` is `wait_for` without a description."""
+    return lambda condition: wait_for(condition, str(condition))
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ import pytest
 
 from raftkv_ops.up.status import StatusProbe
 from raftkv_server.process.datadir import Layout
+from tests.server.process.import_counter import COUNTS_IMPORTS
 from tests.support.commands import said_here
 
 CONFIG = """
@@ -30,16 +31,6 @@ use = "memory"
 use = []
 """
 
-COUNTS_IMPORTS = """
-from threading import Event, Thread
-from raftkv_core import CommandPlugin, hookimpl
-
-print("imported", flush=True)
-
-@hookimpl
-def raftkv_register_commands(register):
-    register(CommandPlugin(name="counts", load="counts_imports:app", help=""))
-"""
 
 KEEPS_A_FILE = """
 from functools import cache

@@ -9,6 +9,7 @@ from raftkv_core.errors import Unavailable
 from raftkv_core.values import Finding
 from raftkv_server.services import runner
 from raftkv_testing.machine_store import MachineStore
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)
@@ -37,11 +38,6 @@ class Run:
         """Return after the runner has asked for the status a few more times."""
         count = len(self.store.asked)
         await until(lambda: len(self.store.asked) > count + 3)
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110 - any condition
-        await asyncio.sleep(0.001)
 
 
 def run(scenario):

@@ -11,7 +11,7 @@ from raftkv_core.commands import Operator, Status, Target, compare, op_get, op_p
 from raftkv_core.errors import InvalidRequest
 from raftkv_server.fsm.keys.query import Query, only_reads
 from tests.server.fsm.harness import Node, Storages
-from tests.server.fsm.keys.test_wide import load
+from tests.server.fsm.rows import load
 from tests.server.fsm.strategies import examples
 
 keys = st.sampled_from([b"a", b"b", b"c", b"d"])

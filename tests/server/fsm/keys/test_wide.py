@@ -15,6 +15,7 @@ from raftkv_core.commands.entries import command_weight
 from raftkv_core.commands.records import decode_record
 from raftkv_core.errors import InvalidRequest
 from tests.server.fsm.harness import Node, Storages
+from tests.server.fsm.rows import load
 
 
 @pytest.fixture
@@ -28,13 +29,6 @@ def filled(storages: Storages) -> Iterator[Node]:
 
 def values(payload: Any) -> dict[bytes, bytes]:
     return {key: decode_record(row).value for key, row in payload[0]}
-
-
-def load(node: Node, count: int) -> None:
-    for first in range(0, count, 1_000):
-        keys = [b"many/%06d" % number for number in range(first, min(count, first + 1_000))]
-        node.do(txn([], commands.op_puts(keys, keys)))
-    node.commit()
 
 
 def test_nested_compares_see_the_past_and_reads_the_present(filled: Node) -> None:

@@ -17,7 +17,7 @@ from raftkv_server.node.writes.batches import Batch
 from raftkv_server.node.writes.costly import COST_MAX, COST_MIN, cost_of
 from raftkv_server.node.writes.proposer import LINGER_S
 from tests.server.node.conftest import TIMEOUT_S, Run
-from tests.server.node.writes.test_proposer import Bench, ticks
+from tests.server.node.writes.proposer_bench import Bench, ticks
 
 PUT = c.op_put(b"a", b"")
 ALL_EXIST = c.compare(b"pub/", Target.VERSION, Operator.GREATER, 0, end=b"pub0")

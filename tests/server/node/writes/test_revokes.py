@@ -16,9 +16,9 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.writes.batches import Batch
 from raftkv_server.node.writes.revokes import RevokeGate
-from tests.server.fsm.test_lease_ends import attach
+from tests.server.fsm.rows import attach
 from tests.server.node.conftest import Run
-from tests.server.node.writes.test_proposer import Bench, ticks
+from tests.server.node.writes.proposer_bench import Bench, ticks
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,17 @@
+"""Answers for a stand-in of a node to give."""
+
+from __future__ import annotations
+
+import json
+
+from raftkv_client.connections.wire import Response
+
+
+def answer(status: int, code: str = "", outcome: str = "not_applied", *, retryable: bool = False) -> Response:
+    made = Response()
+    made.status = status
+    made.body += json.dumps({"code": code, "detail": code, "outcome": outcome, "retryable": retryable}).encode()
+    return made
+
+
+NO_LEADER = answer(503, "unavailable", retryable=True)
