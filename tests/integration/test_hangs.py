@@ -29,6 +29,7 @@ def probe(node, path):
     return {node.request("GET", path, port=port).status for port in (node.port, node.etcd_port)}
 
 
+@pytest.mark.long
 def test_a_hung_node_ends_watches_and_recovers(tmp_path):
     """Watches on both ports end, writes are refused as not applied, and the node is alive but not ready."""
     with EtcdNode(tmp_path, environ={TIMEOUT: "0"}).started() as node:

@@ -26,8 +26,15 @@ def used_names(path: Path) -> Iterator[str]:
             yield from (prefix + alias.name for alias in node.names)
             imported |= {alias.asname or alias.name: prefix + alias.name for alias in node.names}
     for node in nodes:
-        if isinstance(node, ast.Attribute) and (module := imported.get(ast.unparse(node.value))) in PUBLIC:
+        if isinstance(node, ast.Attribute) and (module := imported.get(dotted_name(node.value))) in PUBLIC:
             yield f"{module}.{node.attr}"
+
+
+def dotted_name(node: ast.expr) -> str:
+    """Return `a.b.c` for that expression; any other gives no valid name. `ast.unparse` is much slower."""
+    if isinstance(node, ast.Attribute):
+        return f"{dotted_name(node.value)}.{node.attr}"
+    return node.id if isinstance(node, ast.Name) else ""
 
 
 def test_plugins_and_examples_use_only_the_public_api() -> None:

@@ -16,8 +16,11 @@ pytestmark = [pytest.mark.pysyncobj, pytest.mark.timeout(900)]
 QUICK_SEEDS = 10
 CLIENTS_COST = 3
 """A seed with clients that hold locks, abandon writes or fill quotas takes this many times as long."""
-SLOW = ("acks-of-any-term", "lost-tail", "vote-after-restart", "always-quiet", "late-streams", "quiet-cancelled")
-"""Bugs that take many seeds to find. Similar ones are found quickly."""
+SLOW = (
+    *("acks-of-any-term", "lost-tail", "vote-after-restart", "always-quiet", "late-streams", "quiet-cancelled"),
+    *("trim-beyond-durable", "early-verdict", "seen-through", "newest-record", "missed-delete"),
+)
+"""Bugs that take long to find. Similar ones are found quickly."""
 
 
 def uses_etcd(bug: Mutation) -> bool:

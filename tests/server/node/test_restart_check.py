@@ -58,6 +58,7 @@ def on_a_node(tmp_path: Path, logger: Any, run: Any, monkeypatch: pytest.MonkeyP
     return lambda test: run(running(test))
 
 
+@pytest.mark.long
 def test_a_changed_file_counts_at_once(on_a_node: Any, tmp_path: Path) -> None:
     """The result of a moment ago is not repeated, neither after the damage nor after its repair."""
 

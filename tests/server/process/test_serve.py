@@ -324,6 +324,7 @@ def test_a_second_serve_changes_nothing(serve: Serve, tmp_path: Path) -> None:
     assert serve.stop() == 0
 
 
+@pytest.mark.long
 def test_a_killed_node_comes_back_where_it_was(serve: Serve) -> None:
     """After kill -9 of the node, a new one soon runs on the same socket path, and stops cleanly."""
     serve.start()
