@@ -26,8 +26,15 @@ def used_names(path: Path) -> Iterator[str]:
             yield from (prefix + alias.name for alias in node.names)
             imported |= {alias.asname or alias.name: prefix + alias.name for alias in node.names}
     for node in nodes:
-        if isinstance(node, ast.Attribute) and (module := imported.get(ast.unparse(node.value))) in PUBLIC:
+        if isinstance(node, ast.Attribute) and (module := imported.get(dotted_name(node.value))) in PUBLIC:
             yield f"{module}.{node.attr}"
+
+
+def dotted_name(node: ast.expr) -> str:
+    """Return `a.b.c` for that expression; any other gives no valid name. `ast.unparse` is much slower."""
+    if isinstance(node, ast.Attribute):
+        return f"{dotted_name(node.value)}.{node.attr}"
+    return node.id if isinstance(node, ast.Name) else ""
 
 
 def test_plugins_and_examples_use_only_the_public_api() -> None:
@@ -61,3 +68,16 @@ def test_simulated_parts_need_no_test_library() -> None:
     program = f"import sys; sys.modules.update(pytest=None, hypothesis=None); import {', '.join(parts)}"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+def test_no_test_module_is_imported() -> None:
+    """What several test modules need is in a module beside them or in tests/support, so each can change alone."""
+    statement = re.compile(r"^ *(?:from|import) (?:tests|plugins|\.)(?:[\w., ]|\([^)]*\))*", re.MULTILINE)
+    paths = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("plugins/*/tests/**/*.py")]
+    assert len(paths) > 100
+    assert [
+        f"{path.relative_to(ROOT)}: {found}"
+        for path in paths
+        for found in statement.findall(path.read_text("utf-8"))
+        if re.search(r"\btest_", found)
+    ] == []
