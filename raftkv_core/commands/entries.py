@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from operator import itemgetter
 from struct import Struct
 from struct import error as StructError
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from raftkv_core.commands.operations import Op, format_of
@@ -36,6 +36,7 @@ __all__ = [
     "DecodedEntry",
     "ProposalId",
     "check_entry",
+    "command_weight",
     "decode_entry",
     "encode_entry",
     "entry_header_bytes",
@@ -149,3 +150,11 @@ def decode_entry(data: bytes) -> DecodedEntry:
     if at != len(data) or not commands:
         raise MachineFault("an entry's length does not match its commands: a proposer's bug")
     return new(DecodedEntry, (form, history, proposal, commands))
+
+
+def command_weight(command: Sequence[Any]) -> int:
+    """Return `TypedOperation.weight` for the array of a command. Releases up to 0.1.2 offered this to plugins."""
+    from raftkv_core.commands.typed import COMMANDS  # noqa: PLC0415 - it imports this module
+
+    op, _idempotency_key, *arguments = command
+    return COMMANDS[op].parse(arguments).weight()

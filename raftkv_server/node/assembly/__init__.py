@@ -88,7 +88,7 @@ class Assembly:
             self.store: LocalStore = self._make_store()
             self.server: NodeServer = self._make_server()
 
-            state.on_watches = self.engine.set_watched
+            state.on_watches = self._on_watches
             state.committer.on_visible, state.committer.on_durable = self._on_visible, consensus.on_durable
             node_machine.on_applied += (
                 *writes.on_applied,
@@ -205,6 +205,9 @@ class Assembly:
         self._publish_standing()
         generation = self.state.storage.generation + self.damage.reopenings
         self.state.announce_visible(is_other_store=self.server.show(*self.machine.visible, generation))
+
+    def _on_watches(self, is_watched: bool) -> None:
+        self.engine.set_watched(is_watched)
 
     def _on_epoch(self, cluster_id: bytes, history_id: bytes) -> None:
         self.consensus.adopt_epoch(cluster_id, history_id)

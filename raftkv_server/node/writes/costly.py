@@ -37,11 +37,13 @@ def cost_of(operation: TypedOperation, state: State) -> int:
     if not isinstance(operation, WideTxn):  # apply holds all others to `COMMAND_KEYS_MAX`
         return 0
     range_cost = max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES)
-    cost = sum(_KEY_COST if each.end is None else range_cost for each in operation.all_compares())
-    for each in operation.key_operations():
-        if isinstance(each, KeyRead) and each.reads_history():
-            return COST_MAX
-        cost += range_cost if each.is_range() else _KEY_COST
+    operations = operation.key_operations()
+    if any(isinstance(each, KeyRead) and each.reads_history() for each in operations):
+        return COST_MAX
+    ranges = sum(each.is_range() for each in operations) + sum(
+        each.end is not None for each in operation.all_compares()
+    )
+    cost = ranges * range_cost + (operation.count_parts() - 1 - ranges) * _KEY_COST
     return cost if cost >= COST_MIN else 0
 
 

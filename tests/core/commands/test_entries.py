@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from struct import pack_into
-from zlib import crc32
 
+import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -29,20 +28,13 @@ from raftkv_core.limits import ENTRY_COMMANDS_MAX, NODE_ID_BYTES_MAX
 from tests.server.fsm.checks import Pending, dump
 from tests.server.fsm.harness import HISTORY, Node, Storages, genesis, small_bounds
 from tests.server.fsm.strategies import Sender, actions, examples, long_lists, small_model
+from tests.support.entries import resealed
 from tests.support.texts import text
 
 U64 = (1 << 64) - 1
 node_ids = text(min_size=1, max_size=NODE_ID_BYTES_MAX).filter(lambda s: len(s.encode()) <= NODE_ID_BYTES_MAX)
 proposals = st.builds(ProposalId, node_ids, st.integers(0, U64), st.integers(0, U64))
 SAMPLE = encode_entry(HISTORY, ProposalId("node", 7, 9), [commands.put(b"a", b"1"), commands.tick(1, 1_000)])
-
-
-def resealed(data: bytes) -> bytes:
-    """Return the entry with a valid checksum for its current content."""
-    sealed = bytearray(data)
-    at = entries._HEAD.size
-    pack_into(">I", sealed, at, crc32(sealed[at + 4 :], crc32(sealed[:at])))
-    return bytes(sealed)
 
 
 @given(st.binary(min_size=16, max_size=16), proposals, st.lists(st.binary(max_size=50), min_size=1, max_size=300))
@@ -246,7 +238,7 @@ def test_no_command_replaces_more_than_its_weight(storages: Storages, plan: list
 )
 def test_weights_count_what_may_be_replaced(command: bytes, weight: int) -> None:
     """Each named key may replace one record, and a range any number."""
-    assert decode_command(command).operation.weight() == weight
+    assert decode_command(command).operation.weight() == entries.command_weight(msgpack.unpackb(command)) == weight
 
 
 def test_a_heavy_command_fits_an_entry() -> None:

@@ -25,7 +25,15 @@ def tries_of(changes, transfer_file):
             if (changed := changes(loop.time() - began).get(member, {})) is None:
                 raise Unavailable("away")
             usual = {"node_id": member, "leader": "a", "term": 1, "ready": True, "uptime_s": 9_999}
-            return usual | (preferred.status() if member == "b" else {}) | changed
+            return (
+                usual
+                | (
+                    {"leader_priority": preferred._priority, "leader_held_s": preferred.held_s()}
+                    if member == "b"
+                    else {}
+                )
+                | changed
+            )
 
         async def describe(member, _timeout_s):
             return json.dumps(status(member)).encode()

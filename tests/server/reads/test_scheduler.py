@@ -657,13 +657,13 @@ def test_a_node_that_is_still_applying_old_entries_answers_no_stale_read(
             await shared.start()
             await shared.status()
             stores = [node.store, shared] if lacks == "its report" else [node.store]
-            node.parts.started = lacks == "its report"
+            node.parts.consensus.started = lacks == "its report"
             node.parts.reads.lag_monitor._in_step = lacks != "its report"
             try:
                 for store in stores:
                     with pytest.raises(Unavailable, match="ask another node"):
                         await store.get(b"new", level="stale")
-                node.parts.started = node.parts.reads.lag_monitor._in_step = True
+                node.parts.consensus.started = node.parts.reads.lag_monitor._in_step = True
                 for store in stores:
                     assert (await store.get(b"new" if shared in stores else b"old", level="stale"))[0]
             finally:
