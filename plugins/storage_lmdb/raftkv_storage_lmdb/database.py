@@ -10,7 +10,7 @@ import errno
 import os
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -108,13 +108,13 @@ class Database:
                     raise StorageError("lmdb: a write transaction is already open; commit or close it first")
                 self._grow_if_nearly_full()
                 self._writing = True
-            try:
+            with ExitStack() as undo:
+                undo.callback(self.end_write)
                 txn = self._env.begin(write=True)
+                undo.callback(txn.abort)  # or `close` would wait for it for ever
                 left = room(measure(self._env, txn, self._tables.values()))
-                return LmdbWrite(self, txn, self._tables, left)
-            except (lmdb.Error, OSError):
-                self._writing = False
-                raise
+                undo.pop_all()
+            return LmdbWrite(self, txn, self._tables, left)
 
     def end_write(self) -> None:
         self._writing = False

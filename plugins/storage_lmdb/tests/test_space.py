@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import itertools
+import os
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
@@ -28,6 +30,17 @@ def _fill_up(storage: LmdbStorage, first: int = 0) -> int:
         except StorageFull:
             return number
     raise AssertionError
+
+
+def test_a_removed_store_can_be_closed(opens: Opens, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write that cannot measure the free space leaves no transaction open, for which a close would wait."""
+    storage = opens()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "statvfs", Mock(side_effect=FileNotFoundError(2, "it is gone")))
+        with pytest.raises(StorageError, match="it is gone") as _keeps_the_traceback:
+            storage.write()
+    fill(storage, {"kv": {b"key": b"value"}})
+    storage.close()
 
 
 def test_a_full_store_refuses_puts_and_takes_deletes(opens: Opens) -> None:
