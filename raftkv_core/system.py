@@ -11,6 +11,7 @@ import mmap
 import os
 import shutil
 import signal
+import socket
 import stat
 import sys
 import threading
@@ -20,7 +21,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftkv_core.errors import ConfigError
 
@@ -93,6 +94,17 @@ if sys.platform != "win32":
         BlockingIOError instead."""
         fcntl.flock(descriptor, fcntl.LOCK_SH if shared else fcntl.LOCK_EX | fcntl.LOCK_NB)
 
+    def guard_lock_file(path: Path) -> int:
+        """Return a descriptor that keeps a second holder out even if somebody tries to remove this locked file: a
+        lock on its folder. Raises BlockingIOError."""
+        descriptor = os.open(path.parent, os.O_RDONLY)
+        try:
+            lock(descriptor)
+        except OSError:
+            os.close(descriptor)
+            raise
+        return descriptor
+
     def allocated_bytes(status: os.stat_result) -> int:
         """Return the disk space that a file takes."""
         return status.st_blocks * 512
@@ -105,11 +117,22 @@ if sys.platform != "win32":
             return False
         return True
 
+    def unix_socket() -> socket.socket:
+        """Raises OSError on Windows."""
+        return socket.socket(socket.AF_UNIX)
+
+    def without_redirector(python: str, _environ: dict[str, str]) -> str:
+        """Return the program that runs `python` in one process, and add to an environment what that needs."""
+        return python
+
+    DETACHED: Final[dict[str, Any]] = {"start_new_session": True}
+    """Options of Popen for a process that the keys of this terminal do not reach."""
     OPEN_TO_SYNC: Final = os.O_RDONLY
 
 else:
     import ctypes
     import msvcrt
+    import subprocess
 
     _READ, _WRITE, _SHARE_ALL, _OPEN_EXISTING, _ALSO_FOLDERS = 1 << 31, 1 << 30, 7, 3, 1 << 25
     _LOCK_VIOLATION: Final = 33
@@ -157,12 +180,27 @@ else:
             code = ctypes.get_last_error()
             raise BlockingIOError if code == _LOCK_VIOLATION else ctypes.WinError(code)
 
+    def guard_lock_file(path: Path) -> int:
+        return os.open(path, os.O_RDONLY)  # unlike `open_file`, this forbids the file's removal
+
     def allocated_bytes(status: os.stat_result) -> int:
         return status.st_size
 
     def can_map(size: int) -> bool:
         return size < sys.maxsize // 2
 
+    def unix_socket() -> socket.socket:
+        raise OSError(errno.EAFNOSUPPORT, "Python for Windows has no Unix sockets")
+
+    def without_redirector(python: str, environ: dict[str, str]) -> str:
+        base: str = getattr(sys, "_base_executable", python)
+        if base != python:  # a virtual environment's python.exe starts the real one, and keeps its pipes open
+            environ["__PYVENV_LAUNCHER__"] = python
+        return base
+
+    DETACHED: Final[dict[str, Any]] = {
+        "creationflags": subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP
+    }
     OPEN_TO_SYNC: Final = os.O_RDWR
 
 

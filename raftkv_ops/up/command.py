@@ -180,7 +180,7 @@ def up(
         again = len(laid_out) > 1 if restart is None else restart
         members = [held.enter_context(closing(LocalMember(node, registry, restart=again))) for node in laid_out]
         ports.check(laid_out, registry)
-        own_fds = [lock.descriptor, *(number for member in members for number in member.own_fds)]
+        own_fds = [*lock.descriptors, *(number for member in members for number in member.own_fds)]
         if all(preload(node.config, own_fds) for node in laid_out) and not holds_more(own_fds):
             for member in members:
                 member.use_forks()

@@ -1,6 +1,7 @@
 """The folder in which `raftkv up` keeps its nodes, and their configuration files.
 
     D/lock                 held while `raftkv up` runs here
+    D/raftkv-sharing/      where the programs that use D as a `file:` store meet
     D/node1/raftkv.toml    the node's configuration; `raftkv serve` can start the node with it
     D/node1/data/          its data directory
     D/node1/cluster.secret the secret that members prove to each other; the same in each node's folder
@@ -30,6 +31,7 @@ from raftkv_core.config.cluster_secret import fresh_secret
 from raftkv_core.config.sources import SHORT_VARIABLES, File, variable
 from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry
+from raftkv_core.system import IS_LINUX
 from raftkv_server.cli.config_text import SECRET_FILE, consensus_engines, fresh_cluster_id, render
 from raftkv_server.process.datadir import DirectoryLock, Layout
 
@@ -133,6 +135,8 @@ def wipe(root: Path) -> None:
         for path in found:
             if (path / _DATA).exists():
                 locks.callback(DirectoryLock.acquire(Layout(path / _DATA)).close)
+        if not IS_LINUX:  # Windows keeps a locked file; and here, whoever starts a node needs the caller's lock
+            locks.close()
         for path in found:
             shutil.rmtree(path)
 

@@ -16,17 +16,19 @@ A process that only needs paths uses `Layout`. One that opens the data must hold
     with DataDirectory.open(config) as data:
         data.storage, data.identity.cluster_id, data.adopt_cluster_id(...), data.prepare_socket()
 
-The lock is an `flock`, so the kernel releases it however the process ends. The supervisor takes it first and passes
-its descriptor to the node, so the directory stays locked while a dead node is restarted.
+The lock is an `flock`, so the kernel releases it however the process ends. It is on the directory, which nobody takes
+for a leftover, and on the file, which is all that earlier releases lock. The supervisor takes it first and passes its
+descriptors to the node, so the directory stays locked while a dead node is restarted.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+import re
 import shutil
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -57,7 +59,7 @@ FORMAT: Final = 1
 """Version of the directory layout."""
 
 LOCK_FD: Final = "RAFTKV_LOCK_FD"
-"""Environment variable of the node: the lock's descriptor, if the supervisor holds it already."""
+"""Environment variable of the node: the lock's descriptors, with commas, if the supervisor holds it already."""
 
 _PID_BYTES: Final = 8
 """Size of the longest pid with a line end."""
@@ -77,6 +79,13 @@ def _write_pid(descriptor: int) -> None:
     """Overwrite the pid in place, so that this needs no disk space if the file exists. Always write the same length
     at once, so that no reader sees the rest of an older pid. A shell's `$(cat FILE)` strips the line ends."""
     system.write_at(descriptor, (b"%d" % os.getpid()).ljust(_PID_BYTES, b"\n"), 0)
+
+
+def _read_pid(descriptor: int) -> str | None:
+    """Return what `_write_pid` wrote; "" for an empty file, and None for any other content."""
+    content = system.read_at(descriptor, _PID_BYTES + 1, 0)
+    is_ours = len(content) in (0, _PID_BYTES) and re.fullmatch(rb"\d*\n*", content)
+    return content.decode().strip() if is_ours else None
 
 
 class Layout:
@@ -119,6 +128,12 @@ class Layout:
         with suppress(FileNotFoundError):
             return self.hiding_file.read_text("utf-8", "replace").split()
         return []
+
+    def lock_holder(self) -> str:
+        """Return the pid of the last process that took the lock, or "unknown"."""
+        with suppress(OSError), self.lock_file.open("rb") as file:
+            return _read_pid(file.fileno()) or "unknown"
+        return "unknown"
 
     def require_store(self) -> None:
         """Raise DataDirectoryError if the store is set aside for a repair."""
@@ -193,66 +208,74 @@ class Migration(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 
 
 class DirectoryLock:
-    """Exclusive use of a data directory, until `close` or the end of every process that has the descriptor.
+    """Exclusive use of a data directory, until `close` or the end of every process that has the descriptors.
 
     If root locks another user's directory, that user gets all that root has written there, at `close`.
     """
 
-    def __init__(self, descriptor: int, owner: Owner | None = None) -> None:
-        self.descriptor: Final = descriptor
+    def __init__(self, descriptors: Sequence[int], owner: Owner | None = None) -> None:
+        self.descriptors = descriptors
         self._owner = owner
 
     @classmethod
     def acquire(cls, layout: Layout) -> DirectoryLock:
         """Take the lock, creating the directory if necessary. Raises DirectoryLocked, which names the holder."""
-        try:
-            owner = other_owner(layout.path)
-            make_folder(layout.path)
-            descriptor = system.open_file(layout.lock_file, os.O_RDWR | os.O_CREAT)
-        except OSError as error:
-            raise DataDirectoryError(
-                f"data directory {layout.path} is unusable: {error.strerror}; "
-                "make it writable for this user or choose another directory"
-            ) from error
-        try:
-            system.lock(descriptor)
-        except BlockingIOError:
-            holder = system.read_at(descriptor, 32, 0).decode("ascii", "replace").strip() or "unknown"
-            os.close(descriptor)
-            raise DirectoryLocked(
-                f"data directory {layout.path} is in use by process {holder}; "
-                "stop that process or choose another directory"
-            ) from None
-        lock = cls(descriptor, owner)
-        try:
+        with ExitStack() as undo:
+            try:
+                owner = other_owner(layout.path)
+                make_folder(layout.path)
+                undo.callback(os.close, file := system.open_file(layout.lock_file, os.O_RDWR | os.O_CREAT))
+                system.lock(file)
+                undo.callback(os.close, guard := system.guard_lock_file(layout.lock_file))
+            except BlockingIOError:
+                raise DirectoryLocked(
+                    f"data directory {layout.path} is in use by process {layout.lock_holder()}; "
+                    "stop that process or choose another directory"
+                ) from None
+            except OSError as error:
+                raise DataDirectoryError(
+                    f"data directory {layout.path} is unusable: {error.strerror}; "
+                    "make it writable for this user or choose another directory"
+                ) from error
+            lock = cls((guard, file), owner)
             lock._give_back()  # now too, so that the next command still finds the owner if this one is killed
-            layout.with_room(layout.lock_file, lambda: _write_pid(descriptor))
-        except BaseException:
-            os.close(descriptor)
-            raise
+            if layout.identity_file.exists() or _read_pid(file) is not None:  # otherwise it is somebody's own file
+                layout.with_room(layout.lock_file, lambda: _write_pid(file))
+            undo.pop_all()
         return lock
 
     @classmethod
     def inherit(cls, layout: Layout, environ: Mapping[str, str]) -> DirectoryLock | None:
         """Return the lock that the supervisor passed on, or None if there is none."""
-        number = environ.get(LOCK_FD)
-        if number is None:
+        numbers = environ.get(LOCK_FD)
+        if numbers is None:
             return None
-        descriptor = int(number)
-        os.set_inheritable(descriptor, False)
-        if not os.path.samestat(os.fstat(descriptor), layout.lock_file.stat()):
+        descriptors = [int(number) for number in numbers.split(",")]
+        for descriptor in descriptors:
+            os.set_inheritable(descriptor, False)
+        first = (
+            layout.path if len(descriptors) > 1 else layout.lock_file
+        )  # a supervisor of 0.1.5 passes only the file
+        if not os.path.samestat(os.fstat(descriptors[0]), first.stat()):
             raise DataDirectoryError(f"{LOCK_FD} is not the lock of {layout.path}; start the node without it")
-        return cls(descriptor)
+        return cls(descriptors)
 
     def close(self, *, for_children: bool = False) -> None:
-        """With `for_children`, their copies of the descriptor lose the lock too. Raises DataDirectoryError if root's
+        """With `for_children`, their copies of the descriptors lose the lock too. Raises DataDirectoryError if root's
         files cannot be left to the directory's owner."""
         try:
             self._give_back()
         finally:
-            if for_children:
-                system.unlock_copies(self.descriptor)
-            os.close(self.descriptor)
+            descriptors, self.descriptors = self.descriptors, ()  # first, as another thread may fork
+            for descriptor in descriptors:
+                if for_children:
+                    system.unlock_copies(descriptor)
+                os.close(descriptor)
+
+    def leave_to_parent(self) -> None:
+        """Call this in a forked child, whose copy of the lock would outlast its parent."""
+        self._owner = None
+        self.close()
 
     def _give_back(self) -> None:
         if (owner := self._owner) is None:
@@ -412,7 +435,7 @@ class DataDirectory(Layout):
     def leave_to_parent(self) -> None:
         """Call this in a forked child, whose copy of the lock would outlast its parent."""
         if self._lock is not None:
-            os.close(self._lock.descriptor)
+            self._lock.leave_to_parent()
             self._lock = None
 
     def __enter__(self) -> DataDirectory:

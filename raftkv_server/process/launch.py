@@ -87,14 +87,14 @@ class Launch:
 
     @property
     def node_environ(self) -> dict[str, str]:
-        handed_down = {} if self.lock is None else {LOCK_FD: str(self.lock.descriptor)}
+        handed_down = {} if self.lock is None else {LOCK_FD: ",".join(map(str, self.lock.descriptors))}
         if NOTIFY_SOCKET in os.environ:
             handed_down[NOTIFY_SOCKET] = os.environ[NOTIFY_SOCKET]
         return {**self.environ, **handed_down}
 
     @property
     def node_fds(self) -> tuple[int, ...]:
-        return self.fds if self.lock is None else (*self.fds, self.lock.descriptor)
+        return self.fds if self.lock is None else (*self.fds, *self.lock.descriptors)
 
     @property
     def own_fds(self) -> tuple[int, ...]:

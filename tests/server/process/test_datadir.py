@@ -11,6 +11,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -75,12 +76,33 @@ def test_the_lock_goes_with_a_killed_process(config: Config, until: Callable[...
     DataDirectory.open(config).close()
 
 
+def test_a_removed_lock_file_lets_nobody_in(config: Config) -> None:
+    """The directory stays locked, and the supervisor's next node still accepts the lock."""
+    layout = Layout(config.node.data_dir)
+    with closing(DirectoryLock.acquire(layout)) as lock:
+        layout.lock_file.unlink()
+        with pytest.raises(DirectoryLocked):
+            DataDirectory.open(config, environ={})
+        DataDirectory.open(
+            config, environ={LOCK_FD: ",".join(str(os.dup(each)) for each in lock.descriptors)}
+        ).close()
+
+
+def test_a_foreign_lock_file_keeps_its_content(tmp_path: Path) -> None:
+    """Somebody's own file of that name is locked, but not written."""
+    (tmp_path / "lock").write_text("my notes")
+    with closing(DirectoryLock.acquire(Layout(tmp_path))), pytest.raises(DirectoryLocked, match="process unknown"):
+        DirectoryLock.acquire(Layout(tmp_path))
+    assert (tmp_path / "lock").read_text() == "my notes"
+
+
 def test_a_handed_down_lock_is_used(config: Config) -> None:
     """The node accepts the descriptor of the supervisor's lock, and no other descriptor."""
     lock = DirectoryLock.acquire(Layout(config.node.data_dir))
-    handed = os.dup(lock.descriptor)
-    with DataDirectory.open(config, environ={LOCK_FD: str(handed)}):
-        assert not os.get_inheritable(handed)
+    for passed in (lock.descriptors, lock.descriptors[1:]):  # a supervisor of 0.1.5 passes only the file
+        handed = [*map(os.dup, passed)]
+        with DataDirectory.open(config, environ={LOCK_FD: ",".join(map(str, handed))}):
+            assert not any(map(os.get_inheritable, handed))
     with pytest.raises(DirectoryLocked):
         DataDirectory.open(config, environ={})
     lock.close()
