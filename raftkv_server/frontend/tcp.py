@@ -33,7 +33,7 @@ def state_of(transport: asyncio.BaseTransport) -> int:
     if transport.is_closing():
         return RESET
     endpoint = transport.get_extra_info("socket")
-    if endpoint is None or not system.IS_LINUX or not transport.get_extra_info("sockname"):
+    if endpoint is None or not system.IS_LINUX or not isinstance(transport.get_extra_info("sockname"), tuple):
         return ESTABLISHED
     return int(endpoint.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0])
 

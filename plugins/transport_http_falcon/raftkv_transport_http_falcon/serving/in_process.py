@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import suppress
 from functools import partial
 
 import msgspec
@@ -22,6 +23,19 @@ from raftkv_transport_http_falcon.serving.routes import ROUTES, route_labels
 from raftkv_transport_http_falcon.serving.sockets import listen
 
 __all__ = ["InProcessHttp"]
+
+
+class _AdoptedConnection(ServerConnection):
+    """Shuts its socket down in the end. A forked child may have a copy, so a close would not reach the client."""
+
+    def __init__(self, manager: ConnectionManager, loop: asyncio.AbstractEventLoop, sock: socket.socket) -> None:
+        super().__init__(manager, loop)
+        self._copy = sock.dup()  # uvloop's transports offer no shutdown
+
+    def connection_lost(self, error: Exception | None) -> None:
+        with self._copy, suppress(OSError):  # the client has left
+            self._copy.shutdown(socket.SHUT_RDWR)
+        super().connection_lost(error)
 
 
 class InProcessHttp(InProcessTransport):
@@ -75,9 +89,11 @@ class InProcessHttp(InProcessTransport):
 
     async def _open(self, sock: socket.socket) -> None:
         try:
-            if sock.getsockname():  # on Windows, a pair of sockets is a TCP connection
+            if sock.family in (socket.AF_INET, socket.AF_INET6):  # on Windows, so is a pair of sockets
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            await self._loop.connect_accepted_socket(self._connection, sock)
+            await self._loop.connect_accepted_socket(
+                partial(_AdoptedConnection, self._manager, self._loop, sock), sock
+            )
         except OSError:  # its client has left
             sock.close()
 
