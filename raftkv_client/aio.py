@@ -53,9 +53,11 @@ class AsyncClient:
         """
         if connections < 1:
             raise ValueError(f"connections must be at least 1, not {connections}")
+        nodes = Nodes(urls, token, token_file, ca_file)
+        urls = [nodes.local.address] if nodes.local else urls  # a copy may have another current folder
         credentials = partial(type(self), token=token, token_file=token_file, ca_file=ca_file)
         self._recreate = partial(credentials, urls, timeout=timeout, connections=connections)
-        self._operations = Operations(Nodes(urls, token, token_file, ca_file), timeout)
+        self._operations = Operations(nodes, timeout)
         self._pool = AsyncPool(connections)
         self._renewing = AsyncPool(connections)
         """Renewals have their own connections: behind a queue of other calls, they would come too late."""

@@ -20,7 +20,7 @@ from raftkv_client.steps.leases import Claim, Hold
 from raftkv_client.steps.operations import Level, Operations
 from raftkv_client.steps.quotas import Limit, Quota, Usage
 from raftkv_client.transactions import Compare, Operation
-from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Transacted
+from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Transacted, octets
 
 if TYPE_CHECKING:
     from raftkv_client.view import View
@@ -76,15 +76,17 @@ class Client:
 
         urls: node URLs, as a list or separated by commas. Default: RAFTKV_URL, then http://127.0.0.1:8080.
             `host:port` means http, or https if there is a `ca_file` or a client certificate.
-            `file:FOLDER` and `memory:` run a store inside this process; they need the package `raftkv`.
+            `file:FOLDER` and `memory:` are stores without a cluster; they need the package `raftkv`.
         token, token_file: the access token, or a file that holds it. Default: the file named by RAFTKV_TOKEN_FILE.
         ca_file: CA certificates to trust instead of the system's. Default: the file named by RAFTKV_CA_FILE.
         timeout: seconds for each call, including its retries.
         """
+        nodes = Nodes(urls, token, token_file, ca_file)
+        urls = [nodes.local.address] if nodes.local else urls  # a copy may have another current folder
         self._recreate = partial(
             type(self), urls, token=token, token_file=token_file, ca_file=ca_file, timeout=timeout
         )
-        self._operations = Operations(Nodes(urls, token, token_file, ca_file), timeout)
+        self._operations = Operations(nodes, timeout)
         self._pool = BlockingPool()
         self._renewers = Renewers(self._operations, partial(_start, self._pool), _THREAD_LIFE_MIN_S)
 
@@ -122,6 +124,11 @@ class Client:
             at once and even without a quorum; with `min_revision`, it first waits until the node has that revision.
         revision: read the key as of this revision. Raises Compacted if it is no longer kept.
         """
+        nodes = self._operations.nodes
+        if nodes.local and not nodes.has_token and level is revision is min_revision is None:
+            found = nodes.local.get(bytes(octets(key)))
+            if found is not None:
+                return found[0]
         return self._pool.run(
             self._operations.get(key, level=level, revision=revision, min_revision=min_revision, timeout=timeout)
         )

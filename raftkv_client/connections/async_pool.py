@@ -23,6 +23,8 @@ __all__ = ["AsyncPool"]
 T = TypeVar("T")
 _POLL_INTERVAL_S: Final = 0.02
 """Above the resolution of Windows' clock, below which a timer is due at once."""
+_LOCAL_GRACE_S: Final = 0.5
+"""A `file:` store ends its own wait, with an error that names the process that it waited for."""
 
 
 class AsyncConnection(asyncio.Protocol):
@@ -126,7 +128,8 @@ class AsyncPool:
         if not await semaphore.acquire(timeout):
             raise NotSent(f"all {self._maximum} connections to it were in use")
         try:
-            connection = _take(idle) or await _connect(node, until - time.monotonic(), rivals)
+            kept = None if node.is_removed() else _take(idle)
+            connection = kept or await _connect(node, until - time.monotonic(), rivals)
             try:
                 answer = await self._ask(connection, data, until - time.monotonic())
             except ConnectionError as error:
@@ -177,7 +180,7 @@ async def _connect(node: Node, timeout: float, rivals: Rivals) -> AsyncConnectio
     made = AsyncConnection()
     task = asyncio.ensure_future(_open(node, made, timeout, rivals))
     try:
-        if not (await asyncio.wait({task}, timeout=timeout))[0]:
+        if not (await asyncio.wait({task}, timeout=timeout + _LOCAL_GRACE_S if node.local else timeout))[0]:
             raise NotSent("timed out")
         task.result()
     except BaseException as error:
@@ -193,7 +196,8 @@ async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals:
     """Connect to the first of the node's addresses that accepts. Raises OSError."""
     loop = asyncio.get_running_loop()
     if node.local:
-        await loop.create_connection(lambda: connection, sock=await asyncio.to_thread(node.local.connect))
+        local = await asyncio.to_thread(node.local.connect, timeout)
+        await loop.create_connection(lambda: connection, sock=local)
         return
     with Race(node, await _look_up(node), timeout, rivals) as race:
         while (sock := race.winner()) is None:

@@ -242,7 +242,7 @@ def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestErro
     from raftkv_client.connections.diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
 
     if isinstance(raised, CannotOpen):
-        return Unavailable(str(raised), code="cannot_open")
+        return Unavailable(str(raised), code="cannot_open", retryable=raised.is_timeout)
     if why := diagnose(node, raised):
         return Unavailable(why, code="wrong_address")
     reason = str(raised) or type(raised).__name__

@@ -1,6 +1,6 @@
-"""The addresses `file:FOLDER` and `memory:NAME`: stores inside this process, which all its clients share.
+"""The addresses `file:FOLDER` and `memory:NAME`: stores that need no server to be set up.
 
-The distribution `raftkv` provides them. They speak HTTP over a pair of sockets, so all calls work as with any node.
+The distribution `raftkv` provides them. They speak HTTP over local sockets, so all calls work as with any node.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import _thread
 import atexit
 import os
+import re
 import socket
 import sys
 import threading
@@ -17,25 +18,37 @@ from typing import Final, Protocol
 
 from raftkv_client import system
 from raftkv_client.connections.wire import NotSent
+from raftkv_client.values import Entry
 
-__all__ = ["SERVE_IT", "CannotOpen", "LocalStore", "is_local"]
+__all__ = ["PROGRAM_ID", "SERVE_IT", "CannotOpen", "LocalStore", "is_local"]
 
 ENTRY_POINTS: Final = "raftkv_client.schemes"
 SERVE_IT: Final = "run `raftkv up`, and use the URL that it prints"
-_IMPORTED_BY: Final = os.getpid()
+PROGRAM_ID: Final = os.urandom(16)
+"""The same in all processes that are forked from this one."""
 
 
 class Store(Protocol):
     """What an entry point makes from an absolute path or a name. One thread at a time connects or releases."""
 
-    def connect(self) -> socket.socket:
-        """Open the store unless it is open, and return a new connection. Raises OSError with the remedy."""
+    def connect(self, timeout_s: float) -> socket.socket:
+        """Open the store unless it is open, and return a new connection. Raises OSError with the remedy; after a
+        TimeoutError, the store still needs its `release`."""
+
+    def timeout_error(self) -> TimeoutError:
+        """Return the error for a caller that cannot wait for `connect` any longer."""
+
+    def is_removed(self) -> bool:
+        """Return whether the open store's files are gone. `connect` then reports that, once."""
+
+    def get(self, key: bytes) -> tuple[Entry | None] | None:
+        """Read a key on this thread, and return the result in a tuple; None if that takes a request."""
 
     def release(self) -> None:
         """Called when its last client has closed."""
 
     def leave_to_parent(self) -> None:
-        """Called in a forked child, which never uses the store."""
+        """Called in a forked child, before it uses the store."""
 
     def at_exit(self) -> None:
         """Called when the program ends."""
@@ -44,6 +57,10 @@ class Store(Protocol):
 class CannotOpen(NotSent):
     """This process cannot have the store. The message has the remedy."""
 
+    @property
+    def is_timeout(self) -> bool:
+        return isinstance(self.__cause__, TimeoutError)
+
 
 class _Shared:
     """A store, and the clients that use it now."""
@@ -51,8 +68,20 @@ class _Shared:
     def __init__(self, store: Store) -> None:
         self.store = store
         self.process = os.getpid()
-        self.lock = threading.RLock()  # a finalizer may close one client while its thread connects another
         self.users: set[object] = set()
+        self._locks: dict[int, threading.RLock] = {}
+
+    @property
+    def lock(self) -> threading.RLock:
+        """This process's. It is reentrant: a finalizer may close one client while its thread connects another."""
+        return self._locks.setdefault(os.getpid(), threading.RLock())
+
+    def leave_to_parent(self) -> None:
+        """Begin anew if this process was forked. Servers written in C fork without calling Python's hooks."""
+        if self.process != os.getpid():
+            self.store.leave_to_parent()
+            self.users = set()
+            self.process = os.getpid()
 
     def release(self, user: object) -> None:
         if self.process == os.getpid():
@@ -90,18 +119,33 @@ class LocalStore:
         self._user = object()
         weakref.finalize(self, self._shared.release_soon, self._user).atexit = False
 
-    def connect(self) -> socket.socket:
+    def connect(self, timeout_s: float) -> socket.socket:
         """Return a new connection. Blocks while the store opens. Raises CannotOpen."""
-        shared = self._shared
-        if shared.process != os.getpid() or (self.is_memory and _is_child()):
-            raise CannotOpen(f"{self.address} belongs to the parent process; to share a store, {SERVE_IT}")
-        with shared.lock:
+        shared, until = self._shared, system.clock() + timeout_s
+        if not shared.lock.acquire(timeout=max(0.0, timeout_s)):
+            late = shared.store.timeout_error()
+            raise CannotOpen(f"{self.address} cannot be opened: {late}") from late
+        try:
+            shared.leave_to_parent()
             shared.users.add(self._user)
-            try:
-                return shared.store.connect()
-            except OSError as error:
+            return shared.store.connect(until - system.clock())
+        except OSError as error:
+            if not isinstance(error, TimeoutError):
                 shared.users.discard(self._user)
-                raise CannotOpen(f"{self.address} cannot be opened: {error}") from error
+            raise CannotOpen(f"{self.address} cannot be opened: {error}") from error
+        finally:
+            shared.lock.release()
+
+    def is_removed(self) -> bool:
+        """Return whether idle connections lead to a store whose files are gone."""
+        return self._shared.store.is_removed()
+
+    def get(self, key: bytes) -> tuple[Entry | None] | None:
+        """See `Store.get`."""
+        shared = self._shared
+        if shared.process != os.getpid() or self._user not in shared.users or sys.is_finalizing():
+            return None
+        return shared.store.get(key)
 
     def release(self) -> None:
         """Blocks while the store closes, if this was its last client. A finalizer may call this on one of the
@@ -118,13 +162,19 @@ def _folder_of(url: str) -> str:
     from pathlib import Path  # noqa: PLC0415 - slow to import
 
     path = url.removeprefix("file:")
+    is_like_sqlite = re.match(r":memory:(\?|$)|.*\?\w+=[^/\\]*$", path)
     if path.startswith("///"):
         from urllib.request import url2pathname  # noqa: PLC0415 - slow to import
 
         path = url2pathname(path[2:])
     elif not path or path.startswith("//"):
         raise ValueError(f"expected a folder, as in file:./store or file:///var/store, not {url!r}")
-    return os.path.normcase(Path(path).expanduser().resolve())
+    folder = Path(path).expanduser().resolve()
+    if is_like_sqlite and not (folder / "node1").exists():  # release 0.1.5 made such folders
+        raise ValueError(
+            f"{url!r} is an address of SQLite; write file:FOLDER without options, or memory: for a store in memory"
+        )
+    return os.path.normcase(folder)
 
 
 def _load(scheme: str, name: str) -> Store:
@@ -139,15 +189,9 @@ def _load(scheme: str, name: str) -> Store:
     raise ValueError(f"{scheme}: runs a store in this process; install the package `raftkv`, 0.1.5 or newer")
 
 
-def _is_child() -> bool:
-    """Whether this is one of several processes of a program, each of which would get its own locks from `memory:`."""
-    spawning = sys.modules.get("multiprocessing")
-    return os.getpid() != _IMPORTED_BY or (spawning is not None and spawning.current_process().name != "MainProcess")
-
-
 def _leave_to_parent() -> None:
     for shared in _STORES.values():
-        shared.store.leave_to_parent()
+        shared.leave_to_parent()
 
 
 def _at_exit() -> None:

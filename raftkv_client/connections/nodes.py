@@ -29,10 +29,14 @@ class Node:
         self.port = port
         self.tls = tls
         self.local = local
-        """Set for a store inside this process, whose `host` is its address."""
+        """Set for `file:` and `memory:`, whose `host` is its address."""
         self.head = ""
         """Header lines for every request to this node."""
         self.has_answered = False
+
+    def is_removed(self) -> bool:
+        """Whether its idle connections lead to a `file:` store that somebody has removed."""
+        return self.local is not None and self.local.is_removed()
 
     def may_want_tls(self, answer: Response) -> bool:
         """Whether a broken connection may mean that the node expects TLS; `diagnosis.speaks_tls` finds out."""
@@ -71,6 +75,8 @@ class Nodes:
         if urls is None:
             urls = os.environ.get("RAFTKV_URL") or DEFAULT_URL
         given = urls.split(",") if isinstance(urls, str) else urls
+        if isinstance(given, os.PathLike):
+            raise TypeError(f"expected URLs, not a path; for a store in that folder, write {f'file:{given}'!r}")
         self._token = None if token is None else _in_head(token)
         self._token_file = None if token else token_file or os.environ.get("RAFTKV_TOKEN_FILE")
         self._ca_file = ca_file or os.environ.get("RAFTKV_CA_FILE") or None
@@ -126,6 +132,7 @@ class Nodes:
 
     def send_token(self, token: str) -> None:
         """Send this token until a node refuses it."""
+        self.has_token = bool(token)
         authorization = f"authorization: Bearer {token}\r\n" if token else ""
         for node in self.all:
             node.head = f"host: {'localhost' if node.local else node.url.partition('://')[2]}\r\n{authorization}"

@@ -40,7 +40,7 @@ def set_socket_options(sock: socket.socket) -> None:
 def connect(node: Node, timeout: float, rivals: Rivals) -> BlockingConnection:
     """Connect to a node. Raises NotSent."""
     if node.local:
-        pair = node.local.connect()
+        pair = node.local.connect(timeout)
         set_socket_options(pair)
         return BlockingConnection(pair)
     try:
@@ -166,7 +166,7 @@ class BlockingPool:
     def exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals = NO_RIVALS) -> Response:
         """Send a request and return the answer. Raises OSError."""
         until = time.monotonic() + timeout
-        connection = self._take(node) or connect(node, timeout, rivals)
+        connection = (None if node.is_removed() else self._take(node)) or connect(node, timeout, rivals)
         self._used.add(connection)
         answer = Response()
         try:

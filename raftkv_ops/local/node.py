@@ -25,6 +25,7 @@ from raftkv_core.config import Config
 from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
+from raftkv_ops.local.direct_reads import DirectReads
 from raftkv_server._util.threads import thread_pool
 from raftkv_server.frontend.worker import add_checks
 from raftkv_server.node.runtime import NodeRuntime
@@ -68,6 +69,9 @@ class _Runtime(NodeRuntime):
         self.http = InProcessHttp(self.store, self._env.config, listens=self._listens)
         await self.http.start()
         self._transports.append(self.http)
+        self.direct_reads = DirectReads(self.parts)
+        await self.direct_reads.start()
+        self._transports.append(self.direct_reads)
 
     async def _stop_transports(self, deadline_s: float) -> None:
         has_started = bool(self._transports)
@@ -103,9 +107,17 @@ class NodeThread:
     def connect(self) -> socket.socket:
         """Return a new connection to the node. If that has ended, so has the connection. Any thread may call this."""
         ours, theirs = socket.socketpair()
-        if not self._call_soon(lambda: self._runtime.http.adopt(ours)):
-            ours.close()
+        self.adopt(ours)
         return theirs
+
+    def adopt(self, sock: socket.socket) -> None:
+        """Serve a connected socket, and close it in the end. Any thread may call this."""
+        if not self._call_soon(lambda: self._runtime.http.adopt(sock)):
+            sock.close()
+
+    @property
+    def direct_reads(self) -> DirectReads:
+        return self._runtime.direct_reads
 
     def stop(self) -> None:
         """Stop in order, and wait for that."""

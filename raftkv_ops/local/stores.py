@@ -4,96 +4,209 @@ clients; `raftkv_client.connections.local.Store` is their contract."""
 from __future__ import annotations
 
 import logging
-import shlex
+import multiprocessing.util
 import shutil
 import socket
 import tempfile
-from abc import ABC, abstractmethod
+import time
+from contextlib import suppress
+from typing import Final
 
+from raftkv_client.values import Entry
 from raftkv_core.config import Config, load_config
-from raftkv_core.errors import ConfigError, DirectoryLocked, RaftkvError
+from raftkv_core.errors import DirectoryLocked, RaftkvError
 from raftkv_core.registry import Registry
-from raftkv_core.system import IS_LINUX
+from raftkv_core.system import IS_LINUX, boottime
+from raftkv_ops.local.folder import FolderId, StoreFolder
+from raftkv_ops.local.handshake import Purpose, dial, is_served, remove_dead_address
+from raftkv_ops.local.host import Host, cannot_share
+from raftkv_ops.local.launch import find_python, launch_server
+from raftkv_ops.local.memory_lock import MemoryLock
 from raftkv_ops.local.node import NodeThread
-from raftkv_ops.up.layout import ClusterOptions, lay_out
-from raftkv_server.process.datadir import DirectoryLock, Layout
+from raftkv_ops.local.session import Session
+from raftkv_server.process.datadir import Layout
 
 __all__ = ["FileStore", "MemoryStore", "memory_config"]
 
-logging.getLogger("raftkv").addHandler(logging.NullHandler())  # or Python would print warnings by itself
+_RETRY_INTERVAL_S: Final = 0.02
+
+_logger = logging.getLogger("raftkv")
+_logger.addHandler(logging.NullHandler())  # or Python would print warnings by itself
 
 
-class _Store(ABC):
+class FileStore:
+    """A folder of `raftkv up` with one node. A lone process hosts it; several have a session each with its server."""
+
     def __init__(self, name: str) -> None:
-        self._name = name
-        self._restarts = True
+        self._folder = StoreFolder(name)
+        self._folder_id: FolderId = None
+        self._host: Host | None = None
+        self._session: Session | None = None
+        self._may_host = True
+        """False in a fork of a host, whose copy of the node's storage can be neither closed nor opened again."""
+        self._is_shared = False
+        """Whether it has had a session since its last release. Others may then depend on the server."""
+
+    def connect(self, timeout_s: float) -> socket.socket:
+        if self.is_removed():
+            self.release()
+            raise OSError(
+                "its folder was removed or replaced while it was open; the next call opens what is there now, or "
+                "a new store. Close all clients before you remove a store"
+            )
+        until = boottime() + timeout_s
+        try:
+            while (sock := self._try_to_connect(until)) is None:
+                if boottime() >= until:
+                    raise TimeoutError
+                time.sleep(_RETRY_INTERVAL_S)
+        except TimeoutError as error:
+            raise self.timeout_error() from error
+        except (RaftkvError, OSError) as error:
+            self.release()
+            raise OSError(str(error)) from error
+        return sock
+
+    def timeout_error(self) -> TimeoutError:
+        return TimeoutError(
+            f"process {self._folder.host.lock_holder()} has it open, and did not share it in time; if that process "
+            "is stopped or hangs, continue or end it, and otherwise allow a longer timeout"
+        )
+
+    def is_removed(self) -> bool:
+        return self._folder_id is not None and self._folder_id != self._folder.identify()
+
+    def get(self, key: bytes) -> tuple[Entry | None] | None:
+        host = self._host
+        return None if host is None or self.is_removed() else host.node.direct_reads.get(key)
+
+    def release(self) -> None:
+        self._folder_id, self._is_shared = None, False
+        self._close()
+
+    def leave_to_parent(self) -> None:
+        if self._host is not None:
+            self._host.leave_to_parent()
+            self._may_host = False
+            _FORKED_HOSTS.append(self._host)
+        if self._session is not None:
+            self._session.leave_to_parent()
+        self._host = self._session = self._folder_id = None
+
+    def at_exit(self) -> None:
+        """Do nothing: the log has every acknowledged write, and the server notices the end of a session."""
+
+    def _try_to_connect(self, until: float) -> socket.socket | None:
+        """Take one step towards an open store. Returns None if more are needed."""
+        if self._host is None and self._session is None:
+            self._open(until)
+        if self._host is not None and self._host.is_serving:
+            self._folder_id = self._host.folder_id
+            return self._host.node.connect()
+        if self._session is not None and self._session.wait_until_open(_left_s(until)):
+            self._folder_id = self._folder_id or self._folder.identify()
+            return dial(self._folder, Purpose.HTTP, _left_s(until))
+        self._close()
+        return None
+
+    def _open(self, until: float) -> None:
+        """Join the server, or else become the host, or else start a server."""
+        folder = self._folder
+        if Layout(folder.path).identity_file.exists():
+            raise OSError(
+                "it is the data directory of a node; name the folder of `raftkv up --data-dir`, or a new one"
+            )
+        if sock := dial(folder, Purpose.SESSION, _left_s(until)):
+            self._session, self._is_shared = Session(sock), True
+            return
+        python = find_python()
+        if self._may_host and not (self._is_shared and python):
+            with suppress(DirectoryLocked):
+                self._host = Host(folder, Registry.discover(), self._is_server_waiting)
+                return
+        if python is None:
+            holder = folder.host.lock_holder()
+            raise cannot_share(folder, f"it is in use by process {holder}; a frozen program cannot start a server")
+        if boottime() < until:
+            launch_server(python, folder, _left_s(until))
+
+    def _is_server_waiting(self) -> bool:
+        try:
+            if is_served(self._folder):
+                return True
+            remove_dead_address(self._folder)
+        except (RaftkvError, OSError) as error:
+            _logger.debug("keeping %s to this process: %s", self._folder.path, error)
+        return False
+
+    def _close(self) -> None:
+        if self._host is not None:
+            self._host.close()
+        if self._session is not None:
+            self._session.close()
+        self._host = self._session = None
+
+
+_FORKED_HOSTS: Final[list[Host]] = []
+"""Never freed, as their finalizers would act on the parent's files."""
+
+
+def _left_s(until: float) -> float:
+    return max(0.001, until - boottime())
+
+
+class MemoryStore:
+    """Keeps its keys in memory, and its log in a temporary folder."""
+
+    def __init__(self, name: str) -> None:
+        self._lock = MemoryLock(name)
+        self._folder = ""
         self._node: NodeThread | None = None
+        self._restarts = True
+        self._is_parents = False
 
-    @abstractmethod
-    def _start(self, registry: Registry) -> NodeThread: ...
-
-    def connect(self) -> socket.socket:
+    def connect(self, _timeout_s: float) -> socket.socket:
+        if self._is_parents:
+            raise OSError("it belongs to the parent process; to share a store, use file:FOLDER")
+        if not self._folder:
+            self._lock.acquire()
+            self._folder = tempfile.mkdtemp(prefix="raftkv-memory-")
+            if multiprocessing.parent_process() is not None:  # a forked one ends without the handlers of `atexit`
+                multiprocessing.util.Finalize(None, self.at_exit, exitpriority=-1)
         if self._node is None or (self._node.ended.done() and self._restarts):
             try:
-                self._node = self._start(Registry.discover())
+                registry = Registry.discover()
+                self._node = NodeThread(memory_config(self._folder, registry), registry)
             except RaftkvError as error:
                 raise OSError(str(error)) from error
         return self._node.connect()
 
-    def leave_to_parent(self) -> None:
-        if self._node is not None:
-            self._node.data.leave_to_parent()
+    def timeout_error(self) -> TimeoutError:
+        return TimeoutError("another thread is still opening it; allow a longer timeout")
 
+    def is_removed(self) -> bool:
+        return False
 
-class FileStore(_Store):
-    """A folder of `raftkv up` with one node."""
-
-    def _start(self, registry: Registry) -> NodeThread:
-        root = Layout(self._name)
-        if root.identity_file.exists():
-            raise ConfigError(
-                "it is the data directory of a node; name the folder of `raftkv up --data-dir`, or a new one"
-            )
-        try:
-            lock = DirectoryLock.acquire(root)
-            try:
-                wanted = ClusterOptions(nodes=None if any(root.path.glob("node1/*.toml")) else 1)
-                return NodeThread(lay_out(root.path, wanted, registry, {})[0].config, registry)
-            finally:
-                lock.close(for_children=True)
-        except DirectoryLocked as error:
-            raise OSError(
-                f"{error}. To share a store among processes, serve it with `raftkv up --data-dir "
-                f"{shlex.quote(self._name)}`, and use the URL that it prints"
-            ) from error
-
-    def release(self) -> None:
-        if self._node is not None:
-            self._node.stop()
-            self._node = None
-
-    def at_exit(self) -> None:
-        """Do nothing: the log has every acknowledged write."""
-
-
-class MemoryStore(_Store):
-    """Keeps its keys in memory, and its log in a temporary folder."""
-
-    _folder = ""
-
-    def _start(self, registry: Registry) -> NodeThread:
-        self._folder = self._folder or tempfile.mkdtemp(prefix="raftkv-memory-")
-        return NodeThread(memory_config(self._folder, registry), registry)
+    def get(self, key: bytes) -> tuple[Entry | None] | None:
+        return None if self._node is None or self._is_parents else self._node.direct_reads.get(key)
 
     def release(self) -> None:
         """Do nothing: it lasts as long as the process."""
 
+    def leave_to_parent(self) -> None:
+        self._is_parents, self._folder = self._is_parents or bool(self._folder), ""
+        self._lock.leave_to_parent()
+        if self._node is not None:
+            self._node.data.leave_to_parent()
+
     def at_exit(self) -> None:
+        if not self._folder:
+            return
         if self._node is not None and not IS_LINUX:  # Windows may keep a folder with open files
             self._restarts = False
             self._node.stop()
-        if self._folder:
-            shutil.rmtree(self._folder, ignore_errors=True)
+        shutil.rmtree(self._folder, ignore_errors=True)
+        self._lock.release()
 
 
 def memory_config(folder: str, registry: Registry, port: int = 0) -> Config:

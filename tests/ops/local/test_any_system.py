@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -20,6 +22,14 @@ from raftkv_testing.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]
 RAFTKV = ("-m", "raftkv_server.cli")
+SESSION = """if True:
+    import sys, raftkv_client
+    with raftkv_client.Client(sys.argv[1], timeout=3_600) as db:
+        print(db.add("count"))
+        for line in sys.stdin:
+            print(db.add("count"))
+"""
+"""A program that counts at its start, and for each line that it gets."""
 
 
 @contextmanager
@@ -44,6 +54,10 @@ def free_port() -> int:
 
         return free_http_port(1)
     return int(os.environ["TEST_HTTP_PORT"])
+
+
+def server_pid(folder: Path) -> int:
+    return int((folder / "raftkv-sharing/server/lock").read_text())
 
 
 def size_of(folder: Path) -> int:
@@ -71,18 +85,65 @@ def test_clients_share_one_store(scheme: str, tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_a_kill_loses_nothing(tmp_path: Path) -> None:
-    """A second process is refused while the first one writes, and finds every acknowledged write after its kill."""
+    """The next process finds every write that a killed one had acknowledged."""
     url = f"file:{tmp_path}"
     code = "import sys, raftkv_client\ndb = raftkv_client.Client(sys.argv[1])\nwhile True: print(db.add('count'))"
     with Client(url, timeout=DEADLINE_S) as db, started("-c", code, url) as writer:
         assert [writer.stdout.readline() for _ in range(300)][-1] == "300\n", writer.stderr.read()
-        with pytest.raises(Unavailable, match=f"process {writer.pid};.*raftkv up --data-dir") as refused:
-            db.put("count", "0")
-        assert (refused.value.outcome, refused.value.retryable) == ("not_applied", False)
         writer.kill()
         acknowledged = 300 + len(writer.stdout.readlines())
         writer.wait()
         assert db.add("count") - acknowledged in (1, 2)
+
+
+def test_a_second_process_shares_the_store(tmp_path: Path) -> None:
+    """It waits for the first one's lock, which outlasts the hand-over, and the last to close frees the folder."""
+    folder = tmp_path / "grüß 漢"
+    code = """if True:
+        import sys, raftkv_client
+        with raftkv_client.Client(sys.argv[1], timeout=3_600) as db, db.lock("job", ttl=600):
+            print(db.add("count"))
+    """
+    with Client(f"file:{folder}", timeout=DEADLINE_S) as db, ExitStack() as stack:
+        with db.lock("job", ttl=600) as lock:
+            second = stack.enter_context(started("-c", code, f"file:{folder}"))
+            wait_for(lambda: db.line("job").waiting or second.poll() is not None, "the second process")
+            assert db.txn([lock.fence]).succeeded
+            assert db.add("count") == 1
+        assert second.communicate(timeout=DEADLINE_S) == ("2\n", "")
+    shutil.copytree(folder, tmp_path / "copy")
+    shutil.rmtree(folder)
+    with Client(f"file:{tmp_path / 'copy'}", timeout=DEADLINE_S) as db:
+        assert db.add("count") == 3
+
+
+@pytest.mark.long
+def test_a_killed_server_is_replaced(tmp_path: Path) -> None:
+    """The next call starts another, which has every acknowledged write and the held lock."""
+    url = f"file:{tmp_path}"
+    with Client(url, timeout=DEADLINE_S) as db, db.lock("job", ttl=600) as lock:
+        assert python(*RAFTKV, "put", "count", "1", "--url", url)[0] == 0
+        with started("-c", SESSION, url) as other:
+            assert other.stdout.readline() == "2\n", other.stderr.read()
+            assert db.add("count") == 3
+            os.kill(killed := server_pid(tmp_path), getattr(signal, "SIGKILL", signal.SIGTERM))
+            assert db.add("count") == 4
+            assert server_pid(tmp_path) != killed
+            assert db.txn([lock.fence]).succeeded
+            assert other.communicate("\n", timeout=DEADLINE_S) == ("5\n", "")
+
+
+@pytest.mark.long
+def test_removed_lock_files_let_no_second_writer_in(tmp_path: Path) -> None:
+    """Windows refuses to remove them; elsewhere the second process shares the store as usual."""
+    with Client(url := f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        db.add("count")
+        for file in tmp_path.rglob("lock"):
+            with suppress(PermissionError):
+                file.unlink()
+        with started("-c", SESSION, url) as other:
+            assert other.stdout.readline() == "2\n", other.stderr.read()
+            assert db.add("count") == 3
 
 
 @pytest.mark.long

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import pickle
+import shutil
 import threading
 from contextlib import ExitStack
 from importlib import metadata
@@ -13,7 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftkv_client import Client, RequestError, Unavailable
+from raftkv_client import AsyncClient, Client, RequestError, Unavailable
 from raftkv_core.registry import Registry
 from raftkv_ops.up.layout import ClusterOptions, lay_out
 from raftkv_server.process import datadir
@@ -92,7 +94,7 @@ def test_write_checks_apply(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_it_is_a_good_guest(tmp_path: Path) -> None:
-    """It changes nothing in the process, and a forked child gets an error and keeps no lock."""
+    """It changes nothing in the process. A forked child shares `file:`, and is refused a `memory:` in use."""
     code = """if True:
         import gc, logging, os, psutil, resource, signal, sys
         from raftkv_client import Client, Unavailable
@@ -106,16 +108,16 @@ def test_it_is_a_good_guest(tmp_path: Path) -> None:
                 resource.getrlimit(resource.RLIMIT_NOFILE), psutil.Process().children(),
                 [each for each in psutil.Process().net_connections("all") if each.laddr],
             )
-        before, clients = state(), [Client(sys.argv[1]), Client("memory:")]
+        before, clients = state(), [Client(sys.argv[1], timeout=3_600), Client("memory:")]
         assert [db.add("count") for db in clients] == [1, 1]
         assert state() == before
         (has_tried, tried), (is_over, over) = os.pipe(), os.pipe()
         if not os.fork():
             for db in [*clients, Client(sys.argv[1]), Client("memory:new")]:
                 try:
-                    db.add("count")
+                    print(db.get("count") and db.get("count").text)
                 except Unavailable as error:
-                    print("raftkv up" in str(error))
+                    print("use file:FOLDER" in str(error))
                 db.close()
             os.close(tried), os.close(over), os.read(is_over, 1), sys.exit()
         os.close(tried), os.read(has_tried, 1)
@@ -124,19 +126,95 @@ def test_it_is_a_good_guest(tmp_path: Path) -> None:
         os.close(over)
         assert os.wait()[1] == 0
         assert [db.add("count") for db in clients] == [3, 3]
+        clients[0].close()
     """
-    assert python("-W", "ignore:This process", "-c", code, f"file:{tmp_path}") == (0, "True\n" * 4, "")
+    assert python("-W", "ignore:This process", "-c", code, f"file:{tmp_path}") == (0, "1\nTrue\n1\nNone\n", "")
 
 
 @pytest.mark.long
-def test_a_spawned_worker_gets_no_private_store() -> None:
-    """Its locks would exclude nobody."""
+@pytest.mark.parametrize("how", ["fork", "spawn"])
+def test_one_process_of_a_program_gets_memory(how: str, tmp_path: Path) -> None:
+    """A second one is refused while the first lives, as its locks would exclude nobody. No temporary file stays."""
     code = """if True:
-        import multiprocessing, raftkv_client
-        with multiprocessing.get_context("spawn").Pool(1) as pool:
-            pool.apply(raftkv_client.Client("memory:").add, ["count"])
+        import multiprocessing, os, sys, raftkv_client
+        from concurrent.futures import ProcessPoolExecutor
+        os.environ["TMPDIR"] = sys.argv[2]
+        db = raftkv_client.Client("memory:", timeout=3_600)
+        def child():
+            return ProcessPoolExecutor(1, multiprocessing.get_context(sys.argv[1]))
+        def count(pool):
+            call = pool.submit(db.add, "count")
+            print(call.exception() or call.result())
+        with child() as first, child() as second:
+            count(first), count(second), count(first)
+        with child() as next_one:
+            count(next_one)
+        db.add("count")
+        with child() as late:
+            count(late)
     """
-    assert "memory: belongs to the parent process; to share a store, run `raftkv up`" in python("-c", code)[2]
+    status, output, errors = python("-W", "ignore:This process", "-c", code, how, tmp_path)
+    assert (status, errors) == (0, "")
+    refused = "to share a store, use file:FOLDER"
+    assert [each.rpartition("; ")[2] for each in output.splitlines()] == ["1", refused, "2", "1", refused]
+    assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("scheme", ["file", "memory"])
+@pytest.mark.parametrize("day", ["2001-02-03", "2031-05-06"])
+def test_a_frozen_clock_does_no_harm(scheme: str, day: str, tmp_path: Path) -> None:
+    """A store opens, works, expires keys by real time and closes, on both sides of freezegun's switch."""
+    code = """if True:
+        import sys, time, freezegun
+        from raftkv_client import Client
+        def use(db):
+            with db, db.lock("job", ttl=600):
+                db.put("brief", "1", ttl=1)
+                while db.get("brief"):
+                    time.sleep(0.05)
+                print(db.add("count"))
+        early = Client(sys.argv[1] + "-early", timeout=3_600)
+        early.put("a", "1")
+        with freezegun.freeze_time(sys.argv[2]):
+            use(early)
+            use(late := Client(sys.argv[1], timeout=3_600))
+            late.put("a", "1")
+        use(late)
+    """
+    assert python("-c", code, f"{scheme}:{tmp_path / 'store'}", day) == (0, "1\n1\n2\n", "")
+
+
+def test_a_removed_folder_is_reported_once(tmp_path: Path) -> None:
+    """The very next call fails and is not applied; the one after it has a new store."""
+    with Client(f"file:{tmp_path / 'store'}", timeout=DEADLINE_S) as db:
+        db.add("count")
+        (tmp_path / "store").rename(tmp_path / "away")
+        shutil.rmtree(tmp_path / "away")
+        with pytest.raises(Unavailable, match="was removed") as refused:
+            db.add("count")
+        assert refused.value.outcome == "not_applied"
+        assert db.add("count") == 1
+
+
+def test_a_copy_of_a_client_keeps_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A relative path means the same after a change of the current folder."""
+    monkeypatch.chdir(tmp_path)
+    clients = [Client("file:./store"), AsyncClient("file:./store")]
+    monkeypatch.chdir("/")
+    assert all(f"file:{tmp_path}/store" in repr(pickle.loads(pickle.dumps(each))) for each in clients)
+
+
+def test_addresses_of_sqlite_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The errors say what to write. A store that already has such a name stays usable."""
+    monkeypatch.chdir(tmp_path)
+    for url in ("file::memory:", "file::memory:?cache=shared", "file:store?mode=ro", "file:///a/b?mode=rwc&x=1"):
+        with pytest.raises(ValueError, match="write file:FOLDER without options, or memory:"):
+            Client(url)
+    with pytest.raises(TypeError, match="write 'file:store'"):
+        Client(Path("store"))  # type: ignore[arg-type]
+    (tmp_path / "store?mode=ro/node1").mkdir(parents=True)
+    Client("file:store?mode=ro")
 
 
 @pytest.mark.long
@@ -241,7 +319,7 @@ def test_an_unread_answer_does_not_end_the_program() -> None:
         from raftkv_client.connections.local import LocalStore
         from select import poll
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
-        with LocalStore("memory:").connect() as sock:
+        with LocalStore("memory:").connect(600) as sock:
             sock.shutdown(socket.SHUT_RD)
             sock.sendall(b"GET /none HTTP/1.1\r\nhost: localhost\r\n\r\n")
             (closed := poll()).register(sock, 0)

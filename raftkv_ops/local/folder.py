@@ -1,0 +1,41 @@
+"""The paths in the folder of a `file:` store, beside those of `raftkv up`.
+
+D/raftkv-sharing/lock                  held by the host: the program or server that runs the node
+D/raftkv-sharing/server.log            the server's log
+D/raftkv-sharing/server/lock           held by the server, also while it waits to become the host
+D/raftkv-sharing/server/address.json   how to reach the server; exists while it listens
+D/raftkv-sharing/server/socket
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from raftkv_server.process.datadir import Layout
+
+__all__ = ["FolderId", "StoreFolder"]
+
+FolderId = tuple[int, int] | None
+
+
+class StoreFolder:
+    """Creates nothing."""
+
+    def __init__(self, path: str) -> None:
+        self.path = Path(path)
+        self.node = self.path / "node1"
+        self.host = Layout(self.path / "raftkv-sharing")
+        self.log_file = self.host.path / "server.log"
+        self.server = Layout(self.host.path / "server")
+        self.address_file = self.server.path / "address.json"
+        self.socket_file = self.server.path / "socket"
+        self._data = str(self.node / "data")
+
+    def identify(self) -> FolderId:
+        """Return a value that changes if the store is removed, moved or replaced."""
+        try:
+            found = os.stat(self._data)  # noqa: PTH116 - quicker, and each call of a client comes here
+        except OSError:
+            return None
+        return found.st_dev, found.st_ino

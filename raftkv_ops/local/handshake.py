@@ -1,0 +1,159 @@
+"""How a program reaches the server of a `file:` store: by a Unix socket in its folder, or else by a loopback port.
+
+Either way, the program sends a secret from `address.json` and the `Purpose` of the connection. The server answers
+with a second secret, so that no stranger on the port of a dead server is sent any data.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import secrets
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from enum import Enum
+from typing import Final
+
+import msgspec
+
+from raftkv_core import system
+from raftkv_core._util.files import write_file
+from raftkv_core.errors import DirectoryLocked
+from raftkv_ops.local.folder import StoreFolder
+from raftkv_server.process.datadir import DirectoryLock
+from raftkv_server.process.socketdir import PATH_BYTES_MAX
+
+__all__ = ["Listener", "Purpose", "dial", "is_served", "remove_dead_address"]
+
+_PROTOCOL: Final = 1
+_LOOPBACK: Final = "127.0.0.1"
+_PROBE_TIMEOUT_S: Final = 2.0
+
+
+class Purpose(Enum):
+    PROBE = b"P"
+    """Finds out whether the server answers."""
+    SESSION = b"S"
+    """Keeps the server running. The server sends one line: an empty one once the store is open, or else why it cannot
+    be opened. When the program ends its side, the server ends its own; for the last session, after the store."""
+    HTTP = b"H"
+
+
+class _Address(msgspec.Struct, frozen=True):
+    protocol: int
+    port: int = 0
+    """0 for the Unix socket."""
+    client_secret: bytes = b""
+    server_secret: bytes = b""
+
+
+class Listener:
+    """The server's side. Its process holds the server's lock."""
+
+    def __init__(self, folder: StoreFolder) -> None:
+        self._folder = folder
+        self.withdraw()
+        port = 0
+        try:
+            self.sock = system.unix_socket()
+            with _short_path(folder) as path:
+                self.sock.bind(path)
+        except OSError:  # Windows, a file system without sockets, or a long path on macOS
+            self.sock = socket.socket()
+            self.sock.bind((_LOOPBACK, 0))
+            port = self.sock.getsockname()[1]
+        self.sock.listen(socket.SOMAXCONN)
+        self._address = _Address(_PROTOCOL, port, secrets.token_bytes(), secrets.token_bytes())
+        self._content = msgspec.json.encode(self._address)
+        write_file(folder.address_file, self._content)
+
+    def is_reachable(self) -> bool:
+        """Return False if somebody has removed or replaced its files."""
+        with suppress(OSError):
+            has_socket = bool(self._address.port) or self._folder.socket_file.exists()
+            return has_socket and self._folder.address_file.read_bytes() == self._content
+        return False
+
+    def greet(self, sock: socket.socket) -> Purpose:
+        """Raises OSError or ValueError for a stranger."""
+        hello = _receive(sock, len(self._address.client_secret) + 1)
+        if not hmac.compare_digest(hello[:-1], self._address.client_secret):
+            raise ValueError("it sent a wrong secret")
+        sock.sendall(self._address.server_secret)
+        return Purpose(hello[-1:])
+
+    def withdraw(self) -> None:
+        _remove_address(self._folder)
+
+
+def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.socket | None:
+    """Return a connection to the server, or None if none answers in time. Raises OSError for an unusable one."""
+    try:
+        address = msgspec.json.decode(folder.address_file.read_bytes(), type=_Address)
+    except (FileNotFoundError, NotADirectoryError, PermissionError, msgspec.DecodeError):
+        return None  # whoever takes the locks next reports or mends it
+    if address.protocol != _PROTOCOL:
+        raise OSError(
+            f"process {folder.server.lock_holder()} serves it with a newer release of raftkv; upgrade this "
+            f"environment, or end the programs that use the store and remove {folder.address_file}"
+        )
+    with suppress(OSError), ExitStack() as undo:
+        sock = undo.enter_context(socket.socket() if address.port else system.unix_socket())
+        if address.port:
+            sock.settimeout(min(timeout_s, _PROBE_TIMEOUT_S))  # a stranger may be silent
+            sock.connect((_LOOPBACK, address.port))
+        else:
+            sock.settimeout(timeout_s)
+            with _short_path(folder) as path:
+                sock.connect(path)
+        sock.sendall(address.client_secret + purpose.value)
+        if hmac.compare_digest(_receive(sock, len(address.server_secret)), address.server_secret):
+            undo.pop_all()
+            return sock
+    return None
+
+
+def is_served(folder: StoreFolder) -> bool:
+    """Return whether a server answers. Raises like `dial`."""
+    if sock := dial(folder, Purpose.PROBE, _PROBE_TIMEOUT_S):
+        sock.close()
+    return sock is not None
+
+
+def remove_dead_address(folder: StoreFolder) -> None:
+    """Clean up after a killed server: many tools refuse to copy a folder with a socket in it."""
+    if folder.address_file.exists():
+        with suppress(DirectoryLocked), closing(DirectoryLock.acquire(folder.server)):
+            _remove_address(folder)
+
+
+def _remove_address(folder: StoreFolder) -> None:
+    folder.socket_file.unlink(missing_ok=True)
+    try:
+        folder.address_file.unlink(missing_ok=True)
+    except PermissionError:  # on Windows, a program is reading it
+        os.truncate(folder.address_file, 0)
+
+
+@contextmanager
+def _short_path(folder: StoreFolder) -> Iterator[str]:
+    """Yield the socket's path; on Linux, one that is short enough."""
+    if not system.IS_LINUX or len(os.fsencode(folder.socket_file)) <= PATH_BYTES_MAX:
+        yield str(folder.socket_file)
+        return
+    descriptor = os.open(folder.server.path, os.O_RDONLY)
+    try:
+        yield f"/proc/self/fd/{descriptor}/{folder.socket_file.name}"
+    finally:
+        os.close(descriptor)
+
+
+def _receive(sock: socket.socket, size: int) -> bytes:
+    """Read exactly that much, and nothing of what follows."""
+    data = b""
+    while len(data) < size:
+        if not (part := sock.recv(size - len(data))):
+            raise ConnectionResetError("it closed the connection")
+        data += part
+    return data

@@ -1,0 +1,91 @@
+"""Runs the node of a `file:` store in this process, until the store is closed, removed or wanted elsewhere.
+
+host = Host(folder, registry, is_wanted_elsewhere)
+sock = host.node.connect()
+host.close()
+"""
+
+from __future__ import annotations
+
+import logging
+import shlex
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Final
+
+from raftkv_core.errors import DirectoryLocked
+from raftkv_core.registry import Registry
+from raftkv_ops.local.folder import StoreFolder
+from raftkv_ops.local.node import NodeThread
+from raftkv_ops.up.layout import ClusterOptions, lay_out
+from raftkv_server.process.datadir import DirectoryLock, Layout
+
+__all__ = ["Host", "cannot_share"]
+
+_POLL_INTERVAL_S: Final = 0.1
+
+
+class Host:
+    """Holds the host's lock for as long as its node runs."""
+
+    def __init__(
+        self, folder: StoreFolder, registry: Registry, is_wanted_elsewhere: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Raises DirectoryLocked if there is another host, and otherwise RaftkvError or OSError."""
+        self._folder = folder
+        self._is_wanted_elsewhere = is_wanted_elsewhere
+        self._closing, self._closed = threading.Event(), threading.Event()
+        self._lock = DirectoryLock.acquire(folder.host)
+        try:
+            self.node: Final = _start_node(folder, registry)
+        except BaseException:
+            self._lock.close(for_children=True)
+            raise
+        self.folder_id: Final = folder.identify()
+        threading.Thread(target=self._watch, name="raftkv-host", daemon=True).start()
+
+    @property
+    def is_serving(self) -> bool:
+        return not (self._closing.is_set() or self.node.ended.done())
+
+    def close(self) -> None:
+        """Wait until the folder is free. May be called twice."""
+        self._closing.set()
+        self._closed.wait()  # `join` would leave a dummy thread behind for a finalizer's thread
+
+    def leave_to_parent(self) -> None:
+        """Call this in a forked child."""
+        self.node.data.leave_to_parent()
+        self._lock.leave_to_parent()
+
+    def _watch(self) -> None:
+        with ExitStack() as ending:
+            ending.callback(self._closed.set)
+            ending.callback(self._lock.close, for_children=True)
+            ending.callback(self.node.stop)
+            ending.callback(self._closing.set)
+            while self.is_serving and not self._is_wanted_elsewhere():
+                if self._folder.identify() != self.folder_id:
+                    logging.getLogger("raftkv").warning("%s was removed while it was open", self._folder.path)
+                    break
+                self._closing.wait(_POLL_INTERVAL_S)
+
+
+def cannot_share(folder: StoreFolder, reason: object) -> OSError:
+    return OSError(
+        f"{reason}. To share this store among processes, serve it with `raftkv up --data-dir "
+        f"{shlex.quote(str(folder.path))}`, and use the URL that it prints"
+    )
+
+
+def _start_node(folder: StoreFolder, registry: Registry) -> NodeThread:
+    try:
+        lock = DirectoryLock.acquire(Layout(folder.path))
+        try:
+            wanted = ClusterOptions(nodes=None if any(folder.node.glob("*.toml")) else 1)
+            return NodeThread(lay_out(folder.path, wanted, registry, {})[0].config, registry)
+        finally:
+            lock.close(for_children=True)
+    except DirectoryLocked as error:  # `raftkv up`, or a program with release 0.1.5: neither hands a store over
+        raise cannot_share(folder, error) from error

@@ -1,0 +1,78 @@
+"""Starts the server of a `file:` store, so that it depends on nothing of the program that needed it first."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv_core import system
+from raftkv_ops.local.folder import StoreFolder
+from raftkv_server.process.owners import other_owner
+
+__all__ = ["STARTED", "find_python", "launch_server"]
+
+STARTED: Final = b"started\n"
+"""What a new server prints before it closes its output, once it or another one listens."""
+
+_DETACH: Final = (
+    "import os, subprocess as s, sys; kept = s.Popen(sys.argv[1:], stdin=0, stdout=1, stderr=2); os._exit(0)"
+)
+"""Starts the server and ends, which leaves the server nobody's child."""
+_HARMLESS_VARIABLES: Final = ("PYTHON", "LD_LIBRARY_PATH", "LANG", "LC_")
+_NO_GROUP: Final = 65534
+
+
+def find_python() -> str | None:
+    """Return this environment's interpreter; None in a frozen program. Under uWSGI, `sys.executable` is uWSGI."""
+    if getattr(sys, "frozen", False):
+        return None
+    if Path(sys.executable or "").name.lower().startswith("python"):
+        return sys.executable
+    beside = Path(sys.exec_prefix, "bin", f"python{sys.version_info.major}.{sys.version_info.minor}")
+    return str(beside) if beside.exists() else None
+
+
+def launch_server(python: str, folder: StoreFolder, timeout_s: float) -> None:
+    """Return when a server listens, or after the timeout. Raises OSError if this environment cannot run one."""
+    environ = {**os.environ, "PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)}
+    python = system.without_redirector(python, environ)
+    if account := _account(folder):  # that user can read the server's environment
+        environ = {name: value for name, value in environ.items() if name.startswith(_HARMLESS_VARIABLES)}
+    failure = "cannot start its server" + (f" as user {account['user']}, who owns it" if account else "")
+    try:
+        process = subprocess.Popen(  # noqa: S603 - this environment's Python
+            [python, "-S", "-c", _DETACH, python, "-m", "raftkv_ops.local.server", str(folder.path)],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            cwd=Path(python).parent,  # `-m` imports from there, so strangers must not be able to write there
+            env=environ,
+            **system.DETACHED,
+            **account,
+        )
+    except OSError as error:
+        raise OSError(f"{failure}: {error}") from error
+    with process:
+        try:
+            output, _ = process.communicate(timeout=timeout_s)
+        except subprocess.TimeoutExpired:
+            return  # a slow server goes on, and serves a later call
+    if STARTED not in output:
+        last_line = output.decode(errors="replace").strip().rpartition("\n")[2]
+        raise OSError(f"{failure}: {last_line or 'it ended without a message'}")
+
+
+def _account(folder: StoreFolder) -> dict[str, Any]:
+    """Return the options of Popen that turn root into the store's owner."""
+    if sys.platform == "win32" or (owner := other_owner(folder.node)) is None:
+        return {}
+    import pwd  # noqa: PLC0415 - Windows has none
+
+    try:
+        user = pwd.getpwuid(owner.uid)
+    except KeyError:  # as in many containers
+        return {"user": owner.uid, "group": owner.gid or _NO_GROUP, "extra_groups": []}
+    return {"user": owner.uid, "group": user.pw_gid, "extra_groups": os.getgrouplist(user.pw_name, user.pw_gid)}

@@ -1,0 +1,47 @@
+"""Gives a `memory:` address to one process of a program at a time. Two would each get their own locks from it."""
+
+from __future__ import annotations
+
+import hashlib
+import multiprocessing
+import os
+import tempfile
+from pathlib import Path
+
+from raftkv_client.connections.local import PROGRAM_ID
+from raftkv_core import system
+
+__all__ = ["MemoryLock"]
+
+
+class MemoryLock:
+    """Locks a temporary file for each of two random values: forks share one, and spawned processes the other."""
+
+    def __init__(self, name: str) -> None:
+        self._name = os.fsencode(name)
+        self._held: dict[Path, int] = {}
+
+    def acquire(self) -> None:
+        """Raises OSError with the remedy."""
+        self.release()
+        for program in (PROGRAM_ID, multiprocessing.current_process().authkey):
+            digest = hashlib.sha256(program + self._name).hexdigest()
+            path = Path(tempfile.gettempdir(), f"raftkv-memory-{digest[:32]}.lock")
+            descriptor = system.open_file(path, os.O_RDWR | os.O_CREAT)
+            try:
+                system.lock(descriptor)
+            except BlockingIOError:
+                os.close(descriptor)
+                self.release()
+                raise OSError("another process of this program has it; to share a store, use file:FOLDER") from None
+            self._held[path] = descriptor
+
+    def release(self) -> None:
+        for path in self._held:
+            path.unlink(missing_ok=True)
+        self.leave_to_parent()
+
+    def leave_to_parent(self) -> None:
+        """Close the descriptors, and keep the files."""
+        while self._held:
+            os.close(self._held.popitem()[1])

@@ -1,0 +1,195 @@
+"""The background process that runs a `file:` store while several programs use it; `launch.py` starts it.
+
+It imports all that it needs before it listens. The program that hosts the store then notices it and closes the store,
+so the store is away only for one stop and one start. The server ends with its last session.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from concurrent.futures import Future
+from contextlib import suppress
+from logging.handlers import RotatingFileHandler
+from typing import TYPE_CHECKING, Final
+
+from raftkv_core.config import load_config
+from raftkv_core.config.checks import load_selected
+from raftkv_core.errors import DirectoryLocked, RaftkvError
+from raftkv_core.registry import Registry
+from raftkv_ops.local.folder import StoreFolder
+from raftkv_ops.local.handshake import Listener, Purpose, is_served
+from raftkv_ops.local.launch import STARTED
+from raftkv_server.frontend.sockets import allow_files
+from raftkv_server.process.datadir import DirectoryLock
+
+if TYPE_CHECKING:
+    from raftkv_ops.local.host import Host
+
+__all__ = ["main"]
+
+_FIRST_SESSION_S: Final = 10.0
+"""How long a new server waits for its first session, and a surplus one for the other to listen."""
+_GREETING_TIMEOUT_S: Final = 10.0
+_RETRY_INTERVAL_S: Final = 0.02
+_POLL_INTERVAL_S: Final = 0.1
+_LOG_BYTES_MAX: Final = 256 << 10
+_SOCKETS_MAX: Final = 8_192
+
+_logger = logging.getLogger("raftkv.server")
+
+
+class _Server:
+    """Greets each connection on a thread of its own. A session keeps that thread."""
+
+    def __init__(self, folder: StoreFolder, registry: Registry) -> None:
+        from raftkv_ops.local.host import Host  # noqa: PLC0415 - slow to import, and surplus servers end sooner
+
+        self._folder = folder
+        self._open_store = lambda: Host(folder, registry)
+        self._host: Future[Host] = Future()
+        self._ending = threading.Event()
+        self._sessions_lock = threading.Lock()
+        self._sessions: set[socket.socket] = set()
+        """The last ones stay open until the process ends, which tells their programs that the folder is free."""
+        self._has_had_session = False
+        self._began = time.monotonic()
+        self._listener = Listener(folder)
+
+    def run(self) -> None:
+        threading.Thread(target=self._accept, daemon=True).start()
+        try:
+            self._serve()
+        except (RaftkvError, OSError) as error:
+            _logger.exception("the store failed")
+            if not self._host.done():
+                self._host.set_exception(error)
+                self._ending.wait(_FIRST_SESSION_S)  # until the programs have read the reason
+        finally:
+            if self._listener.is_reachable():  # otherwise the files may be another server's
+                self._listener.withdraw()
+
+    def _serve(self) -> None:
+        while not self._host.done():
+            if not self._is_needed(_RETRY_INTERVAL_S):
+                return
+            with suppress(DirectoryLocked):  # a program still has it
+                self._host.set_result(self._open_store())
+        host = self._host.result()
+        _logger.info("serving %s", self._folder.path)
+        try:
+            while host.is_serving and self._is_needed(_POLL_INTERVAL_S):
+                pass
+        finally:
+            self._ending.set()
+            host.close()
+        host.node.ended.result()
+
+    def _is_needed(self, wait_s: float) -> bool:
+        is_forgotten = not self._has_had_session and time.monotonic() - self._began > _FIRST_SESSION_S
+        return not (self._ending.wait(wait_s) or is_forgotten) and self._listener.is_reachable()
+
+    def _accept(self) -> None:
+        while True:
+            try:
+                sock, _address = self._listener.sock.accept()
+                threading.Thread(target=self._greet, args=(sock,), daemon=True).start()
+            except (OSError, RuntimeError) as error:  # out of descriptors or threads
+                _logger.warning("cannot accept a connection: %s", error)
+                time.sleep(_POLL_INTERVAL_S)
+
+    def _greet(self, sock: socket.socket) -> None:
+        try:
+            sock.settimeout(_GREETING_TIMEOUT_S)
+            purpose = self._listener.greet(sock)
+            sock.settimeout(None)
+        except (OSError, ValueError) as error:
+            _logger.info("dropped a connection: %s", error)
+            sock.close()
+            return
+        if purpose is Purpose.SESSION:
+            self._keep_session(sock)
+        elif purpose is Purpose.HTTP and self._host.done() and not self._host.exception():
+            self._host.result().node.adopt(sock)
+        else:
+            sock.close()
+
+    def _keep_session(self, sock: socket.socket) -> None:
+        def tell(host: Future[Host]) -> None:
+            with suppress(OSError):  # the program has left
+                sock.sendall(str(host.exception() or "").replace("\n", " ").encode(errors="replace") + b"\n")
+
+        with self._sessions_lock:
+            self._sessions.add(sock)
+            self._has_had_session = True
+            if self._ending.is_set():
+                return
+        self._host.add_done_callback(tell)
+        with suppress(OSError):  # the program was killed
+            sock.recv(1)
+        with self._sessions_lock:
+            if len(self._sessions) == 1 or not self._listener.is_reachable():
+                self._ending.set()
+            else:
+                self._sessions.remove(sock)
+                sock.close()
+
+
+def _wait_for_turn(folder: StoreFolder) -> DirectoryLock | None:
+    """Return the server's lock, or None if no further server is needed."""
+    until = time.monotonic() + _FIRST_SESSION_S
+    while folder.host.path.exists() and not is_served(folder) and time.monotonic() < until:
+        with suppress(DirectoryLocked):
+            return DirectoryLock.acquire(folder.server)
+        time.sleep(_POLL_INTERVAL_S)
+    return None
+
+
+def _prepare(folder: StoreFolder) -> _Server:
+    """Raises RaftkvError if this environment lacks a plugin of the store, before its host is disturbed."""
+    if sys.platform != "win32":  # the program's settings are inherited
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        allow_files(_SOCKETS_MAX)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    log = RotatingFileHandler(folder.log_file, maxBytes=_LOG_BYTES_MAX, backupCount=1, encoding="utf-8")
+    logging.basicConfig(handlers=[log], level="INFO", format="%(asctime)s %(process)d %(levelname)s %(message)s")
+    logging.captureWarnings(True)
+    registry = Registry.discover()
+    if (file := folder.node / "raftkv.toml").exists():
+        load_selected(load_config(file, environ={}, options={}, registry=registry).config, registry)
+    return _Server(folder, registry)
+
+
+def _report_start() -> None:
+    with suppress(OSError):  # the program no longer waits
+        os.write(1, STARTED)
+    nothing = os.open(os.devnull, os.O_WRONLY)
+    for descriptor in (1, 2):
+        os.dup2(nothing, descriptor)
+    os.close(nothing)
+
+
+def main() -> None:
+    folder = StoreFolder(sys.argv[1])
+    try:
+        lock = _wait_for_turn(folder)
+        server = lock and _prepare(folder)
+    except (RaftkvError, OSError) as error:
+        sys.exit(str(error).replace("\n", " "))
+    _report_start()
+    if lock and server:
+        with suppress(KeyboardInterrupt):
+            server.run()
+        _logger.info("ended")
+        logging.shutdown()
+        lock.close()
+        os._exit(0)  # at once, as the last program waits for this
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,53 @@
+"""A program's use of the server of a `file:` store. The server runs for as long as any session lasts."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from contextlib import suppress
+from typing import Final
+
+from raftkv_client.system import input_probe
+
+__all__ = ["Session"]
+
+_CLOSE_TIMEOUT_S: Final = 30.0
+
+
+class Session:
+    """The program's side of `handshake.Purpose.SESSION`."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        self._has_input = input_probe(sock)
+        self._line = b""
+
+    def wait_until_open(self, timeout_s: float) -> bool:
+        """Return True if the server has the store open, and False if the server has ended. Raises TimeoutError, or
+        OSError with the server's reason."""
+        self._sock.settimeout(timeout_s)
+        try:
+            while not self._line.endswith(b"\n"):
+                if not (part := self._sock.recv(4096)):
+                    return False
+                self._line += part
+        except ConnectionError:
+            return False
+        if reason := self._line.decode(errors="replace").strip():
+            raise OSError(reason)
+        return not self._has_input()
+
+    def close(self) -> None:
+        """Wait until the server has closed the store, if this was its last session."""
+        with self._sock, suppress(OSError):  # the server has ended
+            self._sock.settimeout(_CLOSE_TIMEOUT_S)
+            self._sock.shutdown(socket.SHUT_WR)
+            try:
+                while self._sock.recv(4096):
+                    pass
+            except TimeoutError:
+                logging.getLogger("raftkv").warning("the store's server does not answer, and may still have it open")
+
+    def leave_to_parent(self) -> None:
+        """Call this in a forked child."""
+        self._sock.close()

@@ -1,0 +1,118 @@
+"""A get on the caller's thread answers as the route does."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv_client import Client, Entry, RequestError
+from raftkv_client.transactions import put
+from raftkv_server.fsm.storage import checksums
+from raftkv_testing.waiting import DEADLINE_S, wait_for
+from tests.ops.local.test_any_system import python
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]
+
+
+def direct(db: Client, key: bytes) -> tuple[Entry | None] | None:
+    local: Any = db._operations.nodes.local
+    found: tuple[Entry | None] | None = local.get(key)
+    return found
+
+
+def by_route(db: Client, key: bytes) -> Entry | None:
+    return db.get(key, level="linearizable")
+
+
+@pytest.mark.parametrize("scheme", ["file", pytest.param("memory", marks=pytest.mark.long)])
+def test_both_ways_agree(scheme: str, tmp_path: Path) -> None:
+    """They do for odd keys, types, leases, large and deleted values; and invalid keys get the route's errors."""
+    with Client(f"{scheme}:{tmp_path}", timeout=DEADLINE_S) as db, db.lease(600) as lease:
+        written: dict[bytes, dict[str, Any]] = {
+            b"plain": {"value": "1"},
+            b"..": {"value": ""},
+            b"\xff\0/%2F ?#": {"value": bytes(range(256))},
+            b"k" * 480: {"value": bytes(200_000)},
+            b"json": {"json": [1]},
+            b"typed": {"value": "1", "content_type": " text/plain; a=b "},
+            b"octets": {"value": "1", "content_type": "application/octet-stream"},
+            b"leased": {"value": "1", "lease": lease},
+            b"brief": {"value": "1", "ttl": 600},
+            b"deleted": {"value": "1"},
+        }
+        for key, options in written.items():
+            db.put(key, **options)
+        db.delete("deleted")
+        for key in (*written, b"missing"):
+            expected = by_route(db, key)
+            assert wait_for(lambda key=key: direct(db, key), "a direct get") == (expected,)  # type: ignore[misc]
+            assert db.get(key) == expected
+        for key, code in ((b"", "empty_key"), (b"k" * 5_000, "key_too_long")):
+            for get in (Client.get, by_route):
+                with pytest.raises(RequestError) as refused:
+                    get(db, key)
+                assert refused.value.code == code
+
+
+@pytest.mark.long
+def test_a_bad_checksum_fails_both_ways(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A damaged value is never returned."""
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        db.put("key", "")
+        node = db._operations.nodes.local._shared.store._host.node  # type: ignore[union-attr]
+        wait_for(lambda: node._runtime.parts.machine.state.form >= checksums.CHECKSUMS_FORMAT, "checksums")
+        db.put("key", "precious")
+        wait_for(lambda: direct(db, b"key"), "a direct get")
+        digest = vars(checksums)["xxh3_64_digest"]
+        monkeypatch.setattr(checksums, "xxh3_64_digest", lambda row: digest(row.replace(b"precious", b"damaged")))
+        assert direct(db, b"key") is None
+        for level in (None, "linearizable"):
+            with pytest.raises(RequestError):
+                db.get("key", level=level, timeout=1)  # a node with damage asks for retries
+
+
+@pytest.mark.long
+def test_gets_beside_writes_and_closes(tmp_path: Path) -> None:
+    """None returns an old or a rolled-back value, or meets a closed store."""
+    acknowledged = 0
+
+    def write() -> None:
+        nonlocal acknowledged
+        for number in range(1, 200):
+            db.put("n", str(number))
+            acknowledged = number
+            with pytest.raises(RequestError):
+                db.txn(then=[put("n", "-1"), put("other", "x", lease="1234")])
+            if number % 20 == 0:
+                wait_for(lambda: direct(db, b"n") or db.get("n") is None, "a direct get")
+                db.close()
+
+    def read() -> None:
+        while not writer.done():
+            least, entry = acknowledged, db.get("n")
+            assert int(entry.value if entry else 0) >= least
+
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db, ThreadPoolExecutor() as pool:
+        writer = pool.submit(write)
+        for each in (pool.submit(read), pool.submit(read), writer):
+            each.result()
+
+
+@pytest.mark.long
+def test_a_signal_handler_may_write(tmp_path: Path) -> None:
+    """It interrupts a get, which holds nothing that the node needs."""
+    code = """if True:
+        import signal, sys, raftkv_client
+        db = raftkv_client.Client(sys.argv[1], timeout=3_600)
+        def write(*_):
+            if db.add("count") < 30:
+                signal.setitimer(signal.ITIMER_REAL, 0.05)
+        signal.signal(signal.SIGALRM, write)
+        write()
+        while db.get("count").text != "30":
+            pass
+    """
+    assert python("-c", code, f"file:{tmp_path}") == (0, "", "")

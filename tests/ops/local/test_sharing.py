@@ -1,0 +1,236 @@
+"""Several processes on one `file:` store: the hand-over, the server's life and rights, and processes that stall."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import signal
+import socket
+import sys
+import tempfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import psutil
+import pytest
+
+from raftkv_client import AsyncClient, Client, Unavailable
+from raftkv_core import system
+from raftkv_ops.local.folder import StoreFolder
+from raftkv_ops.local.handshake import Listener, Purpose, dial
+from raftkv_server.process.datadir import DirectoryLock, Layout
+from raftkv_testing.waiting import DEADLINE_S, wait_for
+from tests.ops.local.test_any_system import RAFTKV, SESSION, python, server_pid, started
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.solo, pytest.mark.long]
+NOBODY = 65534
+
+
+@contextmanager
+def other_program(folder: Path) -> Iterator[Any]:
+    """Start a program that has counted once, and keeps the store open."""
+    with started("-c", SESSION, f"file:{folder}") as program:
+        assert program.stdout.readline(), program.stderr.read()
+        yield program
+
+
+def client(folder: Path) -> Client:
+    return Client(f"file:{folder}", timeout=DEADLINE_S)
+
+
+def wait_for_end(server: psutil.Process) -> None:
+    def has_ended() -> bool:
+        try:
+            return server.status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    wait_for(has_ended, "the server's end")
+
+
+def test_writes_watches_and_waiters_outlast_the_hand_over(tmp_path: Path) -> None:
+    """Each write in flight is applied once, a watch gets each change once, and a waiter gets its lock."""
+    with client(tmp_path) as db, ThreadPoolExecutor() as pool, closing(db.watch(key="sum")) as watch:
+        with db.lock("job", ttl=600):
+            waiter = pool.submit(lambda: db.lock("job", ttl=600).__enter__())
+            wait_for(lambda: db.line("job").waiting, "the waiter")
+            second = pool.submit(python, *RAFTKV, "get", "sum", "--url", f"file:{tmp_path}")
+
+            def count() -> list[int]:
+                return [db.add("sum") for _ in iter(second.done, True)]
+
+            sums = sorted(each for counter in [pool.submit(count) for _ in range(2)] for each in counter.result())
+            assert second.result()[0] == 0
+            assert not waiter.done()
+        waiter.result().__exit__(None, None, None)
+        assert sums == [*range(1, len(sums) + 1)]
+        assert [int(each.value) for each in islice(watch, len(sums))] == sums
+
+
+def test_a_stopped_first_process_stalls_nobody_once_it_has_shared(tmp_path: Path) -> None:
+    """Before that, callers get an error with its id. They succeed once it continues."""
+
+    async def add() -> int:
+        async with AsyncClient(f"file:{tmp_path}") as db:
+            return await db.add("count", timeout=1)
+
+    with other_program(tmp_path) as first, client(tmp_path) as db:
+        first.send_signal(signal.SIGSTOP)
+        for call in (lambda: db.add("count", timeout=1), lambda: asyncio.run(add())):
+            with pytest.raises(Unavailable, match=f"process {first.pid} has it open") as refused:
+                call()
+            assert refused.value.outcome == "not_applied"
+        first.send_signal(signal.SIGCONT)
+        assert db.add("count") == 2
+        first.send_signal(signal.SIGSTOP)
+        with db.lock("job", ttl=600):
+            assert db.add("count") == 3
+        first.send_signal(signal.SIGCONT)
+        assert first.communicate("\n", timeout=DEADLINE_S) == ("4\n", "")
+
+
+def test_a_host_goes_on_beside_its_fork(tmp_path: Path) -> None:
+    """The child's copies of the parent's connections do not hide their end, and the child may outlive the parent."""
+    code = """if True:
+        import os, sys, raftkv_client
+        db = raftkv_client.Client(sys.argv[1], timeout=3_600)
+        db.add("count")
+        (has_counted, counted), (is_over, over) = os.pipe(), os.pipe()
+        if os.fork():
+            os.read(has_counted, 1)
+            print(db.add("count"))
+        else:
+            db.add("count")
+            os.write(counted, b"."), os.close(over), os.read(is_over, 1)
+            print(db.add("count"))
+            db.close()
+    """
+    assert python("-W", "ignore:This process", "-c", code, f"file:{tmp_path}") == (0, "3\n4\n", "")
+
+
+def test_the_server_is_on_its_own(tmp_path: Path) -> None:
+    """It is nobody's child, has none of its starter's files, and ends once its programs are gone, however long the
+    folder's path is."""
+    folder = tmp_path / ("long" * 40)
+    with other_program(folder), (tmp_path / "mine").open("w") as mine, client(folder) as db:
+        os.set_inheritable(mine.fileno(), True)
+        assert db.add("count") == 2
+        server = psutil.Process(server_pid(folder))
+        assert os.getsid(server.pid) != os.getsid(0)
+        assert server.ppid() != os.getpid()
+        assert all(each.path.startswith(str(folder)) for each in server.open_files())
+        assert not server.net_connections("inet")
+        assert (folder / "raftkv-sharing").stat().st_mode & 0o077 == 0
+    wait_for_end(server)
+    assert "ended" in (folder / "raftkv-sharing/server.log").read_text()
+
+
+@pytest.mark.parametrize("removed", ["", "raftkv-sharing/server/socket"])
+def test_the_server_ends_without_its_files(removed: str, tmp_path: Path) -> None:
+    """Its programs go on with another server; after the folder's removal with a new store, and one error."""
+    folder = tmp_path / "store"
+    with other_program(folder), client(folder) as db:
+        assert db.add("count") == 2
+        server = psutil.Process(server_pid(folder))
+        (folder / removed).rename(tmp_path / "away")
+        wait_for_end(server)
+        if not removed:
+            assert not folder.exists()
+            with pytest.raises(Unavailable, match="was removed"):
+                db.add("count")
+        assert db.add("count") == (3 if removed else 1)
+
+
+def test_a_lone_process_cleans_up_after_a_killed_server(tmp_path: Path) -> None:
+    """It hosts the store itself, and leaves no socket that would fail a copy of the folder."""
+    with other_program(tmp_path), other_program(tmp_path):
+        (server := psutil.Process(server_pid(tmp_path))).kill()
+        wait_for_end(server)
+    with client(tmp_path) as db:
+        assert db.add("count") == 3
+        assert Layout(tmp_path / "node1/data").lock_holder() == str(os.getpid())
+        wait_for(lambda: not any(tmp_path.rglob("socket")), "the socket's removal")
+
+
+def test_holders_that_cannot_share_are_named(tmp_path: Path) -> None:
+    """`raftkv up` and release 0.1.5 hold only the directory's lock. The error does not wait for the timeout."""
+    with closing(DirectoryLock.acquire(Layout(tmp_path))):
+        with pytest.raises(Unavailable, match=f"process {os.getpid()};.*raftkv up --data-dir") as refused:
+            client(tmp_path).get("count")
+        assert not refused.value.retryable
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "reason"),
+    [("frozen", True, "a frozen program cannot start a server"), ("executable", "/none/python", "cannot start its")],
+)
+def test_a_program_that_cannot_start_a_server(
+    name: str, value: object, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It gets the reason, and can still use a server that another program has started."""
+    with other_program(tmp_path), client(tmp_path) as db:
+        with monkeypatch.context() as patch:
+            patch.setattr(sys, name, value, raising=False)
+            with pytest.raises(Unavailable, match=reason):
+                db.add("count")
+        with other_program(tmp_path):
+            monkeypatch.setattr(sys, name, value, raising=False)
+            assert db.add("count") == 3
+
+
+def test_an_environment_without_a_plugin_disturbs_nobody(tmp_path: Path) -> None:
+    """The second process is told what it lacks, and the first keeps the store."""
+    with other_program(tmp_path) as first:
+        file = tmp_path / "node1/raftkv.toml"
+        file.write_text(file.read_text() + '[write_check]\nuse = ["absent"]\n')
+        with pytest.raises(Unavailable, match=r"cannot start its server.*absent"):
+            client(tmp_path).add("count")
+        assert first.communicate("\n", timeout=DEADLINE_S) == ("2\n", "")
+
+
+@pytest.mark.needs("root")
+def test_root_starts_the_server_as_the_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has neither root's groups nor root's variables, and every file stays the owner's."""
+    monkeypatch.setenv("SECRET_OF_ROOT", "1")
+    folder = Path(tempfile.mkdtemp())  # pytest's own are closed to other users
+    try:
+        os.chown(folder, NOBODY, 0)
+        with other_program(folder), client(folder) as db:
+            try:
+                db.add("count")
+            except Unavailable as error:  # this Python is in a folder that only root can read
+                assert f"cannot start its server as user {NOBODY}" in str(error)  # noqa: PT017
+                return
+            server = psutil.Process(server_pid(folder))
+            assert {*server.uids(), *server.gids()} == {NOBODY}
+            assert "SECRET_OF_ROOT" not in server.environ()
+        assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
+    finally:
+        shutil.rmtree(folder)
+
+
+def test_loopback_needs_the_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server refuses a caller without the first, and a program refuses a listener without the second."""
+    monkeypatch.setattr(system, "unix_socket", Mock(side_effect=OSError))
+    folder = StoreFolder(str(tmp_path))
+    folder.server.path.mkdir(parents=True)
+    listener = Listener(folder)
+    with listener.sock, ThreadPoolExecutor() as pool:
+        with socket.create_connection(listener.sock.getsockname()) as stranger, listener.sock.accept()[0] as sock:
+            stranger.sendall(bytes(32) + Purpose.HTTP.value)
+            with pytest.raises(ValueError, match="wrong secret"):
+                listener.greet(sock)
+        dialled = pool.submit(dial, folder, Purpose.HTTP, DEADLINE_S)
+        with listener.sock.accept()[0] as sock:
+            sock.sendall(bytes(32))
+            assert dialled.result() is None
+    folder.address_file.write_text(json.dumps({"protocol": 2}))
+    with pytest.raises(Unavailable, match="newer release"):
+        client(tmp_path).get("count")
