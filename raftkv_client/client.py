@@ -125,7 +125,7 @@ class Client:
         revision: read the key as of this revision. Raises Compacted if it is no longer kept.
         """
         nodes = self._operations.nodes
-        if nodes.local and not nodes.has_token and level is revision is min_revision is None:
+        if nodes.local and not nodes.has_token and level is None and revision is None and min_revision is None:
             found = nodes.local.get(bytes(octets(key)))
             if found is not None:
                 return found[0]

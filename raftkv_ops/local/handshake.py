@@ -13,7 +13,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from enum import Enum
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -40,12 +40,18 @@ class Purpose(Enum):
     HTTP = b"H"
 
 
+_Secret = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
+"""Only digits, so that the folder's owner cannot make root send anything meaningful to another socket."""
+
+
 class _Address(msgspec.Struct, frozen=True):
+    """Later protocols must keep these fields."""
+
     protocol: int
-    port: int = 0
+    port: Annotated[int, msgspec.Meta(ge=0, le=65_535)]
     """0 for the Unix socket."""
-    client_secret: bytes = b""
-    server_secret: bytes = b""
+    client_secret: _Secret
+    server_secret: _Secret
 
 
 class Listener:
@@ -64,7 +70,7 @@ class Listener:
             self.sock.bind((_LOOPBACK, 0))
             port = self.sock.getsockname()[1]
         self.sock.listen(socket.SOMAXCONN)
-        self._address = _Address(_PROTOCOL, port, secrets.token_bytes(), secrets.token_bytes())
+        self._address = _Address(_PROTOCOL, port, secrets.token_hex(32), secrets.token_hex(32))
         self._content = msgspec.json.encode(self._address)
         write_file(folder.address_file, self._content)
 
@@ -78,9 +84,9 @@ class Listener:
     def greet(self, sock: socket.socket) -> Purpose:
         """Raises OSError or ValueError for a stranger."""
         hello = _receive(sock, len(self._address.client_secret) + 1)
-        if not hmac.compare_digest(hello[:-1], self._address.client_secret):
+        if not hmac.compare_digest(hello[:-1], self._address.client_secret.encode()):
             raise ValueError("it sent a wrong secret")
-        sock.sendall(self._address.server_secret)
+        sock.sendall(self._address.server_secret.encode())
         return Purpose(hello[-1:])
 
     def withdraw(self) -> None:
@@ -107,8 +113,8 @@ def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.sock
             sock.settimeout(timeout_s)
             with _short_path(folder) as path:
                 sock.connect(path)
-        sock.sendall(address.client_secret + purpose.value)
-        if hmac.compare_digest(_receive(sock, len(address.server_secret)), address.server_secret):
+        sock.sendall(address.client_secret.encode() + purpose.value)
+        if hmac.compare_digest(_receive(sock, len(address.server_secret)), address.server_secret.encode()):
             undo.pop_all()
             return sock
     return None

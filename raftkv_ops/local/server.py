@@ -15,6 +15,7 @@ import threading
 import time
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from logging.handlers import RotatingFileHandler
 from typing import TYPE_CHECKING, Final
 
@@ -51,7 +52,7 @@ class _Server:
         from raftkv_ops.local.host import Host  # noqa: PLC0415 - slow to import, and surplus servers end sooner
 
         self._folder = folder
-        self._open_store = lambda: Host(folder, registry)
+        self._open_store = partial(Host, folder, registry)
         self._host: Future[Host] = Future()
         self._ending = threading.Event()
         self._sessions_lock = threading.Lock()

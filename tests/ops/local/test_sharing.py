@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -81,9 +82,12 @@ def test_a_stopped_first_process_stalls_nobody_once_it_has_shared(tmp_path: Path
         async with AsyncClient(f"file:{tmp_path}") as db:
             return await db.add("count", timeout=1)
 
+    def add_by_asyncio() -> int:
+        return asyncio.run(add())
+
     with other_program(tmp_path) as first, client(tmp_path) as db:
         first.send_signal(signal.SIGSTOP)
-        for call in (lambda: db.add("count", timeout=1), lambda: asyncio.run(add())):
+        for call in (partial(db.add, "count", timeout=1), add_by_asyncio):
             with pytest.raises(Unavailable, match=f"process {first.pid} has it open") as refused:
                 call()
             assert refused.value.outcome == "not_applied"
@@ -224,13 +228,13 @@ def test_loopback_needs_the_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     listener = Listener(folder)
     with listener.sock, ThreadPoolExecutor() as pool:
         with socket.create_connection(listener.sock.getsockname()) as stranger, listener.sock.accept()[0] as sock:
-            stranger.sendall(bytes(32) + Purpose.HTTP.value)
+            stranger.sendall(bytes(64) + Purpose.HTTP.value)
             with pytest.raises(ValueError, match="wrong secret"):
                 listener.greet(sock)
         dialled = pool.submit(dial, folder, Purpose.HTTP, DEADLINE_S)
         with listener.sock.accept()[0] as sock:
-            sock.sendall(bytes(32))
+            sock.sendall(bytes(64))
             assert dialled.result() is None
-    folder.address_file.write_text(json.dumps({"protocol": 2}))
+    folder.address_file.write_text(json.dumps(json.loads(folder.address_file.read_text()) | {"protocol": 2}))
     with pytest.raises(Unavailable, match="newer release"):
         client(tmp_path).get("count")
