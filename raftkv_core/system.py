@@ -121,10 +121,6 @@ if sys.platform != "win32":
         """Raises OSError on Windows."""
         return socket.socket(socket.AF_UNIX)
 
-    def without_redirector(python: str, _environ: dict[str, str]) -> str:
-        """Return the program that runs `python` in one process, and add to an environment what that needs."""
-        return python
-
     DETACHED: Final[dict[str, Any]] = {"start_new_session": True}
     """Options of Popen for a process that the keys of this terminal do not reach."""
     OPEN_TO_SYNC: Final = os.O_RDONLY
@@ -191,12 +187,6 @@ else:
 
     def unix_socket() -> socket.socket:
         raise OSError(errno.EAFNOSUPPORT, "Python for Windows has no Unix sockets")
-
-    def without_redirector(python: str, environ: dict[str, str]) -> str:
-        base: str = getattr(sys, "_base_executable", python)
-        if base != python:  # a virtual environment's python.exe starts the real one, and keeps its pipes open
-            environ["__PYVENV_LAUNCHER__"] = python
-        return base
 
     DETACHED: Final[dict[str, Any]] = {
         "creationflags": subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP

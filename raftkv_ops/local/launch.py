@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
+from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,7 +17,7 @@ from raftkv_server.process.owners import other_owner
 __all__ = ["STARTED", "find_python", "launch_server"]
 
 STARTED: Final = b"started\n"
-"""What a new server prints before it closes its output, once it or another one listens."""
+"""What a new server prints last, once it or another one listens."""
 
 _DETACH: Final = (
     "import os, subprocess as s, sys; kept = s.Popen(sys.argv[1:], stdin=0, stdout=1, stderr=2); os._exit(0)"
@@ -38,7 +40,6 @@ def find_python() -> str | None:
 def launch_server(python: str, folder: StoreFolder, timeout_s: float) -> None:
     """Return when a server listens, or after the timeout. Raises OSError if this environment cannot run one."""
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)}
-    python = system.without_redirector(python, environ)
     if account := _account(folder):  # that user can read the server's environment
         environ = {name: value for name, value in environ.items() if name.startswith(_HARMLESS_VARIABLES)}
     failure = "cannot start its server" + (f" as user {account['user']}, who owns it" if account else "")
@@ -55,14 +56,23 @@ def launch_server(python: str, folder: StoreFolder, timeout_s: float) -> None:
         )
     except OSError as error:
         raise OSError(f"{failure}: {error}") from error
+    reason: Future[str] = Future()
+    threading.Thread(
+        target=lambda: reason.set_result(_read_failure(process)), name="raftkv-launch", daemon=True
+    ).start()
+    if wait((reason,), timeout_s).done and reason.result():  # a slow server goes on, and serves a later call
+        raise OSError(f"{failure}: {reason.result()}")
+
+
+def _read_failure(process: subprocess.Popen[bytes]) -> str:
+    """Return why the server has ended, or "" once it has started. The pipe may then stay open in other processes."""
+    last_line = b""
     with process:
-        try:
-            output, _ = process.communicate(timeout=timeout_s)
-        except subprocess.TimeoutExpired:
-            return  # a slow server goes on, and serves a later call
-    if STARTED not in output:
-        last_line = output.decode(errors="replace").strip().rpartition("\n")[2]
-        raise OSError(f"{failure}: {last_line or 'it ended without a message'}")
+        for line in process.stdout or ():
+            if line.strip() == STARTED.strip():
+                return ""
+            last_line = line.strip() or last_line
+    return last_line.decode(errors="replace") or "it ended without a message"
 
 
 def _account(folder: StoreFolder) -> dict[str, Any]:
