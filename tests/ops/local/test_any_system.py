@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -106,12 +106,13 @@ def test_a_second_process_shares_the_store(tmp_path: Path) -> None:
     """
     with Client(f"file:{folder}", timeout=DEADLINE_S) as db, ExitStack() as stack:
         with db.lock("job", ttl=600) as lock:
+            claims = stack.enter_context(closing(db.watch("locks/job/")))
             second = stack.enter_context(started("-c", code, f"file:{folder}"))
-            wait_for(lambda: db.line("job").waiting or second.poll() is not None, "the second process")
+            wait_for(lambda: claims.wait(5) or second.poll() is not None, "the second process")
             assert db.txn([lock.fence]).succeeded
             assert db.add("count") == 1
         assert second.communicate(timeout=DEADLINE_S) == ("2\n", "")
-    shutil.copytree(folder, tmp_path / "copy")
+    shutil.copytree(folder, tmp_path / "copy", copy_function=shutil.copy)  # Wine lacks the call of `copy2`
     shutil.rmtree(folder)
     with Client(f"file:{tmp_path / 'copy'}", timeout=DEADLINE_S) as db:
         assert db.add("count") == 3
