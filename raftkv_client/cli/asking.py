@@ -54,6 +54,8 @@ P = ParamSpec("P")
 MANAGEMENT_URL: Final = "http://127.0.0.1:6000"
 MOVED_URL: Final = "http://127.0.0.1:6100"
 """The management address after `raftkv up --http-port 8180`: an example for when the default one does not answer."""
+_OPEN_TIMEOUT_S: Final = 60.0
+"""For a `file:` store, unless the user gives a timeout: its server may have to start, on a busy machine."""
 TIMEOUT_S: Final = 10.0
 SETTLE_S: Final = 1.0
 
@@ -180,7 +182,7 @@ class CliClient(Client):
         """Connect to a node. Raises InvalidRequest or Unavailable if none accepts."""
         nodes = self._operations.nodes
         try:
-            self._pool.reach(nodes, self._operations.timeout)
+            self._pool.reach(nodes, _OPEN_TIMEOUT_S if nodes.local and nodes.is_patient else self._operations.timeout)
         except CannotOpen as error:
             raise client.Unavailable(str(error)) from error
         except NotSent as error:
