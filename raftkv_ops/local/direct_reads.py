@@ -36,8 +36,8 @@ class DirectReads(InProcessTransport):
     """A transport, so that the node stops it before it closes storage."""
 
     def __init__(self, parts: Assembly) -> None:
-        self._machine, self._storage, self._barrier = parts.machine, parts.storage, parts.barrier
-        self._scrubber, self._digest_check = parts.scrubber, parts.digest_check
+        self._machine, self._storage, self._barrier = parts.machine, parts.state.storage, parts.reads.barrier
+        self._scrubber, self._digest_check = parts.damage.scrubber, parts.reads.digest_check
         self._loop = asyncio.get_running_loop()
         self._view: tuple[ReadTransaction, State] | None = None
         self._retired: ReadTransaction | None = None

@@ -6,7 +6,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from raftkv_core.machine import arguments
 from raftkv_core.machine.entries import ProposalId, encode_entry
 from raftkv_core.machine.operations import Op, Operator, Target, format_of
 from raftkv_core.machine.settings import SETTINGS
@@ -15,6 +14,8 @@ from raftkv_core.commands.principal import encode_principal as author_of
 from raftkv_core.commands.principal import principal_head as head_of
 from raftkv_core.commands.rules import LIMITS
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD as TURN_HEAD
+from raftkv_core.commands.typed import COMMANDS, TYPES
+from raftkv_core.commands.typed.transactions import LeasedTxn, StrictTxn, Transaction, Txn, WideTxn
 from tests.server.fsm.harness import HISTORY
 
 RELEASED: dict[int, dict[int, tuple[str, int | None]]] = {
@@ -86,7 +87,7 @@ def test_every_released_format_is_listed() -> None:
 @pytest.mark.parametrize("form", RELEASED)
 def test_a_released_format_has_the_operations_that_it_had(form: int) -> None:
     """No other number gets that format, whether an operation has it today or not."""
-    counts = {op: count for op, (count, _rule) in arguments._COMMANDS.items()}
+    counts = {op: len(kind.__struct_fields__) for op, kind in COMMANDS.items()}
     names = {op.value: op.name for op in Op}
     now = {op: (names.get(op), counts.get(op)) for op in range(1, 256) if format_of(op) == form}
     assert now == RELEASED[form]
@@ -105,12 +106,12 @@ def test_released_commands_have_the_parts_that_they_had() -> None:
     """The entry's format does not show what is inside a transaction or a change of settings. So a new part needs a
     new command."""
 
-    def counts(operations: dict[int, arguments._Rule]) -> dict[int, int]:
-        return {op: count for op, (count, _rule) in operations.items()}
+    def counts(kind: type[Transaction]) -> dict[int, int]:
+        return {op: len(TYPES[op].__struct_fields__) for op in kind.allowed}
 
-    assert counts(arguments.OPERATIONS) == {1: 5, 2: 3, 15: 3}
-    assert counts(arguments.OPERATIONS_LEASED) == {**counts(arguments.OPERATIONS), 16: 2, 17: 6}
-    assert counts(arguments.OPERATIONS_WIDE) == {**counts(arguments.OPERATIONS_LEASED), 20: 3, 21: 6, 22: 3, 23: 4}
+    assert counts(Txn) == {1: 5, 2: 3, 15: 3}
+    assert counts(LeasedTxn) == {**counts(Txn), 16: 2, 17: 6}
+    assert counts(WideTxn) == counts(StrictTxn) == {**counts(LeasedTxn), 20: 3, 21: 6, 22: 3, 23: 4}
     assert ([*Target], [*Operator]) == ([1, 2, 3, 4, 5], [1, 2, 3, 4])
     assert LIMITS.keys() == {"writes", "write_bytes", "reads", "watches", "leases"}
     assert SETTINGS.keys() == {
