@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hmac
 import re
+from codecs import BOM_UTF8
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
@@ -25,8 +26,8 @@ __all__ = ["SecretHistory"]
 
 _RECORD: Final = "hosts/fingerprints"
 _LINE_BYTES_MIN: Final = 8
-_TOKEN: Final = re.compile(rb"[\w.~+/=-]+")
-"""The characters of a bearer token. A file of tokens may have any name."""
+_DOCUMENT: Final = re.compile(rb'\s*[{\[]\s*["{]|.*^-----BEGIN ', re.DOTALL | re.MULTILINE)
+"""JSON or PEM, whose lines recur in new versions. Any other file may list tokens, whatever its name."""
 
 
 class _Version(NamedTuple):
@@ -93,7 +94,7 @@ class SecretHistory:
 
     def _is_older(self, name: str, content: bytes) -> bool:
         changed, known = self._checksums(name, content) - self._newest(name), self._known(name)
-        return bool(changed & known) or bool(changed and known and not _lines(content))
+        return bool(changed & known) or bool(changed and known and not _lines(name, content))
 
     def _add(self, name: str, checksums: set[str]) -> None:
         if checksums != self._newest(name):
@@ -111,14 +112,22 @@ class SecretHistory:
 
     def _checksums(self, name: str, content: bytes) -> set[str]:
         """In a file of tokens or variables, each line counts too: a stale file stays stale after an edit."""
-        lines = _lines(content)
-        is_list = "token" in name or name.endswith(".env") or all(map(_TOKEN.fullmatch, lines))
+        lines = _lines(name, content)
+        is_list = _is_named_as_list(name) or not _DOCUMENT.match(content)
         parts = [repr(lines).encode(), *(line for line in lines if is_list and len(line) >= _LINE_BYTES_MIN)]
         return {_checksum(self._key, part) for part in parts}
 
 
-def _lines(content: bytes) -> list[bytes]:
-    return [line for line in map(bytes.strip, content.splitlines()) if line and not line.startswith(b"#")]
+def _is_named_as_list(name: str) -> bool:
+    return "token" in name or name.endswith(".env")
+
+
+def _lines(name: str, content: bytes) -> list[bytes]:
+    """Leave out comments. But a single line may be a secret, such as the cluster's, that begins with #."""
+    lines = [*filter(None, map(bytes.strip, content.removeprefix(BOM_UTF8).splitlines()))]
+    if len(lines) == 1 and not _is_named_as_list(name):
+        return lines
+    return [line for line in lines if not line.startswith(b"#")]
 
 
 def _checksum(key: bytes, part: bytes) -> str:

@@ -40,7 +40,9 @@ def site(tmp_path):
     return site
 
 
-@pytest.mark.parametrize("content", [OLD, OLD.strip() + b"\r\n", OLD + b"another-token\n", NEW + OLD, b""])
+@pytest.mark.parametrize(
+    "content", [OLD, OLD.strip() + b"\r\n", OLD + b"another-token\n", NEW + OLD, b"\xef\xbb\xbf" + OLD, b""]
+)
 def test_a_stale_file_is_refused_even_after_an_edit(site, content):
     """A really new file still passes."""
     site.refuses(content)
@@ -91,9 +93,25 @@ def test_a_file_of_comments_counts_as_empty(site):
     site.refuses(b"# AWS_ACCESS_KEY_ID=\n\n# AWS_SECRET_ACCESS_KEY=\n")
 
 
-def test_a_file_of_tokens_may_have_any_name(site):
+@pytest.mark.parametrize("kept", [NEW, b"team:p@ss word!\n"])
+def test_a_file_of_tokens_may_have_any_name(site, kept):
     """An admin who adds a token to a stale copy does not bring a removed one back."""
-    for content in (OLD + NEW, NEW):
+    for content in (OLD + kept, kept):
         site.deploy(content, name="clients.txt")
     with pytest.raises(ConfigError, match=r"lacks the newest clients\.txt"):
-        site.deploy(OLD + NEW + b"another-token\n", name="clients.txt")
+        site.deploy(OLD + kept + b"another-token\n", name="clients.txt")
+
+
+def test_a_secret_may_begin_with_a_hash_sign(site):
+    """Such a secret is neither taken for an empty file, nor for another one like it."""
+    for content in (OLD, b"#the-first-secret\n", b"#the-second-secret\n"):
+        site.deploy(content, name="cluster.secret")
+    with pytest.raises(ConfigError, match=r"lacks the newest cluster\.secret"):
+        site.deploy(b"#the-first-secret\n", name="cluster.secret")
+
+
+@pytest.mark.parametrize("form", [b'{\n"region": "%s",\n"key": "%d"\n}', b"-----BEGIN %s KEY-----\n%d"])
+def test_a_line_of_a_document_may_return(site, form):
+    """A new key in JSON or PEM passes, although it shares a line with one that was replaced."""
+    for number, kind in enumerate((b"RSA", b"EC", b"RSA")):
+        site.deploy(form % (kind, number), name="bucket.key")
