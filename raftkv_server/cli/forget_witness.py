@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -15,6 +16,8 @@ from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.parts import OfflineParts
 from raftkv_server.cli.terminal import confirm_by_name
 from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.damage.triage import Triage
+from raftkv_server.node.storage.checks import StoreLost
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.observability import configure_logging, get_logger
 
@@ -51,8 +54,18 @@ def forget_witness(
         typer.echo(f"forgotten; start {resolved.node.id}. It votes once it has met {awaited}")
 
 
+def _open_parts(env: NodeEnvironment) -> OfflineParts:
+    """A refused node cannot repair its store, so this must also work without one."""
+    triage = Triage(env.config, env.registry, env.data, env.logger)
+    if not triage.files.is_set_aside:
+        with suppress(StoreLost):
+            return OfflineParts(env)
+    triage.is_repairing = True
+    return OfflineParts(env, triage=triage)
+
+
 async def _forget(env: NodeEnvironment, *, yes: bool) -> Refusal | None:
-    opened = OfflineParts(env)
+    opened = _open_parts(env)
 
     def confirm(refusal: Refusal) -> None:
         typer.echo(

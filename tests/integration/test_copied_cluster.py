@@ -116,3 +116,19 @@ def test_a_refusal_that_the_last_release_stored_is_forgotten(clusters: Clusters)
     stop(one, two)
     start(two)
     two.put("later", b"real")
+
+
+def test_a_refusal_is_forgotten_while_the_store_is_set_aside(clusters: Clusters) -> None:
+    """The refusal keeps the node from its repair, which follows the command."""
+    (one, two, three), (copy, *_), then = clusters
+    two.enter = copy.enter = then
+    copy.start(wait=False)
+    two.start(wait=False)
+    assert two.ended() != 0
+    stop(copy)
+    two.enter = ()
+    (two.data / "storage").rename(two.data / "damaged")
+    done = raftkv("forget-witness", "--config", two.config, "--yes")
+    assert (done.returncode, "forgotten" in done.stdout) == (0, True), done.stderr
+    start(one, three, two)
+    assert two.get("key") == b"real"

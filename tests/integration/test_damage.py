@@ -486,3 +486,27 @@ def test_a_member_of_a_restored_cluster_repairs_a_lost_storage_folder(nodes, tmp
     (sick.data / "storage").rename(tmp_path / "lost")
     wait_repaired(sick)
     assert not (sick.data / "unrestored").exists()
+
+
+@pytest.mark.long
+@on_both_engines
+def test_a_lone_node_without_its_storage_folder_asks_for_it(nodes):
+    """Its log is trimmed. `forget-witness` opens the directory too, and the folder that is put back serves."""
+    (node,) = nodes.make("node1", storage="lmdb")
+    node.configure(bootstrap=True, more="[log]\nkeep_entries = 0\nkeep_bytes = 0")
+    node.start()
+    for _ in range(80):
+        node.put("large", bytes(1 << 20))
+        node.get("large")
+    node.put("limit", GOOD)
+    node.stop()
+    folder = node.data / "storage"
+    kept = folder.rename(node.folder / "kept")
+    assert "nothing was changed" in said_here("forget-witness", "--config", node.config).stdout
+    node.start(wait=False)
+    wait_for(lambda: "put its lost folder back" in node.output(), "the remedy", PATIENCE_S)
+    node.stop()
+    shutil.rmtree(folder)
+    kept.rename(folder)
+    node.start()
+    assert node.get("limit") == GOOD

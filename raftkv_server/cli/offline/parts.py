@@ -16,6 +16,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.damage.triage import Triage
 from raftkv_server.node.storage.snapshot_file import make_storage
 from raftkv_server.process.datadir import DataDirectory
 
@@ -103,11 +104,11 @@ async def begin_engine(env: NodeEnvironment, members: Sequence[Member], *, begin
 class OfflineParts:
     """The parts of a node without its start. `failure` holds the first fatal error."""
 
-    def __init__(self, env: NodeEnvironment, *, begins_log: bool = False) -> None:
-        """`begins_log`: see `Assembly`."""
+    def __init__(self, env: NodeEnvironment, *, begins_log: bool = False, triage: Triage | None = None) -> None:
+        """`begins_log` and `triage`: see `Assembly`."""
         self.failure = ""
         self._tasks: set[asyncio.Task[None]] = set()
-        self.parts = Assembly(env, fatal=self._fatal, spawn=self._spawn, begins_log=begins_log)
+        self.parts = Assembly(env, fatal=self._fatal, spawn=self._spawn, begins_log=begins_log, triage=triage)
 
     def _fatal(self, reason: str, error: BaseException | None = None) -> None:  # noqa: ARG002
         self.failure = self.failure or reason

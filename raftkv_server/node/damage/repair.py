@@ -19,7 +19,7 @@ from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.damage.copies import pull_copy
 from raftkv_server.node.damage.scrubber import DAY_S, Scrubber
 from raftkv_server.node.damage.stand_in import StandInMachine
-from raftkv_server.node.damage.triage import REPLACE, RESTORE, Triage
+from raftkv_server.node.damage.triage import REPLACE, Triage, last_resort
 from raftkv_server.node.survey import Status, ask_others
 from raftkv_server.reads.status import ScrubStatus
 
@@ -128,7 +128,7 @@ class Repair:
             self._announce("blocked", plan, is_faulty=False)
             return False
         if not (sources := _sources(others)):
-            plan = _why_no_source(others)
+            plan = _why_no_source(others, self.damage)
         elif (lacking := self.lacking_bytes()) > 0:
             plan = f"it repairs itself once its disk has {lacking:,} more bytes for a copy"
         elif not (plan := self._why_not_again()):
@@ -158,7 +158,7 @@ class Repair:
             if why := self._why_not_again():
                 self._announce("blocked", why, is_faulty=True)
             elif not (sources := _sources(others := await self._survey())):
-                self._announce("waiting", _why_no_source(others), is_faulty=True)
+                self._announce("waiting", _why_no_source(others, self.damage), is_faulty=True)
             else:
                 if await self._take_turn(others):
                     if await self._copy_from(self.random.choice(sources)):
@@ -225,7 +225,7 @@ class Repair:
         return f"its store in {self._files.store} is damaged ({self.damage})"
 
     def _announce(self, state: str, plan: str, *, is_faulty: bool) -> None:
-        if state and state != self._state:
+        if state and (state != self._state or (state == "waiting" and plan != self._plan)):
             self.logger.warning("repair", state=state, damage=self.damage, plan=plan)
         self._state, self._plan = state, plan
         self.set_faulty(f"{self._describe_damage()}; {plan}" if is_faulty else "")
@@ -246,14 +246,14 @@ def _older(others: Mapping[str, Status]) -> list[str]:
     return [name for name, status in others.items() if status and "scrub" not in status]
 
 
-def _why_no_source(others: Mapping[str, Status]) -> str:
+def _why_no_source(others: Mapping[str, Status], damage: str) -> str:
     """A restore loses writes, so advise it only if no member that answers may be whole."""
     for name, status in others.items():
         if (scrub := status.get("scrub")) and status["history_id"] and not (scrub["passes"] or scrub["damage"]):
             return f"it repairs itself once {name} has passed its scrub"
     if older := _older(others):
         return f"older releases send no copy: upgrade {older[0]}, or {REPLACE}"
-    return f"no other member is known to be whole. Start those that are down. If none is whole, {RESTORE}"
+    return f"no other member is known to be whole. Start those that are down. If none is whole, {last_resort(damage)}"
 
 
 def _is_any_copying(others: Mapping[str, Status]) -> bool:

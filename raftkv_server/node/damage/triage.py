@@ -19,18 +19,22 @@ from raftkv_server.node.storage.checks import StoreLost
 from raftkv_server.node.storage.snapshot_file import make_storage
 from raftkv_server.process.datadir import DataDirectory
 
-__all__ = ["CRASHED", "REPLACE", "RESTORE", "Triage"]
+__all__ = ["CRASHED", "REPLACE", "Triage", "last_resort"]
 
 REPLACE: Final = "replace this node by one with a new id and an empty directory (`raftkv members replace`)"
-RESTORE: Final = (
-    "restore a backup into an empty directory (`raftkv restore`); without a backup, stop the node and export what is "
-    "readable (`raftkv salvage`)"
-)
+_RESTORE: Final = "restore a backup into an empty directory (`raftkv restore`)"
 CRASHED: Final = "reading it has crashed the node twice"
 _OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "bad_rows.py"))
 """A node whose store only crashes these modules can still serve."""
 FAILURES_MAX: Final = 2
 """The first failure only restarts the node, which replays its log and so reads the same rows again."""
+
+
+def last_resort(damage: str) -> str:
+    """Return the remedy for a store that no other member can repair."""
+    if damage == LOST:
+        return f"stop the node and put its lost folder back in place of the new one, or {_RESTORE}"
+    return f"{_RESTORE}; without a backup, stop the node and export what is readable (`raftkv salvage`)"
 
 
 class Triage:
@@ -106,7 +110,7 @@ class Triage:
     def refusal(self, damage: str) -> StorageDamaged:
         """Make the error of a node that cannot repair itself."""
         remedy = f"If other members are whole, {REPLACE}. Otherwise" if "replicated" in self._offered else "To go on,"
-        return StorageDamaged(f"the store in {self.files.store} is damaged: {damage}. {remedy} {RESTORE}")
+        return StorageDamaged(f"the store in {self.files.store} is damaged: {damage}. {remedy} {last_resort(damage)}")
 
     def _can_repair(self) -> bool:
         engine = self._registry.load(self._registry.consensus(self._config.consensus.name))
