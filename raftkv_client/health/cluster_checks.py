@@ -89,7 +89,7 @@ def _absences(survey: Survey) -> Iterator[Finding]:
             yield Finding("member_away", "warning", node_id, summary, remedy)
         elif node_id in survey.away:
             summary = f"{node_id} is away: it cannot be reached at {address}"
-            remedy, command = "Start it, or check its machine and the network", ""
+            remedy, command = "Start it, or check its machine, the network and cluster.members", ""
             if survey.leader:
                 remedy += ". If its disk is lost, start a new node and replace it"
                 command = f"raftkv members replace {node_id} NEW_ID"
