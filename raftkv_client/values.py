@@ -32,6 +32,8 @@ __all__ = [
 
 Data = str | bytes
 T = TypeVar("T")
+_Type = type[T]
+"""`Change.type` hides the builtin."""
 
 
 class Duration(Protocol):
@@ -73,7 +75,7 @@ class Entry(NamedTuple):
         return self.value.decode()
 
     @overload
-    def json(self, kind: type[T]) -> T: ...
+    def json(self, kind: _Type[T]) -> T: ...
 
     @overload
     def json(self, kind: Any = ...) -> Any: ...
@@ -103,7 +105,7 @@ class Change(NamedTuple):
         return self.value.decode()
 
     @overload
-    def json(self, kind: type[T]) -> T: ...
+    def json(self, kind: _Type[T]) -> T: ...
 
     @overload
     def json(self, kind: Any = ...) -> Any: ...

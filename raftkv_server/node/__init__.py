@@ -19,7 +19,8 @@ or in a worker (`raftkv_server.reads`). While a node decides alone, workers know
 
 Read it in this order:
 
-    runtime, assembly      starting, stopping and failing; the parts and how they are connected
+    runtime                starting, stopping and failing
+    assembly/              the parts, and how they are connected
     server, store          where requests arrive: from workers, and from transports in this process
     writes/                `admission`, `batches` and `proposer`, then the node's own commands (`leader_tasks`)
     machine                entries coming back from the engine: applied and answered
@@ -28,6 +29,7 @@ Read it in this order:
     damage/                the scrub, and the repair of a damaged store
     join, status, survey   joining a cluster; status and readiness; the other members' statuses
     catch_up               how far a member that is behind has come
+    closed_time            letting leases age while a store inside a program is closed
     history_reach          how far back in time the history reaches, and who used it up
     findings               what an operator must act on
     quotas                 counting new quotas; the warning for full ones

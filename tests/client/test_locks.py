@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -198,11 +199,13 @@ def test_who_gives_up_waits_no_longer(db: Client, served: Any, monkeypatch: pyte
         wait_for(lambda: claims(served) == (1, 1), "the second claim waits")
         raise KeyboardInterrupt
 
-    with db.lock("a", ttl=TTL_S):
+    with ThreadPoolExecutor(1) as holder:
+        first = holder.submit(db.lock("a", ttl=TTL_S).acquire).result()
         monkeypatch.setattr(sockets.BlockingConnection, "send", interrupted)
         with pytest.raises(KeyboardInterrupt), db.lock("a", ttl=TTL_S):
             pass
         wait_for(lambda: claims(served) == (1, 0), "it waits no longer")
+        first.release()
 
 
 def test_a_claim_that_is_given_up_is_gone(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -71,6 +71,7 @@ introspect.url = "http://127.0.0.1:{issuer.server_port}/introspect"
         issuer.shutdown()
 
 
+@pytest.mark.long
 def test_one_team_cannot_take_all_connections(node):
     """Probes, the admin and another team find room, and a lowered limit ends the watches that are left."""
     red, blue = node.team("red"), node.team("blue")

@@ -26,7 +26,8 @@ def entries_of(batches: Sequence[Sequence[bytes]]) -> list[bytes]:
 def applied_by(code: Path | None, entries: Sequence[bytes]) -> list[str]:
     """What the code there makes of them, or (None) today's."""
     lines = "\n".join(f"1 {entry.hex()}" for entry in entries)
-    environ = {**os.environ, "PYTHONPATH": str(code or Path(__file__).parents[2])}
+    root = code or Path(__file__).parents[2]
+    environ = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (root, *root.glob("plugins/*"))))}
     done = subprocess.run(
         [sys.executable, PROGRAM], input=lines, env=environ, capture_output=True, text=True, check=False
     )

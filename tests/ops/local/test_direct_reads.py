@@ -12,7 +12,7 @@ from raftkv_client import Client, Entry, RequestError
 from raftkv_client.transactions import put
 from raftkv_server.fsm.storage import checksums
 from raftkv_testing.waiting import DEADLINE_S, wait_for
-from tests.ops.local.test_any_system import python
+from tests.ops.local.programs import python
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]
 

@@ -15,7 +15,7 @@ import pytest
 
 from raftkv_client import Client
 from raftkv_testing.waiting import DEADLINE_S, wait_for
-from tests.ops.local.test_any_system import RAFTKV, SESSION, python, started
+from tests.ops.local.programs import RAFTKV, SESSION, python, started
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.solo, pytest.mark.long]
 

@@ -28,7 +28,7 @@ from raftkv_ops.local.folder import StoreFolder
 from raftkv_ops.local.handshake import Listener, Purpose, dial
 from raftkv_server.process.datadir import DirectoryLock, Layout
 from raftkv_testing.waiting import DEADLINE_S, wait_for
-from tests.ops.local.test_any_system import RAFTKV, SESSION, python, server_pid, started
+from tests.ops.local.programs import RAFTKV, SESSION, python, server_pid, started
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.solo, pytest.mark.long]
 NOBODY = 65534
