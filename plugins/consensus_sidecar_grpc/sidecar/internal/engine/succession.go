@@ -20,6 +20,10 @@ import (
 // othersGrace is the time for further members to answer once a majority has. One of them may have a better log.
 const othersGrace = 10 * time.Millisecond
 
+// firstRetry is the pause after a member has asked in vain; it doubles each time. Others may notice the loss a moment
+// later, and one that must not lead then tells nobody.
+const firstRetry = 20 * time.Millisecond
+
 // side keeps a member from both standing and supporting another, which would split the vote.
 type side struct {
 	mu     sync.Mutex
@@ -43,6 +47,7 @@ func (e *Engine) takeSide(term uint64, stands bool) bool {
 // watchLeader looks at the leader when a connection ends, when it has been silent for too long, or when a member asks.
 func (e *Engine) watchLeader(ctx context.Context, running *running) {
 	timeout := config.Milliseconds(e.config.HeartbeatTimeoutMS)
+	retry, hasAsked := timeout, false
 	for {
 		wait := timeout - time.Since(running.transport.LastHeard().At)
 		if wait <= 0 {
@@ -53,10 +58,14 @@ func (e *Engine) watchLeader(ctx context.Context, running *running) {
 			return
 		case <-e.port.HungUp:
 		case <-e.preferred:
-		case <-time.After(wait):
+		case <-time.After(min(wait, retry)):
 		}
 		if !e.missesLeader(running, running.raft.CurrentTerm()) {
+			retry, hasAsked = timeout, false
 			continue
+		}
+		if retry = min(2*retry, timeout); !hasAsked {
+			retry, hasAsked = firstRetry, true
 		}
 		own := e.candidacy(running)
 		if own.GetMayLead() && e.wouldWin(ctx, running, own) && e.missesLeader(running, own.GetTerm()) &&
