@@ -289,9 +289,9 @@ class Holders:
             self._kill()
             newest = None
             while newest is None or self._after < newest:
-                assert time.monotonic() < self._ends_s, (
-                    f"leases do not end, or changes after {self._after} do not come"
-                )
+                is_in_time = time.monotonic() < self._ends_s
+                assert is_in_time or newest, "leases do not end"
+                assert is_in_time, f"the changes from {self._after} to {newest} do not come"
                 newest = newest or await self._without_leases(session)
                 await self._follow(session)
         finally:
