@@ -32,6 +32,7 @@ _STAMP: Final = "raftkv/deployed"
 _APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
 _BOOTSTRAP: Final = re.compile(rb"(?m)^ *bootstrap = true\n")
 """This line goes once the cluster has begun, so that pods with empty volumes begin no second one."""
+_CHECK_REQUESTS: Final = {"cpu": "10m", "memory": "64Mi"}
 _WAIT_S: Final = 600.0
 """For Kubernetes to schedule a pod and to pull its image."""
 
@@ -108,6 +109,7 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
     stamp = sha256(repr((template, restarting)).encode()).hexdigest()[:16]
     template["metadata"].setdefault("annotations", {})[_STAMP] = stamp
     live, old = kubectl.get(name), certificates | _live_files(kubectl, objects)
+    _refuse_stale_folder(cluster, old, new)
     record = f"{cluster.choices.name}-fingerprints"
     history = SecretHistory(draft, [_files([kubectl.get(f"secret/{record}")]).get(cluster.choices.id, b"")])
     history.admit({"pods": _secrets(old)}, {"pods": _secrets(new)}, reinstated)
@@ -136,6 +138,17 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
         workload["spec"]["template"] = template
         draft.save()
         kubectl("apply", document=_list([kept, *objects]))
+
+
+def _refuse_stale_folder(cluster: Cluster, old: Files, new: Files) -> None:
+    """All pods share one ConfigMap. A folder that does not know a pod would take its file out of it."""
+    dropped = [name for name in old.keys() - new.keys() if re.fullmatch(rf"{cluster.choices.name}-\d+\.toml", name)]
+    ids = {str(parse(old[name], name).get(("node", "id"))) for name in dropped}
+    if unknown := sorted(ids - {*cluster.hosts, *cluster.removed}):
+        raise ConfigError(
+            f"the folder does not know {', '.join(unknown)}, which another copy of it has deployed; nothing was "
+            "changed. Pull the newest folder, and deploy again"
+        )
 
 
 def _secrets(files: Files) -> Files:
@@ -217,7 +230,8 @@ def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -
     say("checking")
     name, spec = f"raftkv-check-{secrets.token_hex(4)}", deepcopy(workload["spec"]["template"]["spec"])
     (own,) = (each for each in spec["containers"] if each["name"] == "raftkv")
-    container = {key: value for key, value in own.items() if not key.endswith(("Probe", "lifecycle", "resources"))}
+    container = {key: value for key, value in own.items() if not key.endswith(("Probe", "lifecycle"))}
+    container["resources"] = _check_resources(own.get("resources", {}))
     script = "\n".join(f"raftkv config check {ETC}{pod.place}.toml" for pod in pods)
     spec |= {"restartPolicy": "Never", "containers": [container | {"command": ["sh", "-ec"], "args": [script]}]}
     spec.get("affinity", {}).pop("podAntiAffinity", None)
@@ -237,6 +251,17 @@ def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -
             raise ConfigError("the check failed, so no pod was stopped or changed")
     finally:
         kubectl("delete", "--ignore-not-found", "--wait=false", document=trial)
+
+
+def _check_resources(of_node: dict[str, Any]) -> dict[str, Any]:
+    """A namespace's quota may demand each amount that a node states. The check requests little, so that it still fits
+    beside the nodes; Kubernetes would otherwise take a limit for its request."""
+    limits = of_node.get("limits", {})
+    stated = {**limits, **of_node.get("requests", {})}
+    return {
+        "requests": {name: _CHECK_REQUESTS.get(name, amount) for name, amount in stated.items()},
+        "limits": limits,
+    }
 
 
 def _is_ready(pod: dict[str, Any]) -> bool:

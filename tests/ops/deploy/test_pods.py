@@ -107,3 +107,23 @@ def test_stale_certificates_are_refused_with_a_remedy_that_works(site):
     (second / "kubernetes/tls.yaml").unlink()
     deploy(second)
     assert kubernetes.file("tls", "node.pem") == renewed
+
+
+def test_a_folder_that_lacks_a_pod_is_refused(site):
+    """It would take that pod's file away, and the pod could not start again."""
+    kubernetes, first, _second = site
+    files = kubernetes.objects["configmap/c-nodes"]["data"]
+    files["c-3.toml"] = files["c-2.toml"].replace('id = "node3"', 'id = "node4"')
+    before = deepcopy(kubernetes.objects)
+    with pytest.raises(ConfigError, match=r"does not know node4.*Pull the newest folder"):
+        deploy(first)
+    assert kubernetes.objects == before
+
+
+def test_the_checking_pod_states_its_resources(site):
+    """A ResourceQuota refuses a pod that does not."""
+    objects = site[0].objects
+    (check,) = (each["spec"] for name, each in objects.items() if name.startswith("pod/raftkv-check"))
+    node = objects["statefulset/c"]["spec"]["template"]["spec"]["containers"][0]["resources"]
+    stated = {"requests": {"cpu": "10m", "memory": "64Mi"}, "limits": node.get("limits", {})}
+    assert check["containers"][0]["resources"] == stated
