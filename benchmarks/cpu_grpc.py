@@ -21,9 +21,10 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.cpu import Cluster
-from benchmarks.peers import etcd_grpc, etcd_urls, raftkv
+from benchmarks.peers import GRPC, etcd_grpc, etcd_urls, raftkv
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block
+from tools.go.programs import run_program
 
 NODES: Final = 3
 WORK: Final = (
@@ -47,7 +48,9 @@ def start(stack: ExitStack, source: Path, engine: str) -> tuple[Cluster, str]:
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-bench-")))
     port = free_block(range(NODES))
     urls, process = stack.enter_context(raftkv(folder, "lmdb", NODES, engine, source, etcd_port=port))
-    return Cluster(urls, process.pid), etcd_urls(urls, port)[0]
+    url = etcd_urls(urls, port)[0]
+    run_program(GRPC, ["-url", url, "-operation", "fill"])
+    return Cluster(urls, process.pid), url
 
 
 def main() -> None:

@@ -528,7 +528,8 @@ class OpenStore(LimitedStore):
     """The store of a listener that admits everybody. There is no right to lose, so its reads skip the checks."""
 
     def get(self, key: bytes, **options: Any) -> Coroutine[Any, Any, tuple[Record | None, ReadInfo]]:
-        return self._metered.get(key, **options)
+        self._metered.tally.count_gets(key, 1)  # it has no rate, so the most frequent read saves a call
+        return self._store.get(key, **options)
 
     def get_many(
         self, keys: Sequence[bytes], **options: Any
