@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -10,11 +11,13 @@ import msgspec
 from raftkv_backup import api
 
 from raftkv_core.errors import ConfigError
-from raftkv_ops.init.cluster import BACKUP_KEY, CREDENTIALS, Cluster, Files
+from raftkv_ops.init.cluster import BACKUP_KEY, CONFIGURATION, CREDENTIALS, Cluster, Files
 from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.options import edit
 
-__all__ = ["check_key", "credential_steps", "key_advice", "retire_key", "set_target"]
+__all__ = ["RECIPIENTS", "RETIRED_KEYS", "check_key", "credential_steps", "key_advice", "replace_key", "set_target"]
 
+RECIPIENTS: Final = ("service", "backup", "recipients")
 RETIRED_KEYS: Final = "hosts/retired-backup-keys"
 """The former public keys, so that a stale key file brings none back."""
 
@@ -28,8 +31,11 @@ def set_target(cluster: Cluster, address: str, key_file: Path | None, credential
     address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, Files()
     if own_key.exists() and recipient not in (held := api.public_keys(own_key)):
         if held[-1].encode() in (Draft(cluster).get(RETIRED_KEYS) or b""):
-            raise ConfigError(f"{own_key} is from before a rotation; nothing was changed. Get its newest copy")
-        written |= retire_key(cluster) if recipient else {}
+            raise ConfigError(
+                f"{own_key} is from before a rotation; nothing was changed. Get its newest copy. If that is lost for "
+                "good, append a key from `age-keygen`"
+            )
+        written |= replace_key(Draft(cluster), held[-1], [recipient]) if recipient else {}
         recipient = held[-1]
     elif not recipient and key_file:
         recipient, written[BACKUP_KEY] = api.public_keys(key_file)[-1], key_file.read_bytes()
@@ -48,11 +54,14 @@ def set_target(cluster: Cluster, address: str, key_file: Path | None, credential
     return written
 
 
-def retire_key(cluster: Cluster) -> Files:
-    """Return the file that records the present key as a former one."""
-    return {
-        RETIRED_KEYS: (Draft(cluster).get(RETIRED_KEYS) or b"") + f"{cluster.choices.backup_recipient}\n".encode()
-    }
+def replace_key(draft: Draft, new: str, retired: Collection[str]) -> Files:
+    """Return the files that record the present key as a former one, and that list the `new` public key in place of
+    the `retired` ones. Other recipients stay."""
+    files = {RETIRED_KEYS: (draft.get(RETIRED_KEYS) or b"") + f"{draft.cluster.choices.backup_recipient}\n".encode()}
+    if listed := draft.options(CONFIGURATION).get(RECIPIENTS):
+        recipients = [new, *(each for each in listed if each not in (new, *retired))]
+        files[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", {RECIPIENTS: recipients})
+    return files
 
 
 def check_key(cluster: Cluster, key_file: Path | None) -> None:

@@ -12,15 +12,13 @@ from raftkv_backup import api
 from raftkv_backup.settings import KEEP, parse_rules
 
 from raftkv_core.errors import ConfigError
-from raftkv_ops.init.backups import retire_key
+from raftkv_ops.init.backups import RECIPIENTS, replace_key
 from raftkv_ops.init.cluster import BACKUP_KEY, CONFIGURATION, Cluster
 from raftkv_ops.init.draft import Draft
-from raftkv_ops.init.options import edit
 from raftkv_ops.init.steps import become_admin, print_steps, target_of
 
 __all__ = ["rotate_key"]
 
-_RECIPIENTS: Final = ("service", "backup", "recipients")
 _KEEP: Final = ("service", "backup", "keep")
 
 
@@ -37,17 +35,15 @@ def rotate_key(cluster: Cluster) -> None:
             f"`raftkv init {cluster.argument('')} --backup {shlex.quote(cluster.choices.backup)}`"
         )
     keys = key_file.read_bytes().rstrip() + b"\n\n" + private_key.encode()
-    draft = Draft(cluster, {BACKUP_KEY: keys, **retire_key(cluster)})  # saved before any file that names it
+    draft = Draft(cluster, {BACKUP_KEY: keys})  # saved before any file that names it
     target.update(draft)  # edits that all nodes have go into the shared file
-    if listed := draft.options(CONFIGURATION).get(_RECIPIENTS):
-        recipients = [recipient, *(each for each in listed if each not in retired)]
-        draft.changes[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", {_RECIPIENTS: recipients})
+    draft.changes.update(replace_key(draft, recipient, retired))
     cluster.choices = msgspec.structs.replace(cluster.choices, backup_recipient=recipient)
     draft.changes.update(cluster.record_choices("BACKUP"))
     target.update(draft)
     ages_s = []
     for name in (CONFIGURATION, *(f"{node_id}/{CONFIGURATION}" for node_id in cluster.current)):
-        if recipient not in (options := draft.options(name)).get(_RECIPIENTS, [recipient]):
+        if recipient not in (options := draft.options(name)).get(RECIPIENTS, [recipient]):
             raise ConfigError(f"{cluster.folder / name} has recipients of its own; move them to the shared file")
         try:
             ages_s += [rule.age_s for rule in parse_rules(str(options.get(_KEEP, KEEP)))]

@@ -75,3 +75,14 @@ def test_the_manuals_drill_has_no_backups(tmp_path: Path, monkeypatch: Any) -> N
     assert "1 keys" in rig.command(*words)[1]
     assert not configuration(tmp_path / "drill/node1").extensions.get("service")
     assert "needs a new folder" in rig.command(*words)[1]
+
+
+@pytest.mark.long
+def test_a_lost_key_is_replaced_beside_a_colleagues_key(tmp_path: Path) -> None:
+    """After the manual's steps for a lost key, the nodes encrypt for the new key and the colleague's."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
+    [lost], other, (private_key, new) = recipients(folder / "node1"), api.make_key()[1], api.make_key()
+    (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[lost, other]}\n")
+    (folder / "backup.key").write_text(private_key)
+    init(folder, "--backup", "/mnt/backups")
+    assert recipients(folder / "node1") == [new, other]
