@@ -12,21 +12,39 @@ from typing import Any, Final
 
 from celery import beat
 
+from raftkv_client import values
 from raftkv_client.client import Client, Lock
 from raftkv_client.contrib.job_records import read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
 from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, QuotaExceeded, Unauthorized
 from raftkv_client.transactions import put
-from raftkv_client.values import Entry
 
 __all__ = ["Scheduler"]
 
 _BROKER_TRUSTED_S: Final = 0.5
 """Tasks that are due together share one check of the broker."""
+_RETRY_INTERVAL_S: Final = 60.0
+"""How long a task waits whose schedule has raised."""
 
 
 class _CannotLead(ClientError):
     """The broker is out of reach, or the store refused a record because another process may lead by now."""
+
+
+class _Entry(beat.ScheduleEntry):  # type: ignore[misc]  # Celery has no types
+    """Before Celery 5.7, a schedule that raises ends beat, and a first entry that is not due holds up the others. So
+    such an entry counts as due, and `Scheduler.reserve` skips the run."""
+
+    __slots__ = ("has_failed",)  # Celery passes all other attributes to the constructor
+
+    def is_due(self) -> Any:
+        self.has_failed = False
+        try:
+            return super().is_due()
+        except Exception:  # noqa: BLE001 - a project's own schedule may raise anything, and the other tasks must go on
+            log.exception("the schedule of the task %.200r fails, so it is not sent", self.name)
+            self.has_failed = True
+            return True, _RETRY_INTERVAL_S
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
@@ -36,6 +54,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     raftkv_prefix: where the last runs are kept; by default `celery-beat/NAME/`, with the app's name.
     raftkv_ttl: seconds until another host takes over from one that died; 10 by default.
     """
+
+    Entry = _Entry
 
     def __init__(self, app: Any, *arguments: Any, **options: Any) -> None:
         self._client: Client = app.conf.get("raftkv_client") or Client()
@@ -82,6 +102,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
     def reserve(self, entry: Any) -> Any:
         """Record a run. The task is sent only if that succeeds."""
+        if getattr(entry, "has_failed", False):
+            self._is_recorded = False
+            return entry
         self._check_broker()
         _ = self.producer  # connects to the broker first, so that no run is recorded while it was never reached
         following = next(entry)
@@ -132,7 +155,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 self._write(name, {**each.json(), "removed_s": self.app.now().timestamp()})
         self._heap = None  # Celery sorts the entries again
 
-    def _restore(self, entry: Any, stored: Entry) -> bool:
+    def _restore(self, entry: Any, stored: values.Entry) -> bool:
         """Give an entry its last run. Returns whether the record is up to date."""
         now = entry.default_now()  # a crontab reads the hour in its zone; `nowfun` may choose another than the app's
         entry.last_run_at, entry.total_run_count = now, 0
@@ -183,7 +206,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         return True
 
 
-def _is_record_of(name: str, stored: Entry) -> bool:
+def _is_record_of(name: str, stored: values.Entry) -> bool:
     """The prefix may also have other keys, and the folder of another app."""
     summary = read_summary(stored.value)
     if summary is None or summary.scheduler != "celery":

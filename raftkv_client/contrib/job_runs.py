@@ -182,8 +182,8 @@ def _ask_trigger(job: Job, now: datetime) -> Any:
         later = job.trigger.get_next_fire_time(job.next_run_time, now)
     except SystemExit as error:
         raise ValueError("its trigger called sys.exit") from error
-    if later and later.timestamp() == next_run_s(job):
-        raise ValueError("its trigger gives the same time again")
+    if later and later.timestamp() <= next_run_s(job):
+        raise ValueError("its trigger gives no later time")
     return later
 
 

@@ -356,7 +356,15 @@ def test_a_module_that_exits_fails_only_its_job(
     assert "cannot load the job 'jobs/bad'" in caplog.text
 
 
-@pytest.mark.parametrize("answer", [lambda *_: sys.exit(), lambda _self, last, _now: last], ids=["exits", "stands"])
+@pytest.mark.parametrize(
+    "answer",
+    [
+        lambda *_: sys.exit(),
+        lambda _self, last, _now: last,
+        lambda _self, last, _now: last.replace(microsecond=int(not last.microsecond)),
+    ],
+    ids=["exits", "stands", "circles"],
+)
 def test_a_bad_trigger_fails_only_its_job(
     start: Start, runs: Queue[Any], answer: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, timezone
 from typing import Any
-from unittest.mock import ANY, MagicMock
+from unittest.mock import ANY, MagicMock, patch
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -220,3 +220,16 @@ def test_a_leader_that_may_not_write_hands_over(hosts: Hosts, monkeypatch: pytes
     monkeypatch.setattr(first._leadership, "write", MagicMock(side_effect=Forbidden("may not write")))
     hosts.tick(61, first, second)
     assert hosts.sent == [second]
+
+
+def test_a_schedule_that_raises_fails_alone(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+    """The log names its task, the other tasks are sent, and its own run follows once the schedule answers again."""
+    beat = hosts.start()
+    beat.add(name="bad", task="bad", schedule=3_600)
+    with patch.object(beat.schedule["bad"].schedule, "is_due", side_effect=RuntimeError):
+        for minutes in (0, 30, 61):
+            hosts.tick(minutes, beat)
+    assert (hosts.sent, hosts.db.get(RECORD).json()["total_run_count"]) == ([beat], 1)
+    assert "the schedule of the task 'bad' fails" in caplog.text
+    hosts.tick(63, beat)
+    assert hosts.sent == [beat, beat]
