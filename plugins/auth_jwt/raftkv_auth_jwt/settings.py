@@ -19,7 +19,8 @@ class Match(Struct, forbid_unknown_fields=True, frozen=True):
     """A name, for the tokens that have all of these claims. A list gives a claim several accepted values."""
 
     name: Annotated[str, Meta(min_length=1)]
-    claims: Annotated[dict[str, str | bool | int | list[str | int]], Meta(min_length=1)]
+    claims: Annotated[dict[str, str | bool | int | list[str | int] | dict[str, object]], Meta(min_length=1)]
+    """TOML reads a path without quotes as a table. The type admits one only so that the error can name the remedy."""
 
 
 class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -54,6 +55,8 @@ class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
         """Raise ValueError if it is incomplete."""
         if not (self.issuer and self.audience and (self.names or self.match)):
             raise ValueError("each issuer needs issuer, audience, and names or match")
+        if any(isinstance(wanted, dict) for match in self.match for wanted in match.claims.values()):
+            raise ValueError('write the path of a nested claim in quotes, as in "realm_access.roles" = ["ops"]')
         if self.keys_file and self.jwks_url:
             raise ValueError("set either keys_file or jwks_url")
         if self.jwks_url:

@@ -131,6 +131,7 @@ def test_keys_that_must_not_verify_are_skipped(with_keys):
         ({"keys_file": "a", "algorithms": ["none"]}, "algorithms"),
         ({"keys_file": "a", "audience": ""}, "audience"),
         ({"keys_file": "a", "names": {}}, "names"),
+        ({"keys_file": "a", "match": [{"name": "ops", "claims": {"realm_access": {"roles": "ops"}}}]}, "in quotes"),
     ],
 )
 def test_unsafe_settings_are_refused(changes, reason):
