@@ -20,6 +20,7 @@ from raftkv_ops.deploy.differences import check_peers, check_rolling, describe_c
 from raftkv_ops.deploy.dry_run import check_options
 from raftkv_ops.deploy.rollout import POLL_INTERVAL_S, CommandFailed, Node, Rollout, on_all, run, say
 from raftkv_ops.deploy.secret_history import SecretHistory
+from raftkv_ops.init.backups import RETIRED_KEYS
 from raftkv_ops.init.cluster import CERTIFICATES, CONFIGURATION, Cluster, Files
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.kubernetes import MANIFESTS, NODES, WORKLOAD, Kubernetes
@@ -32,7 +33,11 @@ _STAMP: Final = "raftkv/deployed"
 _APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
 _BOOTSTRAP: Final = re.compile(rb"(?m)^ *bootstrap = true\n")
 """This line goes once the cluster has begun, so that pods with empty volumes begin no second one."""
+_RETIRED: Final = "retired-backup-keys"
+"""Entry of the Secret with the fingerprints."""
 _CHECK_REQUESTS: Final = {"cpu": "10m", "memory": "64Mi"}
+_LIMIT_RANGE: Final = re.compile(r"(usage|ratio) per (Container|Pod) is")
+"""How Kubernetes refuses a pod that is outside a namespace's LimitRange."""
 _WAIT_S: Final = 600.0
 """For Kubernetes to schedule a pod and to pull its image."""
 
@@ -109,11 +114,13 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
     stamp = sha256(repr((template, restarting)).encode()).hexdigest()[:16]
     template["metadata"].setdefault("annotations", {})[_STAMP] = stamp
     live, old = kubectl.get(name), certificates | _live_files(kubectl, objects)
-    _refuse_stale_folder(cluster, old, new)
+    _refuse_stale_folder(cluster, old)
     record = f"{cluster.choices.name}-fingerprints"
-    history = SecretHistory(draft, [_files([kubectl.get(f"secret/{record}")]).get(cluster.choices.id, b"")])
+    recorded = _files([kubectl.get(f"secret/{record}")])
+    retired = _merge_retired_keys(draft, recorded.get(_RETIRED, b""))
+    history = SecretHistory(draft, [recorded.get(cluster.choices.id, b"")])
     history.admit({"pods": _secrets(old)}, {"pods": _secrets(new)}, reinstated)
-    kept = _secret(record, {cluster.choices.id: history.save()})
+    kept = _secret(record, {cluster.choices.id: history.save()} | ({_RETIRED: retired} if retired else {}))
     pods = [Pod(each, pod, target.raft_address(each), kubectl) for each, pod in cluster.current.items()]
     on_all(Node.ask, pods)
     for pod in pods:
@@ -140,15 +147,28 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
         kubectl("apply", document=_list([kept, *objects]))
 
 
-def _refuse_stale_folder(cluster: Cluster, old: Files, new: Files) -> None:
-    """All pods share one ConfigMap. A folder that does not know a pod would take its file out of it."""
-    dropped = [name for name in old.keys() - new.keys() if re.fullmatch(rf"{cluster.choices.name}-\d+\.toml", name)]
-    ids = {str(parse(old[name], name).get(("node", "id"))) for name in dropped}
+def _refuse_stale_folder(cluster: Cluster, live: Files) -> None:
+    """All pods share one ConfigMap. A folder that does not know a node would take its file out of it, or put back
+    the file of the node that it has replaced."""
+    names = [name for name in live if re.fullmatch(rf"{cluster.choices.name}-\d+\.toml", name)]
+    ids = {str(parse(live[name], name).get(("node", "id"))) for name in names}
     if unknown := sorted(ids - {*cluster.hosts, *cluster.removed}):
         raise ConfigError(
             f"the folder does not know {', '.join(unknown)}, which another copy of it has deployed; nothing was "
             "changed. Pull the newest folder, and deploy again"
         )
+
+
+def _merge_retired_keys(draft: Draft, recorded: bytes) -> bytes:
+    """Return the former public keys of the backups that Kubernetes or the folder knows. Raises ConfigError if the
+    folder still uses one."""
+    if draft.cluster.choices.backup_recipient.encode() in recorded.split():
+        raise ConfigError(
+            "another copy of the folder has replaced the key of the backups; nothing was changed. Pull the newest "
+            f"folder, and deploy again. If that is lost, run `raftkv init {draft.cluster.argument('')} "
+            "--rotate-backup-key`"
+        )
+    return b"\n".join(sorted({*recorded.split(), *(draft.get(RETIRED_KEYS) or b"").split()}))
 
 
 def _secrets(files: Files) -> Files:
@@ -231,7 +251,6 @@ def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -
     name, spec = f"raftkv-check-{secrets.token_hex(4)}", deepcopy(workload["spec"]["template"]["spec"])
     (own,) = (each for each in spec["containers"] if each["name"] == "raftkv")
     container = {key: value for key, value in own.items() if not key.endswith(("Probe", "lifecycle"))}
-    container["resources"] = _check_resources(own.get("resources", {}))
     script = "\n".join(f"raftkv config check {ETC}{pod.place}.toml" for pod in pods)
     spec |= {"restartPolicy": "Never", "containers": [container | {"command": ["sh", "-ec"], "args": [script]}]}
     spec.get("affinity", {}).pop("podAntiAffinity", None)
@@ -240,28 +259,34 @@ def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -
     others = [each for each in volume["sources"] if all(source.get("name") not in ours for source in each.values())]
     volume["sources"] = [*others, {"secret": {"name": name}}]
     spec["volumes"] += [{"name": each["metadata"]["name"]} for each in workload["spec"]["volumeClaimTemplates"]]
-    trial = _list(
-        [_secret(name, files), {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}]
+    secret, trial = (
+        _secret(name, files),
+        {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec},
     )
     try:
-        kubectl("create", document=trial)
+        kubectl("create", document=_list([secret]))
+        _create_small_pod(kubectl, trial)
         ended = kubectl.wait(f"pod/{name}", lambda pod: pod["status"]["phase"] in ("Succeeded", "Failed"))
         if ended["status"]["phase"] == "Failed":
             say(kubectl("logs", name).decode(errors="replace"), "  ")
             raise ConfigError("the check failed, so no pod was stopped or changed")
     finally:
-        kubectl("delete", "--ignore-not-found", "--wait=false", document=trial)
+        kubectl("delete", "--ignore-not-found", "--wait=false", document=_list([secret, trial]))
 
 
-def _check_resources(of_node: dict[str, Any]) -> dict[str, Any]:
-    """A namespace's quota may demand each amount that a node states. The check requests little, so that it still fits
-    beside the nodes; Kubernetes would otherwise take a limit for its request."""
-    limits = of_node.get("limits", {})
-    stated = {**limits, **of_node.get("requests", {})}
-    return {
-        "requests": {name: _CHECK_REQUESTS.get(name, amount) for name, amount in stated.items()},
-        "limits": limits,
-    }
+def _create_small_pod(kubectl: Kubectl, pod: dict[str, Any]) -> None:
+    """Request little, so that the pod fits beside the nodes, unless a LimitRange forbids that. A quota may demand
+    each amount that a node states, and Kubernetes would take a limit for a missing request."""
+    (container,) = (small := deepcopy(pod))["spec"]["containers"]
+    limits, requests = ((container.get("resources") or {}).get(kind) or {} for kind in ("limits", "requests"))
+    requests = {name: _CHECK_REQUESTS.get(name, amount) for name, amount in (limits | requests).items()}
+    container["resources"] = {"requests": requests, "limits": limits}
+    try:
+        kubectl("create", document=_list([small]))
+    except CommandFailed as error:
+        if not _LIMIT_RANGE.search(str(error)):
+            raise
+        kubectl("create", document=_list([pod]))
 
 
 def _is_ready(pod: dict[str, Any]) -> bool:

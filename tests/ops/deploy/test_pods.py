@@ -8,6 +8,7 @@ from base64 import b64decode
 from copy import deepcopy
 
 import pytest
+import yaml
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy import pods
@@ -127,3 +128,46 @@ def test_the_checking_pod_states_its_resources(site):
     node = objects["statefulset/c"]["spec"]["template"]["spec"]["containers"][0]["resources"]
     stated = {"requests": {"cpu": "10m", "memory": "64Mi"}, "limits": node.get("limits", {})}
     assert check["containers"][0]["resources"] == stated
+
+
+def test_a_folder_that_missed_a_replacement_is_refused(site):
+    """Its admin is told to pull, not to restore the volumes of a healthy cluster."""
+    kubernetes, first, second = site
+    init(first, "--add", "c-1")
+    kubernetes.objects["configmap/c-nodes"] = yaml.safe_load((first / "kubernetes/nodes.yaml").read_text())
+    with pytest.raises(ConfigError, match=r"does not know node4.*Pull the newest folder"):
+        deploy(second)
+
+
+@pytest.mark.parametrize("resources", ["requests: {cpu: 500m, memory: 1Gi}", "# none", "limits:"])
+def test_the_checking_pod_passes_a_limit_range(site, monkeypatch, resources):
+    """If the namespace has a minimum, the pod requests what a node does. A node may also state nothing."""
+    kubernetes, first, _second = site
+
+    def run(command, stdin):
+        if command[2] == "create" and b'"cpu": "10m"' in stdin:
+            raise pods.CommandFailed("is forbidden: minimum cpu usage per Container is 100m, but request is 10m")
+        return kubernetes.run(command, stdin)
+
+    monkeypatch.setattr(pods, "run", run)
+    workload = first / "kubernetes/workload.yaml"
+    workload.write_text(workload.read_text().replace("requests: {cpu: 500m, memory: 1Gi}", resources))
+    (first / "admin.token").write_bytes(new := b"the-new-token-of-the-admin\n")
+    deploy(first)
+    assert kubernetes.file("credentials", "admin.token") == new
+
+
+@pytest.mark.backup
+def test_a_folder_from_before_a_rotation_is_refused(site, tmp_path):
+    """The pods would encrypt backups for the retired key again. A rotation of its own lets the folder pass."""
+    kubernetes, first, _second = site
+    init(first, "--backup", "s3://bucket")
+    stale = shutil.copytree(first, tmp_path / "stale")
+    init(first, "--rotate-backup-key")
+    deploy(first)
+    before = deepcopy(kubernetes.objects)
+    with pytest.raises(ConfigError, match=r"key of the backups.*Pull the newest folder"):
+        deploy(stale)
+    assert kubernetes.objects == before
+    init(stale, "--rotate-backup-key")
+    deploy(stale)
