@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 from collections import deque
 from collections.abc import AsyncIterator
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Any, Generic, Literal, TypeVar, overload
 
 from raftkv_client.connections.async_pool import AsyncPool
@@ -77,11 +78,11 @@ class AsyncLease(Handle):
 
     async def __aenter__(self: L) -> L:
         """Take the lease or lock. Raises RequestError."""
-        await self._take(blocking=True, is_in_block=True)
+        await self._take(blocking=True, block=sys._getframe().f_back)
         return self
 
-    async def _take(self, *, blocking: bool, is_in_block: bool = False) -> None:
-        self._begin(id(asyncio.current_task()), blocking=blocking, is_in_block=is_in_block)
+    async def _take(self, *, blocking: bool, block: FrameType | None = None) -> None:
+        self._begin(id(asyncio.current_task()), blocking=blocking, block=block)
         try:
             await self._pool.run(self._hold.acquire(blocking=blocking))
             self.lost = AsyncFlag(self._hold, asyncio.Event())

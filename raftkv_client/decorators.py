@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import wraps
 from string import Formatter
 from typing import Any
@@ -32,14 +32,15 @@ class _LockName(Formatter):
         bound.apply_defaults()
         return self.vformat(self._template, (), bound.arguments)
 
-    def format_field(self, value: Any, format_spec: str) -> str:
-        text = format(value, format_spec)
-        if not isinstance(value, str) and re.search(r" at 0x[0-9a-fA-F]+>", text):
+    def convert_field(self, value: Any, conversion: str | None) -> Any:
+        converted = super().convert_field(value, conversion)
+        has_address = not isinstance(value, str) and re.search(r" at 0x[0-9a-fA-F]+>", format(converted))
+        if has_address or isinstance(value, set | frozenset):  # the order of a set follows a random hash
             raise TypeError(
                 f"a {type(value).__name__} has another text in each process, so it cannot name a lock; use "
-                "one of its attributes, as in {user.id}"
+                "one of its attributes, as in {user.id}, or a sorted list"
             )
-        return text
+        return converted
 
 
 def _check(template: str) -> None:
@@ -65,14 +66,15 @@ def lock_calls(
 
         @wraps(function)
         def call(*arguments: Any, **options: Any) -> Any:
-            with ExitStack() as stack:
-                try:
-                    stack.enter_context(lock(name.of_call(arguments, options)))
-                except Held:
-                    if skip:
-                        return None
-                    raise
-                return function(*arguments, **options)
+            may_skip = skip
+            try:
+                with lock(name.of_call(arguments, options)):
+                    may_skip = False
+                    return function(*arguments, **options)
+            except Held:
+                if may_skip:
+                    return None
+                raise
 
         return call
 
@@ -92,14 +94,15 @@ def lock_coroutines(
 
         @wraps(function)
         async def call(*arguments: Any, **options: Any) -> Any:
-            async with AsyncExitStack() as stack:
-                try:
-                    await stack.enter_async_context(lock(name.of_call(arguments, options)))
-                except Held:
-                    if skip:
-                        return None
-                    raise
-                return await function(*arguments, **options)
+            may_skip = skip
+            try:
+                async with lock(name.of_call(arguments, options)):
+                    may_skip = False
+                    return await function(*arguments, **options)
+            except Held:
+                if may_skip:
+                    return None
+                raise
 
         return call
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Iterator
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Generic, Literal, TypeVar, overload
 
 from raftkv_client.connections.attempts import clock
@@ -120,11 +121,11 @@ class Lease(Handle):
 
     def __enter__(self: L) -> L:
         """Take the lease or lock. Raises RequestError."""
-        self._take(blocking=True, is_in_block=True)
+        self._take(blocking=True, block=sys._getframe().f_back)
         return self
 
-    def _take(self, *, blocking: bool, is_in_block: bool = False) -> None:
-        self._begin(threading.get_ident(), blocking=blocking, is_in_block=is_in_block)
+    def _take(self, *, blocking: bool, block: FrameType | None = None) -> None:
+        self._begin(threading.get_ident(), blocking=blocking, block=block)
         try:
             self._pool.run(self._hold.acquire(blocking=blocking))
             self.lost = Flag(self._hold, threading.Event())

@@ -13,10 +13,12 @@ from __future__ import annotations
 import json
 import math
 import os
+import sys
 import threading
 from collections.abc import Iterable
 from contextlib import suppress
 from socket import gethostname
+from types import FrameType
 from typing import Any, Final, Generic, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
@@ -56,8 +58,8 @@ class Hold:
         self.is_taken = False
         self.owner = 0
         """Identifies the thread or task that asked for it."""
-        self.is_in_block = False
-        """Whether it asked by `with`, so that nobody else will release it."""
+        self.block: FrameType | None = None
+        """The frame whose `with` holds it."""
         self.refusal = ""
         """Why a node refused the token of the last renewal, to end a message with."""
 
@@ -101,7 +103,7 @@ class Hold:
 
         If no node can be reached, the lease expires by itself, and the result is True.
         """
-        was_lost = self.is_taken and self.has_ended()
+        was_lost, self.block = self.is_taken and self.has_ended(), None
         lease, self.lease, self.until, self.is_taken = self.lease, "", -math.inf, False
         if not lease:
             return True
@@ -219,7 +221,8 @@ class Claim(Hold):
     def acquire(self, *, blocking: bool = True) -> Steps[None]:
         """Return once the claim is held. Raises Held after its time to wait, or without `blocking` at once."""
         wait = self._wait if blocking else 0.0
-        key = self._own_key = os.getpid(), self.owner, str(self._operations.nodes), self._path
+        nodes = self._operations.nodes
+        key = self._own_key = os.getpid(), self.owner, nodes.local.address if nodes.local else str(nodes), self._path
         if not (wait and (earlier := _OWN_CLAIMS.get(key))):
             yield from self._acquire(wait)
         else:
@@ -236,7 +239,7 @@ class Claim(Hold):
         if earlier.has_ended():
             return
         message = f"{self.what} is held by the same thread or task that asks for it again"
-        if earlier.is_in_block and wait == math.inf:
+        if _is_running(earlier.block) and wait == math.inf:
             raise Held(f"{message}, which would wait for ever; locks are not reentrant", code="held") from None
         import logging  # noqa: PLC0415 - it would slow down every start
 
@@ -302,6 +305,15 @@ class Claim(Hold):
         return Request("DELETE", f"{self._path}{query(lease=lease)}")
 
 
+def _is_running(block: FrameType | None) -> bool:
+    """Return whether the caller is inside that frame. A generator may pause in its `with`, and end it on another
+    thread, as the dependencies of FastAPI do."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame is not block:
+        frame = frame.f_back
+    return frame is not None
+
+
 class Handle:
     """The part of a lease object that both clients share."""
 
@@ -315,12 +327,12 @@ class Handle:
         """The lease id; empty outside the `with` block."""
         return self._hold.lease
 
-    def _begin(self, owner: int, *, blocking: bool, is_in_block: bool) -> None:
+    def _begin(self, owner: int, *, blocking: bool, block: FrameType | None) -> None:
         """Refuse a second, concurrent use, which would release the first one's lease. Raises RuntimeError, or without
         `blocking`, Held."""
         if self._hold.in_use.acquire(blocking=False):
             self._hold.adopt()
-            self._hold.owner, self._hold.is_in_block = owner, is_in_block
+            self._hold.owner, self._hold.block = owner, block
             return
         if blocking:
             raise RuntimeError("already in use; create a new one from the client for each `with` block")

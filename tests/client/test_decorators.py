@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
@@ -94,6 +95,8 @@ def test_mistakes_are_named_before_any_request():
         (lambda: db.locked(plain), "give the lock a name"),
         (lambda: db.locked("{dya}")(plain), "the function's parameters are: day"),
         (lambda: db.locked("{day}")(plain)(object()), "use one of its attributes"),
+        (lambda: db.locked("{day!r}")(plain)(object()), "use one of its attributes"),
+        (lambda: db.locked("{day}")(plain)({"a", "b"}), "a sorted list"),
         (lambda: db.locked("a")(coroutine), "of an AsyncClient"),
         (lambda: aio.locked("a")(plain), "of a Client"),
         (lambda: db.locked("a")(generator), "take the lock inside it"),
@@ -111,6 +114,32 @@ def test_a_thread_does_not_wait_for_its_own_block(db, store_url):
         assert len(db.line("a").holders) == 1
     with db.lock("a", ttl=TTL_S, shared=True), db.lock("a", ttl=TTL_S, shared=True):
         assert len(db.line("a").holders) == 2
+
+
+def test_a_locked_function_that_calls_itself_is_refused(db):
+    """It would wait for ever."""
+
+    @db.locked("a", ttl=TTL_S)
+    def recurse():
+        recurse()
+
+    with pytest.raises(Held, match="not reentrant"):
+        recurse()
+
+
+def test_a_pooled_thread_waits_for_a_paused_generator(db):
+    """FastAPI begins a dependency on any thread of its pool, and ends it on another."""
+
+    def dependency():
+        with db.lock("a", ttl=TTL_S):
+            yield "held"
+
+    with closing(dependency()) as second, ThreadPoolExecutor(1) as thread, closing(dependency()) as first:
+        thread.submit(next, first).result()
+        waiter = thread.submit(next, second)
+        wait_for(lambda: waiter.done() or db.line("a").waiting, "the second claim")
+        first.close()
+        assert waiter.result() == "held"
 
 
 def test_a_thread_is_warned_if_another_could_release_its_lock(db, caplog):
