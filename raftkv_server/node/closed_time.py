@@ -68,6 +68,7 @@ class ClosedTime:
         self._closing: _Reading | None = None
         """The last reading before the store was closed, until the clock has caught up with it."""
         self._descriptor: int | None = None
+        self._has_leases = False
         self._has_failed = False
 
     def _read_clocks(self) -> _Reading:
@@ -77,9 +78,12 @@ class ClosedTime:
         machine, path = self._machine, self._env.data.clock_file
         if not self._has_replayed:
             self._has_replayed, self._closing = True, self._read_note()
-        if not machine.state.leases or self._has_failed:
+        had_leases, self._has_leases = self._has_leases, bool(machine.state.leases)
+        if self._has_failed or not (had_leases or self._has_leases):
             return
-        note = _NOTE.pack(machine.history_id, *machine.applied, *(self._closing or self._read_clocks()))
+        note = bytes(_NOTE.size)  # the clock stands still without leases, so a note would count that time as closed
+        if self._has_leases:
+            note = _NOTE.pack(machine.history_id, *machine.applied, *(self._closing or self._read_clocks()))
         try:
             if self._descriptor is None:
                 self._descriptor = system.open_file(path, os.O_WRONLY | os.O_CREAT)

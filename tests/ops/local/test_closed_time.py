@@ -64,13 +64,26 @@ def test_closed_time_is_counted_once_before_the_first_answer(db, pass_time):
 
 @pytest.mark.long
 def test_time_without_leases_does_not_age_a_later_one(db, pass_time):
-    """The note of an earlier lease is still there."""
+    """An earlier lease has left its note's file."""
     db.put("a", "1", ttl=HOUR_S)
     db.delete("a")
     pass_time(DAY_S)
     db.put("a", "1", ttl=2 * HOUR_S)
     pass_time(HOUR_S)
     assert hours_left(db, "a") == 1
+
+
+@pytest.mark.long
+def test_a_kill_before_the_first_note_does_not_revive_an_old_one(db, pass_time, tmp_path):
+    """The store was open without leases since that note, so none of that time may age the new lease."""
+    db.put("a", "1", ttl=HOUR_S)
+    db.delete("a")
+    [file] = tmp_path.rglob("clock")
+    old_note = file.read_bytes()
+    db.put("a", "1", ttl=2 * HOUR_S)
+    pass_time(DAY_S)
+    file.write_bytes(old_note)
+    assert db.get("a")
 
 
 def other_boot(_old):
