@@ -12,7 +12,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from raftkv_core._util.files import make_folder
 from raftkv_server.process.datadir import Layout
+from raftkv_server.process.owners import other_owner
 
 __all__ = ["FolderId", "StoreFolder"]
 
@@ -20,8 +22,6 @@ FolderId = tuple[int, int] | None
 
 
 class StoreFolder:
-    """Creates nothing."""
-
     def __init__(self, path: str) -> None:
         self.path = Path(path)
         self.node = self.path / "node1"
@@ -31,6 +31,21 @@ class StoreFolder:
         self.address_file = self.server.path / "address.json"
         self.socket_file = self.server.path / "socket"
         self._data = str(self.node / "data")
+
+    def create(self) -> None:
+        """Make the two private folders that a host or a server needs, unless they exist. Raises OSError."""
+        try:
+            for path in (self.path, self.host.path):
+                if not path.exists():
+                    owner = other_owner(path)
+                    make_folder(path)
+                    if owner:
+                        owner.give_back()
+        except OSError as error:
+            raise OSError(
+                f"data directory {self.path} is unusable: {error.strerror}; make it writable for this user or choose "
+                "another directory"
+            ) from error
 
     def identify(self) -> FolderId:
         """Return a value that changes if the store is removed, moved or replaced."""

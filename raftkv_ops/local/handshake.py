@@ -50,6 +50,8 @@ class _Address(msgspec.Struct, frozen=True):
     protocol: int
     port: Annotated[int, msgspec.Meta(ge=0, le=65_535)]
     """0 for the Unix socket."""
+    inode: int
+    """Of the server's folder. A copy of the store has another, and must not lead to the original's port."""
     client_secret: _Secret
     server_secret: _Secret
 
@@ -70,7 +72,7 @@ class Listener:
             self.sock.bind((_LOOPBACK, 0))
             port = self.sock.getsockname()[1]
         self.sock.listen(socket.SOMAXCONN)
-        self._address = _Address(_PROTOCOL, port, secrets.token_hex(32), secrets.token_hex(32))
+        self._address = _Address(_PROTOCOL, port, _inode(folder), secrets.token_hex(32), secrets.token_hex(32))
         self._content = msgspec.json.encode(self._address)
         write_file(folder.address_file, self._content)
 
@@ -97,6 +99,8 @@ def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.sock
     """Return a connection to the server, or None if none answers in time. Raises OSError for an unusable one."""
     try:
         address = msgspec.json.decode(folder.address_file.read_bytes(), type=_Address)
+        if address.inode != _inode(folder):
+            return None
     except (FileNotFoundError, NotADirectoryError, PermissionError, msgspec.DecodeError):
         return None  # whoever takes the locks next reports or mends it
     if address.protocol != _PROTOCOL:
@@ -132,6 +136,10 @@ def remove_dead_address(folder: StoreFolder) -> None:
     if folder.address_file.exists():
         with suppress(DirectoryLocked), closing(DirectoryLock.acquire(folder.server)):
             _remove_address(folder)
+
+
+def _inode(folder: StoreFolder) -> int:
+    return folder.server.path.stat().st_ino
 
 
 def _remove_address(folder: StoreFolder) -> None:

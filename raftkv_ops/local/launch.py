@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 import threading
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,8 +37,8 @@ def find_python() -> str | None:
     return str(beside) if beside.exists() else None
 
 
-def launch_server(python: str, folder: StoreFolder, timeout_s: float) -> None:
-    """Return when a server listens, or after the timeout. Raises OSError if this environment cannot run one."""
+def launch_server(python: str, folder: StoreFolder) -> Future[None]:
+    """Return a future that is done when a server listens. Both raise OSError if this environment cannot run one."""
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)}
     if account := _account(folder):  # that user can read the server's environment
         environ = {name: value for name, value in environ.items() if name.startswith(_HARMLESS_VARIABLES)}
@@ -56,12 +56,16 @@ def launch_server(python: str, folder: StoreFolder, timeout_s: float) -> None:
         )
     except OSError as error:
         raise OSError(f"{failure}: {error}") from error
-    reason: Future[str] = Future()
-    threading.Thread(
-        target=lambda: reason.set_result(_read_failure(process)), name="raftkv-launch", daemon=True
-    ).start()
-    if wait((reason,), timeout_s).done and reason.result():  # a slow server goes on, and serves a later call
-        raise OSError(f"{failure}: {reason.result()}")
+    started: Future[None] = Future()
+
+    def report() -> None:
+        if reason := _read_failure(process):
+            started.set_exception(OSError(f"{failure}: {reason}"))
+        else:
+            started.set_result(None)
+
+    threading.Thread(target=report, name="raftkv-launch", daemon=True).start()
+    return started
 
 
 def _read_failure(process: subprocess.Popen[bytes]) -> str:
@@ -76,8 +80,9 @@ def _read_failure(process: subprocess.Popen[bytes]) -> str:
 
 
 def _account(folder: StoreFolder) -> dict[str, Any]:
-    """Return the options of Popen that turn root into the store's owner."""
-    if sys.platform == "win32" or (owner := other_owner(folder.node)) is None:
+    """Return the options of Popen that turn root into the store's owner. Whoever owns the folder can replace
+    `node1`, for example by a link to something of root's."""
+    if sys.platform == "win32" or (owner := other_owner(folder.node) or other_owner(folder.path)) is None:
         return {}
     import pwd  # noqa: PLC0415 - Windows has none
 

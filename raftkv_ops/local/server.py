@@ -66,7 +66,7 @@ class _Server:
         threading.Thread(target=self._accept, daemon=True).start()
         try:
             self._serve()
-        except (RaftkvError, OSError) as error:
+        except Exception as error:  # a plugin may raise anything, and this process has no other output
             _logger.exception("the store failed")
             if not self._host.done():
                 self._host.set_exception(error)
@@ -122,8 +122,9 @@ class _Server:
 
     def _keep_session(self, sock: socket.socket) -> None:
         def tell(host: Future[Host]) -> None:
+            reason = "" if (error := host.exception()) is None else str(error) or repr(error)
             with suppress(OSError):  # the program has left
-                sock.sendall(str(host.exception() or "").replace("\n", " ").encode(errors="replace") + b"\n")
+                sock.sendall(reason.replace("\n", " ").encode(errors="replace") + b"\n")
 
         with self._sessions_lock:
             self._sessions.add(sock)

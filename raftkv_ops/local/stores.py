@@ -9,6 +9,7 @@ import shutil
 import socket
 import tempfile
 import time
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import Final
 
@@ -25,6 +26,7 @@ from raftkv_ops.local.memory_lock import MemoryLock
 from raftkv_ops.local.node import NodeThread
 from raftkv_ops.local.session import Session
 from raftkv_server.process.datadir import Layout
+from raftkv_server.process.owners import other_owner
 
 __all__ = ["FileStore", "MemoryStore", "memory_config"]
 
@@ -42,6 +44,8 @@ class FileStore:
         self._folder_id: FolderId = None
         self._host: Host | None = None
         self._session: Session | None = None
+        self._launch: Future[None] | None = None
+        """The start of a server. Calls with short timeouts share it, as further servers would only slow it down."""
         self._may_host = True
         """False in a fork of a host, whose copy of the node's storage can be neither closed nor opened again."""
         self._is_shared = False
@@ -68,6 +72,8 @@ class FileStore:
         return sock
 
     def timeout_error(self) -> TimeoutError:
+        if self._is_shared and self._launch:  # the last host has ended, and its pid may be another program's by now
+            return TimeoutError("its server is still starting; allow a longer timeout")
         return TimeoutError(
             f"process {self._folder.host.lock_holder()} has it open, and did not share it in time; if that process "
             "is stopped or hangs, continue or end it, and otherwise allow a longer timeout"
@@ -81,7 +87,7 @@ class FileStore:
         return None if host is None or self.is_removed() else host.node.direct_reads.get(key)
 
     def release(self) -> None:
-        self._folder_id, self._is_shared = None, False
+        self._folder_id, self._launch, self._is_shared = None, None, False
         self._close()
 
     def leave_to_parent(self) -> None:
@@ -91,10 +97,13 @@ class FileStore:
             _FORKED_HOSTS.append(self._host)
         if self._session is not None:
             self._session.leave_to_parent()
-        self._host = self._session = self._folder_id = None
+        self._host = self._session = self._launch = self._folder_id = None
 
     def at_exit(self) -> None:
-        """Do nothing: the log has every acknowledged write, and the server notices the end of a session."""
+        """Leave root's files to the folder's owner. Nothing needs closing: the log has every acknowledged write, and
+        the server notices the end of a session."""
+        if self._host is not None and (owner := other_owner(self._folder.node)):
+            owner.give_back()
 
     def _try_to_connect(self, until: float) -> socket.socket | None:
         """Take one step towards an open store. Returns None if more are needed."""
@@ -117,8 +126,9 @@ class FileStore:
                 "it is the data directory of a node; name the folder of `raftkv up --data-dir`, or a new one"
             )
         if sock := dial(folder, Purpose.SESSION, _left_s(until)):
-            self._session, self._is_shared = Session(sock), True
+            self._session, self._launch, self._is_shared = Session(sock), None, True
             return
+        folder.create()
         python = find_python()
         if self._may_host and not (self._is_shared and python):
             with suppress(DirectoryLocked):
@@ -128,7 +138,10 @@ class FileStore:
             holder = folder.host.lock_holder()
             raise cannot_share(folder, f"it is in use by process {holder}; a frozen program cannot start a server")
         if boottime() < until:
-            launch_server(python, folder, _left_s(until))
+            launch = self._launch = self._launch or launch_server(python, folder)
+            if wait((launch,), _left_s(until)).done:
+                self._launch = None
+                launch.result()
 
     def _is_server_waiting(self) -> bool:
         try:

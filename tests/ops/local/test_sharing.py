@@ -8,10 +8,11 @@ import os
 import shutil
 import signal
 import socket
+import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
 from itertools import islice
@@ -24,8 +25,10 @@ import pytest
 
 from raftkv_client import AsyncClient, Client, Unavailable
 from raftkv_core import system
+from raftkv_ops.local import stores
 from raftkv_ops.local.folder import StoreFolder
 from raftkv_ops.local.handshake import Listener, Purpose, dial
+from raftkv_ops.local.launch import launch_server
 from raftkv_server.process.datadir import DirectoryLock, Layout
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import RAFTKV, SESSION, python, server_pid, started
@@ -119,6 +122,55 @@ def test_a_host_goes_on_beside_its_fork(tmp_path: Path) -> None:
     assert python("-W", "ignore:This process", "-c", code, f"file:{tmp_path}") == (0, "3\n4\n", "")
 
 
+def test_a_fork_of_a_host_makes_a_new_store(tmp_path: Path) -> None:
+    """It cannot be the host itself, so its server needs the folder that was removed."""
+    code = """if True:
+        import os, shutil, sys, raftkv_client
+        with raftkv_client.Client("file:" + sys.argv[1], timeout=3_600) as db:
+            db.add("count")
+            is_removed, removed = os.pipe()
+            if is_child := not os.fork():
+                os.close(removed), os.read(is_removed, 1)
+                print(db.add("count"))
+        if not is_child:
+            shutil.rmtree(sys.argv[1])
+    """
+    assert python("-W", "ignore:This process", "-c", code, tmp_path / "store") == (0, "1\n", "")
+    assert (tmp_path / "store").stat().st_mode & 0o077 == 0
+
+
+def test_calls_with_short_timeouts_start_one_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each further server would slow down the first."""
+    monkeypatch.setattr(stores, "launch_server", launch := Mock(return_value=Future()))
+    with closing(DirectoryLock.acquire(StoreFolder(str(tmp_path)).host)), client(tmp_path) as db:
+
+        def has_failed_after_a_launch() -> bool:
+            with pytest.raises(Unavailable, match="longer timeout"):
+                db.add("count", timeout=0.2)
+            return launch.called
+
+        for _ in range(3):
+            wait_for(has_failed_after_a_launch, "a launch")
+    launch.assert_called_once()
+
+
+def test_a_timeout_does_not_name_a_dead_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The user would be told to end whatever process has that id now."""
+    with other_program(tmp_path), client(tmp_path) as db:
+        db.add("count")
+        monkeypatch.setattr(stores, "launch_server", launch := Mock(return_value=Future()))
+        (server := psutil.Process(server_pid(tmp_path))).kill()
+        wait_for_end(server)
+
+        def get() -> str:
+            with pytest.raises(Unavailable) as refused:
+                db.get("count", timeout=0.2)
+            return str(refused.value)
+
+        wait_for(lambda: get() and launch.called, "a launch")
+        assert "its server is still starting" in get()
+
+
 def test_the_server_is_on_its_own(tmp_path: Path) -> None:
     """It is nobody's child, has none of its starter's files, and ends once its programs are gone, however long the
     folder's path is."""
@@ -136,7 +188,7 @@ def test_the_server_is_on_its_own(tmp_path: Path) -> None:
     assert "ended" in (folder / "raftkv-sharing/server.log").read_text()
 
 
-@pytest.mark.parametrize("removed", ["", "raftkv-sharing/server/socket"])
+@pytest.mark.parametrize("removed", ["", "raftkv-sharing", "raftkv-sharing/server/socket"])
 def test_the_server_ends_without_its_files(removed: str, tmp_path: Path) -> None:
     """Its programs go on with another server; after the folder's removal with a new store, and one error."""
     folder = tmp_path / "store"
@@ -218,6 +270,40 @@ def test_root_starts_the_server_as_the_owner(monkeypatch: pytest.MonkeyPatch) ->
         assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
     finally:
         shutil.rmtree(folder)
+
+
+@pytest.mark.needs("root")
+def test_a_link_to_roots_folder_gives_the_server_no_rights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would write its log wherever the store's owner points it."""
+    (folder := tmp_path / "store").mkdir()
+    (folder / "node1").symlink_to(tmp_path)
+    os.chown(folder, NOBODY, NOBODY)
+    monkeypatch.setattr(subprocess, "Popen", Mock(side_effect=OSError))
+    with pytest.raises(OSError, match=f"as user {NOBODY}"):
+        launch_server(sys.executable, StoreFolder(str(folder)))
+
+
+@pytest.mark.needs("root")
+def test_root_leaves_all_files_to_the_owner_without_a_close(tmp_path: Path) -> None:
+    """The owner could otherwise not open those that the store has made since its start."""
+    os.chown(tmp_path, NOBODY, NOBODY)
+    code = (
+        "import sys, raftkv_client; db = raftkv_client.Client(sys.argv[1], timeout=3_600); db.put('a', '', ttl=600)"
+    )
+    assert python("-c", code, f"file:{tmp_path}/store") == (0, "", "")
+    assert {each.stat().st_uid for each in tmp_path.rglob("*")} == {NOBODY}
+
+
+def test_a_copy_does_not_reach_the_originals_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has the same address file, with both secrets."""
+    monkeypatch.setattr(system, "unix_socket", Mock(side_effect=OSError))
+    (folder := StoreFolder(str(tmp_path / "store"))).server.path.mkdir(parents=True)
+    with Listener(folder).sock as listening:
+        shutil.copytree(folder.path, tmp_path / "copy")
+        assert dial(StoreFolder(str(tmp_path / "copy")), Purpose.HTTP, DEADLINE_S) is None
+        listening.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            listening.accept()
 
 
 def test_loopback_needs_the_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
