@@ -68,7 +68,10 @@ class Assembly:
             env.data.require_store()
         self.env = env
         self._leader_timer = LeaderTimer(self._publish_leader_state)
-        with ExitStack() as opened:
+        self._opened = opened = ExitStack()
+        """Closes storage and the log, which an engine may also open later."""
+        with ExitStack() as on_failure:
+            on_failure.push(opened)
             judge = triage or Triage(env.config, env.registry, env.data, env.logger)
             self.state = state = StateParts(env, judge, opened, fail=self._fail)
             self.machine = state.machine
@@ -99,8 +102,8 @@ class Assembly:
             node_machine.on_acknowledged = self._on_acknowledged if env.is_guest else self.server.acknowledged
             self.server.show(*self.machine.visible, state.storage.generation)
             self._publish_standing()
-            self._opened = opened.pop_all()
-        self.closed_time = ClosedTime(env, self.machine, proposer, self._opened) if env.is_guest else None
+            on_failure.pop_all()
+        self.closed_time = ClosedTime(env, self.machine, proposer, opened) if env.is_guest else None
         if triage is not None:
             damage.guard_writes()
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from raftkv_consensus_solo.solo_consensus import SoloConsensus
@@ -547,4 +549,28 @@ def test_the_tail_for_slow_followers_is_bounded_in_bytes(run: Run, start_node: A
             assert trimmed == sorted(trimmed)
             assert trimmed[-1] <= parts.machine.durable.index
 
+    run(work())
+
+
+def test_a_log_that_the_engine_opens_at_its_start_is_closed(run: Run, start_node: Any, monkeypatch: Any) -> None:
+    """The node closes the core's log after an engine that did not, whenever that engine opened it."""
+    construct, bootstrap = SoloConsensus.__init__, SoloConsensus.bootstrap
+
+    def without_log(engine: SoloConsensus, context: Any, settings: Any) -> None:
+        construct(engine, replace(context, open_log=lambda: None), settings)
+        engine._context = context
+
+    async def open_log_first(engine: SoloConsensus, *arguments: Any) -> None:
+        engine._log = engine._context.open_log()
+        await bootstrap(engine, *arguments)
+
+    async def work() -> None:
+        async with start_node() as node:
+            await put(node, b"a")
+            log = node.parts.consensus.log
+        assert log._closed
+
+    monkeypatch.setattr(SoloConsensus, "__init__", without_log)
+    monkeypatch.setattr(SoloConsensus, "bootstrap", open_log_first)
+    monkeypatch.setattr(SoloConsensus, "stop", AsyncMock())
     run(work())
