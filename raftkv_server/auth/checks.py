@@ -66,8 +66,8 @@ class NoChecks:
 
 
 def checks_of(store: Store) -> Checks:
-    """A store that a plugin has made or wrapped may have no `checks`; its `propose` then does whatever it needs."""
+    """Without write checks, every command goes through the store's `propose`, which a plugin may have wrapped."""
     checks = getattr(store, "checks", None)
-    if checks is not None and isinstance(checks, Checks):
+    if checks is not None and not isinstance(checks, NoChecks) and isinstance(checks, Checks):
         return checks
     return NoChecks(store, lambda command, *, timeout_s=None: store.propose(command, timeout_s=timeout_s))

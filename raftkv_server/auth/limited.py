@@ -400,6 +400,7 @@ class LimitedStore:
         """Raise what the write checks would for a command, and write nothing. It needs only the right to read the
         command's keys. Returns the names of the selected checks."""
         decoded = Command(command, self._current().head)
+        decoded.check()
         for start, end in decoded.operation.ranges():
             self.require_range("read", start, end)
         cost = cost_of(decoded)

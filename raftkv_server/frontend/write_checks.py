@@ -18,7 +18,6 @@ from typing import Any, Final
 
 from raftkv_core import commands
 from raftkv_core.commands import Outcome, Status
-from raftkv_core.commands.decode import MALFORMED, WRONG_TYPE, BadCommand
 from raftkv_core.commands.principal import PRINCIPAL_HEAD, PRINCIPAL_OFFSET, as_principal, split_user, user_of
 from raftkv_core.commands.typed.base import KeyOperation
 from raftkv_core.commands.typed.keys import KeyWrite
@@ -128,15 +127,13 @@ class WriteChecks:
 
     def _writes_of(self, command: Command) -> tuple[list[KeyOperation], dict[str, list[KeyOperation]]]:
         """Return the operations that checks may want to see, and those that may change each check's rules."""
-        try:
-            writes = [each for each in command.operation.key_operations() if each.writes]
-            return [each for each in writes if self._seeing_deletes or isinstance(each, KeyWrite)], {
-                name: found
-                for name, prefix in self._rule_prefixes.items()
-                if (found := [each for each in writes if _writes_below(prefix, each)])
-            }
-        except MALFORMED as error:
-            raise BadCommand(WRONG_TYPE) from error
+        command.check()
+        writes = [each for each in command.operation.key_operations() if each.writes]
+        return [each for each in writes if self._seeing_deletes or isinstance(each, KeyWrite)], {
+            name: found
+            for name, prefix in self._rule_prefixes.items()
+            if (found := [each for each in writes if _writes_below(prefix, each)])
+        }
 
     async def _is_empty(self) -> bool:
         return not (await self._store.get_many([]))[1].revision

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from raftkv_core import commands
-from raftkv_core.commands.decode import parse_command
+from raftkv_core.commands.decode import BadCommand, parse_command
 from raftkv_core.commands.typed.base import TypedOperation
 from raftkv_core.commands.typed.keys import Delete, Put
 from raftkv_core.commands.typed.transactions import Txn
+from raftkv_core.errors import InvalidRequest
 
 __all__ = ["Command", "first_revision_command", "leaves_nothing"]
 
 
 class Command:
-    """A command that is parsed once for all of them. Only the node checks its arguments."""
+    """A command that is parsed once for all of them. Its arguments may be anything until `check` has passed."""
 
     __slots__ = ("data", "head", "idempotency_key", "operation")
 
@@ -20,6 +21,13 @@ class Command:
         """`head` names the caller, and precedes `data` when that is sent. Raises InvalidRequest."""
         self.data, self.head = data, head
         self.operation, self.idempotency_key = parse_command(data)
+
+    def check(self) -> None:
+        """Raise BadCommand for bad arguments, as the node would. A worker does so before plugins see them."""
+        try:
+            self.operation.check()
+        except InvalidRequest as error:
+            raise BadCommand(str(error)) from error
 
 
 def first_revision_command(key: bytes, idempotency_key: bytes) -> bytes:

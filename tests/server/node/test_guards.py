@@ -18,7 +18,7 @@ from raftkv_core.config import LimitSettings, SecuritySettings
 from raftkv_core.errors import InvalidRequest, NoSpace, RequestError
 from raftkv_core.interfaces.extensions import WriteCheck
 from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from raftkv_server.auth import Forbidden
+from raftkv_server.auth import Access, Forbidden
 from raftkv_server.auth.callers import Caller, Validity
 from raftkv_server.auth.required_rights import check_command, key_of_put
 from raftkv_server.frontend.write_checks import WriteChecks
@@ -154,6 +154,26 @@ def test_write_checks_see_every_write(run, kind):
     run(scenario())
 
 
+@pytest.mark.parametrize("kind", WRITING)
+def test_write_checks_get_no_argument_of_the_wrong_type(run, kind):
+    """The sender of such a command, or of its preview, hears that it is malformed."""
+
+    async def scenario():
+        store = prepared_store()
+        store.checks = WriteChecks(
+            store, store.propose, {"frozen": Frozen(store, None)}, store.recall, timeout_s=60.0
+        )
+        store.propose = store.checks.propose
+        admin = Access(store).door().enter(b"")
+        for name in kind.__struct_fields__:
+            command = encode(example_of(kind, **{name: 1.5}))
+            for send in (store.propose, admin.propose, admin.preview):
+                with pytest.raises(InvalidRequest, match="malformed command"):
+                    await send(command)
+
+    run(scenario())
+
+
 @pytest.mark.parametrize("kind", SETTING)
 def test_quotas_count_every_write(run, kind):
     """A value cannot grow under a full quota."""
@@ -195,6 +215,30 @@ def test_admission_refuses_what_only_nodes_send(run, prepared):
         async with prepared() as node:
             for kind in OF_NODES:
                 assert (await refusal_of(node.store, example_of(kind))).code == "internal_command", kind
+
+    run(scenario())
+
+
+def test_a_wrapped_store_sees_every_command(run, prepared):
+    """A transport may pass `Access` an object that has its own `propose`, and the store's other attributes."""
+
+    class Recording:
+        def __init__(self, store):
+            self.store, self.commands = store, []
+
+        def __getattr__(self, name):
+            return getattr(self.store, name)
+
+        def propose(self, command, **options):
+            self.commands.append(command)
+            return self.store.propose(command, **options)
+
+    async def scenario():
+        async with prepared() as node:
+            wrapped, sent = Recording(node.store), [commands.put(KEY, b"2"), commands.delete(KEY)]
+            for command in sent:
+                await Access(wrapped).door().enter(b"").propose(command)
+            assert wrapped.commands == sent
 
     run(scenario())
 
