@@ -113,8 +113,8 @@ class BufferedWrite(WriteTransaction):
         self._rows_of(table).update(added)
 
     def delete(self, table: str, key: bytes) -> bool:
-        existed = self.get(table, key) is not None
-        self.delete_many(table, (key,))
+        if existed := self.get(table, key) is not None:
+            self._rows_of(table)[key] = None
         return existed
 
     def delete_many(self, table: str, keys: Iterable[bytes]) -> None:

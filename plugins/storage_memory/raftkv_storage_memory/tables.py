@@ -85,8 +85,8 @@ class MemoryTables:
 
     # ---------------------------------------------------------------- reading
 
-    def get(self, table: str, key: bytes, pin: Pin | None) -> bytes | None:
-        """Return a row as seen by `pin`; None means the newest."""
+    def get(self, table: str, key: bytes, pin: Pin) -> bytes | None:
+        """Return a row as seen by `pin`."""
         found = self._tables[table]
         self.check_open()
         with self._lock:
