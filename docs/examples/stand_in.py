@@ -15,7 +15,7 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["Content-Length"]))
         self.send_response_only(200)
         self.end_headers()
-        if self.path == "/introspect":
+        if body.startswith(b"token="):  # the path has the name of the plugin
             facts = {"active": body == b"token=sesame", "client_id": "deploy", "exp": time.time() + 600}
             self.wfile.write(json.dumps(facts).encode())
         else:

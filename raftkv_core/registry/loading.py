@@ -286,7 +286,9 @@ def _call_hooks(callers: Sequence[pluggy.HookCaller], found: list[Descriptor]) -
 def fault_of_name(name: object) -> str:
     """Return why no plugin can have this name, or ""."""
     if not isinstance(name, str) or not _NAME.fullmatch(name) or name == "use":
-        return "a name must be lower-case letters and digits, with single - or _ between them, and not 'use'"
+        return (
+            "a name must be lower-case letters and digits, with a letter first, single - or _ between, and not 'use'"
+        )
     return ""
 
 

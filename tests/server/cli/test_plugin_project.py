@@ -86,6 +86,7 @@ def test_a_renamed_project_passes_its_tests(kind: str, name: str) -> None:
             "choose one of storage, transport, sign_in, write_check, service. Did you mean 'storage'?",
         ),
         ("service", "Mine", "lower-case letters and digits"),
+        ("service", "2fa", "a letter first"),
         ("service", "../mine", "lower-case letters and digits"),
         ("service", "", "lower-case letters and digits"),
         ("service", "use", "and not 'use'"),
