@@ -124,8 +124,9 @@ class _Import:
             if isinstance(put, _Leased):
                 self.skipped += 1
                 continue
+            _op, key, *_ = put
             try:
-                self._store.require("write", put[1])  # so that the error names this line, not its transaction
+                self._store.require("write", key)  # so that the error names this line, not its transaction
             except RequestError as error:
                 await self._finish()
                 raise self._stopped(from_error(error), line) from None
@@ -178,7 +179,7 @@ class _Import:
 
     async def _changes(self, puts: list[Operation]) -> list[Operation]:
         """Return the puts that change a key. Unlike `get_many`, a query limits the bytes that it reads."""
-        query = commands.txn([], [commands.op_get(key) for key in {put[1] for put in puts}])
+        query = commands.txn([], [commands.op_get(key) for key in {key for _op, key, *_ in puts}])
         _succeeded, results = raise_for_status(await self._store.query(query, timeout_s=self._timeout_s)).payload
         last: dict[bytes, Operation] = {}
         for key, row in chain.from_iterable(results):
@@ -189,8 +190,9 @@ class _Import:
                 last[key] = commands.op_put(key, record.value, attributes=attributes)
         changes = []
         for put in puts:
-            if last.get(put[1]) != put:
-                last[put[1]] = put
+            _op, key, *_ = put
+            if last.get(key) != put:
+                last[key] = put
                 changes.append(put)
         return changes
 

@@ -307,7 +307,8 @@ def _result(operation: Operation, result: Any, *, binary: bool) -> dict[str, Any
     if op == _PUT:
         return _DONE
     if op == commands.Op.PUT_LEASED:
-        return {"op": "put", "lease": lease_id(operation[3])}
+        _op, _key, _value, lease, *_ = operation
+        return {"op": "put", "lease": lease_id(lease)}
     if op == commands.Op.ADD:
         return {"op": "add", "value": result}
     if op == commands.Op.DELETE:
