@@ -15,27 +15,46 @@ from raftkv_ops.init.cluster import BACKUP_KEY, CONFIGURATION, CREDENTIALS, Clus
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.options import edit
 
-__all__ = ["RECIPIENTS", "RETIRED_KEYS", "check_key", "credential_steps", "key_advice", "replace_key", "set_target"]
+__all__ = [
+    "RECIPIENTS",
+    "RETIRED_KEYS",
+    "check_key",
+    "credential_steps",
+    "key_advice",
+    "needs_new_key",
+    "replace_key",
+    "set_target",
+]
 
 RECIPIENTS: Final = ("service", "backup", "recipients")
 RETIRED_KEYS: Final = "hosts/retired-backup-keys"
 """The former public keys, so that a stale key file brings none back."""
 
 
-def set_target(cluster: Cluster, address: str, key_file: Path | None, credentials_file: Path | None) -> Files:
+def needs_new_key(draft: Draft) -> bool:
+    """Return whether the folder's key file lacks the present key, unless it is that of another recipient."""
+    own_key, present = draft.cluster.folder / BACKUP_KEY, draft.cluster.choices.backup_recipient
+    if not own_key.exists() or present in (held := api.public_keys(own_key)):
+        return False
+    listed = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
+    return not (present in listed and held[-1] in listed)
+
+
+def set_target(draft: Draft, address: str, key_file: Path | None, credentials_file: Path | None) -> Files:
     """Let the cluster back up to `address`, and return the files to write for that.
 
     A cluster keeps its key, unless its key file has lost it. It then takes the last one there, else the last in
     `key_file`, else a new one."""
-    own_key = cluster.folder / BACKUP_KEY
+    cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
     address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, Files()
-    if own_key.exists() and recipient not in (held := api.public_keys(own_key)):
-        if held[-1].encode() in (Draft(cluster).get(RETIRED_KEYS) or b""):
+    if needs_new_key(draft):
+        held = api.public_keys(own_key)
+        if held[-1].encode() in (draft.get(RETIRED_KEYS) or b""):
             raise ConfigError(
                 f"{own_key} is from before a rotation; nothing was changed. Get its newest copy. If that is lost for "
                 "good, append a key from `age-keygen`"
             )
-        written |= replace_key(Draft(cluster), held[-1], [recipient]) if recipient else {}
+        written |= replace_key(draft, held[-1], [recipient]) if recipient else {}
         recipient = held[-1]
     elif not recipient and key_file:
         recipient, written[BACKUP_KEY] = api.public_keys(key_file)[-1], key_file.read_bytes()

@@ -125,7 +125,7 @@ def begin_cluster(
     for host in hosts:
         cluster.add(host)
     if options.backup is not None:
-        written |= set_target(cluster, options.backup, options.key_file, options.credentials_file)
+        written |= set_target(Draft(cluster, written), options.backup, options.key_file, options.credentials_file)
     if options.restore is None:
         check_key(cluster, options.key_file)
         return _write(cluster, authority, written, image, None)
@@ -135,7 +135,7 @@ def begin_cluster(
     source = BackupSource.parse(options.restore, options.at, options.epoch, key_file, credentials_file)
     goes_on = source.address and options.backup is None and not options.is_drill
     if goes_on and cluster.choices.backup in ("", source.address):
-        written |= set_target(cluster, source.address, source.key_file, source.credentials_file)
+        written |= set_target(Draft(cluster, written), source.address, source.key_file, source.credentials_file)
     with exiting_on_sigterm():
         restore = Restore.prepare(source, cluster.folder, options.min_revision, short=options.short_revisions)
     if former and restore.cluster_id() != cluster.choices.id:

@@ -8,8 +8,9 @@ from pathlib import Path
 import typer
 
 from raftkv_core.errors import ConfigError
-from raftkv_ops.init.backups import check_key, credential_steps, key_advice, set_target
+from raftkv_ops.init.backups import check_key, credential_steps, key_advice, needs_new_key, set_target
 from raftkv_ops.init.cluster import CHOICES, CREDENTIALS, ROOT, Cluster
+from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.hosts import parse_host
 from raftkv_ops.init.signing import check_authority, load_authority, trusted_authority, trusted_roots
 from raftkv_ops.init.steps import become_admin, print_steps, save, target_of, validity
@@ -76,8 +77,12 @@ def update_nodes(cluster: Cluster, image: str) -> None:
 
 
 def set_backups(cluster: Cluster, address: str, key_file: Path | None, credentials_file: Path | None) -> None:
-    before = cluster.choices.backup
-    written = set_target(cluster, address, key_file, credentials_file)
+    before, draft = cluster.choices.backup, Draft(cluster)
+    if before and needs_new_key(draft):
+        target_of(cluster).update(draft)  # recipients that all nodes have go into the shared file
+        draft.print_notes()
+    written = {name: each for name, each in draft.changes.items() if each is not None}
+    written |= set_target(draft, address, key_file, credentials_file)
     if before and before != cluster.choices.backup:
         raise ConfigError(
             f"the cluster backs up to {before} already; to change that, edit the target in {CHOICES} and "

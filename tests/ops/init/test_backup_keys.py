@@ -86,3 +86,39 @@ def test_a_lost_key_is_replaced_beside_a_colleagues_key(tmp_path: Path) -> None:
     (folder / "backup.key").write_text(private_key)
     init(folder, "--backup", "/mnt/backups")
     assert recipients(folder / "node1") == [new, other]
+
+
+@pytest.mark.long
+def test_a_lost_key_is_replaced_in_recipients_that_all_nodes_list(tmp_path: Path) -> None:
+    """That edit has not reached the shared file yet."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
+    [lost], other, (private_key, new) = recipients(folder / "node1"), api.make_key()[1], api.make_key()
+    own = folder / "node1/raftkv.toml"
+    own.write_text(own.read_text().replace(f'"{lost}"', f'"{lost}", "{other}"'))
+    (folder / "backup.key").write_text(private_key)
+    init(folder, "--backup", "/mnt/backups")
+    assert recipients(folder / "node1") == [new, other]
+
+
+@pytest.mark.long
+def test_a_colleagues_key_file_retires_no_key(tmp_path: Path) -> None:
+    """The first admin can still read later backups."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
+    [first], (private_key, other) = recipients(folder / "node1"), api.make_key()
+    (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[first, other]}\n")
+    (folder / "backup.key").write_text(private_key)
+    init(folder, "--backup", "/mnt/backups")
+    assert recipients(folder / "node1") == [first, other]
+    assert "hosts/retired-backup-keys" not in contents(folder)
+
+
+@pytest.mark.long
+def test_a_restore_with_a_new_key_keeps_its_other_options(tmp_path: Path) -> None:
+    """Both the key and `--storage` change the shared file."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
+    [lost], (private_key, new) = recipients(folder / "node1"), api.make_key()
+    (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[lost]}\n")
+    (folder / "backup.key").write_text(private_key)
+    init(folder, "--restore", BACKUP, "--hosts", "kv2", "--backup", "/mnt/backups", "--storage", "memory")
+    assert recipients(folder / "node2") == [new]
+    assert 'use = "memory"' in (folder / "node2/raftkv.toml").read_text()
