@@ -51,7 +51,7 @@ bench: $(INSTALLED) ## compare speed with etcd, on one node and three, then meas
 sidecar: $(TOX) ## build the Go program of the consensus engine "sidecar", if its sources have changed
 	@exec $(VENV)/bin/python -m tools.sidecar
 
-dist: $(INSTALLED) $(ADMIN) ## build the hosts' wheels into dist/; ARGS="--python 3.11" adds their dependencies
+dist: $(INSTALLED) $(ADMIN) ## build the hosts' wheels and the Helm chart into dist/; ARGS="--python 3.11" adds their dependencies
 	@exec $(VENV)/bin/python -m tools.packaging.wheels $(ARGS)
 
 image: ## build the container image raftkv:VERSION, and save it into dist/; needs Docker

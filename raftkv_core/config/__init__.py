@@ -118,10 +118,18 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     join_addr: Annotated[
         str,
         Meta(
-            description="Management address (host:port) of a member whose cluster this node joins. Takes effect "
-            "when the node starts with an empty data directory, until it is a member. Empty: do not join."
+            description="Management address (host:port) of a member whose cluster this node joins; several, with "
+            "commas, are asked in turn. Takes effect when the node starts with an empty data directory, until it is "
+            "a member. Empty: do not join."
         ),
     ] = ""
+    auto_join: Annotated[
+        bool,
+        Meta(
+            description="The node's id is made in its data directory. With an empty one it joins at join_addr, in "
+            "place of any member at its own address. Only `raftkv begin` begins a cluster."
+        ),
+    ] = False
     join_token_file: Annotated[
         str, Meta(description="File with the token that join_addr requires, on its own line. Empty: none.")
     ] = ""
@@ -170,6 +178,10 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     def __post_init__(self) -> None:
         if 0 < self.hang_timeout_s < 10:
             raise ValueError("hang_timeout_s must be at least 10, or healthy processes are killed; 0 turns it off")
+
+    @property
+    def join_addresses(self) -> list[str]:
+        return [each.strip() for each in self.join_addr.split(",")] if self.join_addr else []
 
 
 class LogSettings(Struct, forbid_unknown_fields=True, kw_only=True):

@@ -132,8 +132,9 @@ def check_config(config: Config, registry: Registry, where: Where) -> list[str]:
 def _faults(config: Config, registry: Registry, where: Where) -> Iterator[str]:
     """Yield the result of each check. Later checks rely on earlier ones having passed."""
     replicated = "replicated" in capabilities(config, registry)
-    yield _membership(config, replicated, where)
     yield _addresses(config, where)
+    yield _auto_join(config, where)
+    yield _membership(config, replicated, where)
     yield _members(config, where)
     yield _sync(config, where)
     yield _replicated_settings(config, where)
@@ -174,6 +175,22 @@ def _membership(config: Config, replicated: bool, where: Where) -> str:
     return ""
 
 
+def _auto_join(config: Config, where: Where) -> str:
+    node = config.node
+    faults = {
+        f"makes the node's id, so remove node.id{where('node.id')}": where("node.id"),
+        f"begins no cluster by itself, so remove node.bootstrap{where('node.bootstrap')} and run `raftkv begin` "
+        "once": node.bootstrap,
+        f"finds the members itself, so remove cluster.members{where('cluster.members')}": config.cluster.members,
+        "needs node.join_addr: the management addresses of the nodes": not node.join_addr,
+        "needs cluster.secret_file, with which a node proves that it may take a member's place; `raftkv config "
+        "secret` creates one": not config.cluster.secret_file,
+        "needs node.raft_advertise: an address at which the others reach this node": _is_nowhere(config),
+    }
+    fault = next((text for text, applies in faults.items() if applies), "")
+    return f"node.auto_join{where('node.auto_join')} {fault}" if node.auto_join and fault else ""
+
+
 def _members(config: Config, where: Where) -> str:
     members = config.cluster.members
     for member in members:
@@ -206,13 +223,12 @@ def _sync(config: Config, where: Where) -> str:
 
 def _addresses(config: Config, where: Where) -> str:
     named = {
-        "node.raft_bind": config.node.raft_bind,
-        "node.raft_advertise": config.node.raft_advertise,
-        "node.join_addr": config.node.join_addr,
+        "node.raft_bind": [config.node.raft_bind],
+        "node.raft_advertise": [config.node.raft_advertise] if config.node.raft_advertise else [],
+        "node.join_addr": config.node.join_addresses,
     }
-    for key, text in named.items():
-        fault = _fault_of_address(text) if text or key == "node.raft_bind" else ""
-        if fault:
+    for key, texts in named.items():
+        for fault in filter(None, map(_fault_of_address, texts)):
             return f"{key}{where(key)}: {fault}"
     for member, text in config.cluster.members.items():
         fault = _fault_of_address(text)

@@ -18,6 +18,7 @@ from raftkv_core import system
 from raftkv_core._util.schema import choices, convert_value, leaves
 from raftkv_core.config import EXTENSION_KINDS, PLUGIN_SECTIONS, SECTIONS, Config, Resolution, Selected
 from raftkv_core.config.checks import check_config
+from raftkv_core.config.node_id import find_node_id
 from raftkv_core.config.sources import (
     Environment,
     File,
@@ -81,6 +82,8 @@ class Loader:
                 if section == "security":
                     self._place_audit_file(Path(tables["node"]["data_dir"]))
                 tables[section] = self._table((section,), schema)
+        if (node := tables["node"])["auto_join"] and self._origins["node.id"] == "default":
+            node["id"] = find_node_id(Path(node["data_dir"]), node["raft_advertise"] or node["raft_bind"])
         plugins = self.choose_plugins()
         for row in self._registry.rows:  # a broken file is an error; an installed plugin may go unused
             if row.status == "broken" and row.distribution in plugins["plugin_files"]:

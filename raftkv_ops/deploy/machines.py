@@ -72,7 +72,7 @@ def deploy_machines(
         machines.update(draft, [host.id for host in reached if host.installed != host.id])
         if any(host.has_data and not (host.deployment or _has_begun(draft, host.id)) for host in reached):
             _record_founders(draft)  # `install.sh` alone has begun the cluster
-        rollout = Rollout(cluster, hosts)
+        rollout = Rollout(cluster.choices.name, hosts, cluster.former)
         for host in reached:
             host.obstacle = _obstacle(draft, host, hosts, rollout.voters, start)
         history = _plan(draft, hosts, wheels, reinstated) if reached else None  # only hosts may have its key

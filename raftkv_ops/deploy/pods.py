@@ -6,9 +6,8 @@ from __future__ import annotations
 import json
 import re
 import secrets
-import time
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from copy import deepcopy
 from hashlib import sha256
 from typing import Any, Final
@@ -18,7 +17,8 @@ import yaml
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.differences import check_peers, check_rolling, describe_changes
 from raftkv_ops.deploy.dry_run import check_options
-from raftkv_ops.deploy.rollout import POLL_INTERVAL_S, CommandFailed, Node, Rollout, on_all, run, say
+from raftkv_ops.deploy.pod import REVISION, Namespace, Pod, is_ready
+from raftkv_ops.deploy.rollout import CommandFailed, Node, Rollout, on_all, run, say
 from raftkv_ops.deploy.secret_history import SecretHistory
 from raftkv_ops.init.backups import RETIRED_KEYS
 from raftkv_ops.init.cluster import CERTIFICATES, CONFIGURATION, Cluster, Files
@@ -38,69 +38,39 @@ _RETIRED: Final = "retired-backup-keys"
 _CHECK_REQUESTS: Final = {"cpu": "10m", "memory": "64Mi"}
 _LIMIT_RANGE: Final = re.compile(r"(usage|ratio) per (Container|Pod) is")
 """How Kubernetes refuses a pod that is outside a namespace's LimitRange."""
-_WAIT_S: Final = 600.0
-"""For Kubernetes to schedule a pod and to pull its image."""
 
 
-class Kubectl:
-    """Methods raise CommandFailed."""
-
-    def __init__(self, namespace: str) -> None:
-        self.namespace = namespace
-
+class Kubectl(Namespace):
     def __call__(self, *words: str, document: Any = None) -> bytes:
         if document is not None:
             words += ("--filename=-",)
-        return run(["kubectl", f"--namespace={self.namespace}", *words], json.dumps(document).encode())
+        return run(["kubectl", f"--namespace={self.name}", *words], json.dumps(document).encode())
 
     def get(self, name: str) -> dict[str, Any]:
-        """Return an object; empty if there is none."""
         return dict(json.loads(self("get", name, "--ignore-not-found", "--output=json") or "{}"))
 
-    def wait(self, name: str, is_done: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-        deadline = time.monotonic() + _WAIT_S
-        while not ((found := self.get(name)) and is_done(found)):
-            state = json.dumps(found.get("status"))
-            if time.monotonic() > deadline or re.search("ImagePullBackOff|InvalidImageName", state):
-                raise CommandFailed(f"{name} does not get on: {state}")
-            time.sleep(POLL_INTERVAL_S)
-        return found
+    def delete(self, name: str) -> None:
+        self("delete", *name.split("/"), "--ignore-not-found")
+
+    def post(self, path: str, document: Any) -> None:
+        self("create", f"--raw={path}", document=document)
+
+    def read_log(self, pod: str, lines: int) -> bytes:
+        return self("logs", pod, "--container=raftkv", f"--tail={lines}")
 
 
-class Pod(Node):
+class FolderPod(Pod):
+    """A pod with a file of its own in the folder."""
+
     def __init__(self, node_id: str, place: str, address: str, kubectl: Kubectl) -> None:
-        super().__init__(node_id, place, address)
+        super().__init__(node_id, place, address, kubectl)
         self._kubectl = kubectl
-        self.found = kubectl.get(f"pod/{place}")
 
     def read_status(self) -> bytes:
         return self.raftkv("status", "--json", f"--config={ETC}{self.place}.toml")
 
     def raftkv(self, *words: str) -> bytes:
         return self._kubectl("exec", self.place, "--container=raftkv", "--", "raftkv", *words)
-
-    def apply(self) -> None:
-        if not self.needs_start:
-            return  # the kubelet renews mounted files
-        if self.found and _is_ready(self._kubectl.get(f"pod/{self.place}")):
-            self._evict()
-        elif self.found:
-            self._kubectl("delete", "pod", self.place, "--ignore-not-found")
-        old = self.found.get("metadata", {}).get("uid")
-        self._kubectl.wait(
-            f"pod/{self.place}", lambda pod: pod["metadata"]["uid"] != old and pod["status"]["phase"] != "Pending"
-        )
-
-    def give_up(self) -> None:
-        say(self._kubectl("logs", self.place, "--container=raftkv", "--tail=40").decode(errors="replace"), "  ")
-
-    def _evict(self) -> None:
-        """The disruption budget also keeps a drain, or a second deployment, from stopping another pod."""
-        budget = f"poddisruptionbudget/{self.place.rpartition('-')[0]}"
-        self._kubectl.wait(budget, lambda found: found["status"]["disruptionsAllowed"] > 0)
-        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": self.place}}
-        path = f"/api/v1/namespaces/{self._kubectl.namespace}/pods/{self.place}/eviction"
-        self._kubectl("create", f"--raw={path}", document=eviction)
 
 
 def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, yes: bool) -> None:
@@ -121,11 +91,11 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
     history = SecretHistory(draft, [recorded.get(cluster.choices.id, b"")])
     history.admit({"pods": _secrets(old)}, {"pods": _secrets(new)}, reinstated)
     kept = _secret(record, {cluster.choices.id: history.save()} | ({_RETIRED: retired} if retired else {}))
-    pods = [Pod(each, pod, target.raft_address(each), kubectl) for each, pod in cluster.current.items()]
+    pods = [FolderPod(each, pod, target.raft_address(each), kubectl) for each, pod in cluster.current.items()]
     on_all(Node.ask, pods)
     for pod in pods:
         _compare(pod, old, new, (stamp, live.get("status", {}).get("updateRevision")))
-    rollout = Rollout(cluster, pods)
+    rollout = Rollout(cluster.choices.name, pods, cluster.former)
     draft.print_notes()
     with rollout.reporting_interruption():
         if rollout.confirm(dry_run=dry_run, yes=yes):
@@ -134,7 +104,7 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
             present = live.get("spec", {}).get("replicas", 0)
             workload["spec"]["replicas"] = max(len(pods), present)  # until they have left
             kubectl("apply", document=_list([kept, *objects]))
-            kubectl.wait(name, lambda now: now["status"].get("observedGeneration") == now["metadata"]["generation"])
+            kubectl.wait_observed(name)
             rollout.carry_out()
         if dry_run:
             check_options({pod.id: new[f"{pod.place}.toml"] for pod in pods if pod.changes}, has_plugins=True)
@@ -231,7 +201,7 @@ def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -
     )
     former = parse(before[CONFIGURATION], pod.place).get(("node", "id"))
     pod.may_join = ("cluster", "members", pod.id) not in parse(after[CONFIGURATION], pod.place)
-    if pod.status or _is_ready(pod.found):
+    if pod.status or is_ready(pod.found):
         pod.running = str(former)
     if former == pod.id:
         check_rolling(pod.id, before, after)
@@ -240,7 +210,7 @@ def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -
     elif former and not pod.may_join:
         raise ConfigError("the volumes must be restored first; follow the steps of `raftkv init --restore`")
     about = pod.found.get("metadata", {})
-    marks = about.get("annotations", {}).get(_STAMP), about.get("labels", {}).get("controller-revision-hash")
+    marks = about.get("annotations", {}).get(_STAMP), about.get("labels", {}).get(REVISION)
     pod.needs_start = marks != newest
     pod.changes += ["a new pod"] * pod.needs_start
 
@@ -287,12 +257,6 @@ def _create_small_pod(kubectl: Kubectl, pod: dict[str, Any]) -> None:
         if not _LIMIT_RANGE.search(str(error)):
             raise
         kubectl("create", document=_list([pod]))
-
-
-def _is_ready(pod: dict[str, Any]) -> bool:
-    return ("Ready", "True") in (
-        (each["type"], each["status"]) for each in pod.get("status", {}).get("conditions", ())
-    )
 
 
 def _list(objects: Sequence[Any]) -> dict[str, Any]:

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import IO, Any, Final, TypeVar
@@ -16,10 +16,9 @@ import typer
 
 from raftkv_client.cli.printing import printable
 from raftkv_core.errors import ConfigError, RaftkvError
-from raftkv_ops.init.cluster import Cluster
 from raftkv_server.cli.terminal import confirm_by_name
 
-__all__ = ["CommandFailed", "Interrupted", "Node", "Rollout", "on_all", "run", "say"]
+__all__ = ["CommandFailed", "Interrupted", "Node", "Rollout", "on_all", "run", "say", "wait_until"]
 
 PATIENCE_S: Final = 90.0
 """How long a node may make no progress."""
@@ -83,6 +82,9 @@ class Node(ABC):
                 self.status = status
         return self.status
 
+    def describe_trouble(self) -> str:
+        return f"it is not ready ({'; '.join(self.status['reasons'])})" if self.status else "it does not answer"
+
     @abstractmethod
     def read_status(self) -> bytes:
         """Return the output of `raftkv status --json`."""
@@ -103,9 +105,9 @@ class Node(ABC):
 class Rollout:
     """Create it once the nodes have been asked for their status."""
 
-    def __init__(self, cluster: Cluster, nodes: Sequence[Node]) -> None:
-        self._cluster = cluster
-        self._nodes = nodes
+    def __init__(self, name: str, nodes: Sequence[Node], former: Collection[str] = ()) -> None:
+        """`former` has the ids of the nodes that were removed or replaced."""
+        self._name, self._nodes, self._former = name, nodes, former
         self._begun: set[str] = set()
 
     @property
@@ -120,8 +122,7 @@ class Rollout:
     @property
     def leaving(self) -> list[str]:
         """The members that the folder has removed or replaced."""
-        former = {*self._cluster.removed, *self._cluster.hosts} - self._cluster.current.keys()
-        return [node_id for node_id in self.members if node_id in former]
+        return [node_id for node_id in self.members if node_id in self._former]
 
     @property
     def changing(self) -> list[Node]:
@@ -141,7 +142,7 @@ class Rollout:
 
     def confirm(self, *, dry_run: bool, yes: bool) -> bool:
         """Show the plan, and return whether to carry it out. Raises ConfigError if the operator declines."""
-        if unknown := sorted(self.members.keys() - {*self._cluster.hosts, *self._cluster.removed}):
+        if unknown := sorted(self.members.keys() - {*self._former, *(node.id for node in self._nodes)}):
             say(f"{', '.join(unknown)}: a member that the folder does not know, and leaves alone")
         for node in self._nodes:
             verb = ("restart" if node.running else "start") if node.needs_start else "update"
@@ -155,7 +156,7 @@ class Rollout:
         if dry_run or not (self.changing or self._joining or self.leaving):
             return False
         if is_outage or yes or not sys.stdin.isatty():
-            confirm_by_name(self._cluster.choices.name, yes=yes)
+            confirm_by_name(self._name, yes=yes)
         elif not typer.confirm("Go ahead?", err=True):
             raise ConfigError("nothing was changed")
         return True
@@ -178,8 +179,7 @@ class Rollout:
                 self._watch(node)
         for node in self._joining:
             self._admit(node)
-        for node_id in self.leaving:
-            self._members("remove", node_id)
+        self._remove_leaving()
         while left := self.changing:
             on_all(Node.ask, self._nodes)
             node = min(left, key=lambda each: (bool(each.status.get("ready")), each.status.get("role") == "leader"))
@@ -215,8 +215,10 @@ class Rollout:
             raise RaftkvError(f"not deployed to {'. '.join(left)}")
         for node in self._nodes:
             if not (node.status.get("ready") or self._await_ready(node)):
-                raise RaftkvError(f"{node.id} has the folder's files, but {_trouble(node)}; see `raftkv doctor`")
-        say(f"{self._cluster.choices.name} is up to date")
+                raise RaftkvError(
+                    f"{node.id} has the folder's files, but {node.describe_trouble()}; see `raftkv doctor`"
+                )
+        say(f"{self._name} is up to date")
 
     def _admit(self, node: Node) -> None:
         if not self._await_leader():
@@ -226,10 +228,14 @@ class Rollout:
         if node.changes:  # the member that it replaces still runs there
             self._await_majority(node, needs_rest=True)
             self._apply(node)
-        _wait(lambda: [node.ask()], lambda: bool(node.status))
+        wait_until(lambda: [node.ask()], lambda: bool(node.status))
         old = sorted(self.leaving, key=lambda each: self.members[each]["address"] != node.address)
         self._members(*(["replace", old[0]] if old else ["add"]), node.id, node.address)
         self._watch(node)
+
+    def _remove_leaving(self) -> None:
+        for node_id in self.leaving:
+            self._members("remove", node_id)
 
     def _votes(self, node: Node) -> bool:
         """Whether the process in this node's place may be a member; in doubt it is, unless it is a predecessor."""
@@ -259,17 +265,21 @@ class Rollout:
             return bool(voters) and sum(bool(each.status.get("ready")) for each in others) >= needed
 
         is_possible = sum(bool(each.status) or not each.obstacle for each in others) >= needed
-        if not (is_possible and _wait(lambda: on_all(Node.ask, others), is_healthy)):
+        if not (is_possible and wait_until(lambda: on_all(Node.ask, others), is_healthy)):
             unwell = [
-                f"; {each.id}: {each.obstacle or _trouble(each)}" for each in others if not each.status.get("ready")
+                f"; {each.id}: {each.obstacle or each.describe_trouble()}"
+                for each in others
+                if not each.status.get("ready")
             ]
             raise RaftkvError(f"{node.running} was not stopped, as the rest is no healthy majority{''.join(unwell)}")
 
     def _await_leader(self) -> bool:
-        return _wait(lambda: on_all(Node.ask, self._nodes), lambda: any(n.status.get("leader") for n in self._nodes))
+        return wait_until(
+            lambda: on_all(Node.ask, self._nodes), lambda: any(n.status.get("leader") for n in self._nodes)
+        )
 
     def _await_ready(self, node: Node) -> bool:
-        return _wait(lambda: [node.ask()], lambda: bool(node.status.get("ready")))
+        return wait_until(lambda: [node.ask()], lambda: bool(node.status.get("ready")))
 
     def _watch(self, node: Node, failures: Sequence[str] = ()) -> None:
         """Wait until a node that was started serves. Raises RaftkvError if it does not."""
@@ -278,7 +288,7 @@ class Rollout:
                 each["summary"] for each in node.status.get("findings", ()) if each["check"] in failures
             )
         else:
-            trouble = _trouble(node)
+            trouble = node.describe_trouble()
         if trouble:
             if node.running == node.id or not node.status:  # a mended node may only lack its peers
                 node.give_up()
@@ -286,11 +296,7 @@ class Rollout:
         say(f"{node.id}: ready")
 
 
-def _trouble(node: Node) -> str:
-    return f"it is not ready ({'; '.join(node.status['reasons'])})" if node.status else "it does not answer"
-
-
-def _wait(ask: Callable[[], list[dict[str, Any]]], is_done: Callable[[], bool]) -> bool:
+def wait_until(ask: Callable[[], list[dict[str, Any]]], is_done: Callable[[], bool]) -> bool:
     """Ask until `is_done`. Return False once no node that is not ready has made progress for `PATIENCE_S`."""
     seen: set[str] = set()
     deadline = time.monotonic() + PATIENCE_S

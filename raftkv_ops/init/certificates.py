@@ -26,7 +26,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from raftkv_core.errors import ConfigError
 from raftkv_ops.init.hosts import ip_of
 
-__all__ = ["Authority", "new_key"]
+__all__ = ["Authority", "is_fresh", "new_key"]
 
 NODE_LIFETIME: Final = timedelta(days=365)
 AUTHORITY_LIFETIME: Final = timedelta(days=3650)
@@ -84,12 +84,28 @@ class Authority:
     @classmethod
     def load(cls, chain_file: Path, key_file: Path, passphrase: Callable[[], bytes]) -> Authority:
         """Read an authority; `passphrase` is called if its key is encrypted. Raises ConfigError with the cause."""
+        remedy = "; name the authority's key with --ca-key"
+        return cls.parse(
+            _read(chain_file), _read(key_file), str(chain_file), str(key_file), passphrase=passphrase, remedy=remedy
+        )
+
+    @classmethod
+    def parse(
+        cls,
+        chain_pem: bytes,
+        key_pem: bytes,
+        chain_file: str,
+        key_file: str,
+        *,
+        passphrase: Callable[[], bytes] | None = None,
+        remedy: str = "",
+    ) -> Authority:
+        """Like `load`. The names of the files, and the `remedy` for a wrong key, go into errors."""
         try:
-            chain = x509.load_pem_x509_certificates(_read(chain_file))
+            chain = x509.load_pem_x509_certificates(chain_pem)
         except ValueError:
             raise ConfigError(f"{chain_file} holds no certificate in PEM format") from None
-        remedy = "; name the authority's key with --ca-key"
-        key = _parse_key(_read(key_file), str(key_file), passphrase, remedy)
+        key = _parse_key(key_pem, key_file, passphrase, remedy)
         if key.public_key() != chain[0].public_key():
             raise ConfigError(f"{key_file} is not the key of the first certificate in {chain_file}{remedy}")
         for length, certificate in enumerate(chain, 1):
@@ -133,14 +149,13 @@ class Authority:
             raise ConfigError(f"the authority expired on {self.expires:%Y-%m-%d}; renew it first")
         key = _parse_key(key_pem, f"the key of {common_name}", None)
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
-        names = [x509.IPAddress(ip) if (ip := ip_of(host)) else x509.DNSName(host) for host in hosts]
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         builder = (
             _builder(subject, self.chain[0].subject, key, self.issues_until)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-            .add_extension(x509.SubjectAlternativeName(names), critical=False)
+            .add_extension(_alternative_names(hosts), critical=False)
             .add_extension(self._key_identifier(), critical=False)
         )
         chain = b"".join(each.public_bytes(_PEM) for each in (_sign(builder, self.key), *self.chain[:-1]))
@@ -160,6 +175,19 @@ class Authority:
             own = self.chain[0].extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
             return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+
+
+def is_fresh(chain_pem: bytes, hosts: Sequence[str], age_max: timedelta) -> bool:
+    """Return whether a certificate from `Authority.issue` names just these hosts, and is younger than `age_max`."""
+    certificate = x509.load_pem_x509_certificate(chain_pem)
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return names == _alternative_names(hosts) and _now() < certificate.not_valid_after_utc - NODE_LIFETIME + age_max
+
+
+def _alternative_names(hosts: Sequence[str]) -> x509.SubjectAlternativeName:
+    return x509.SubjectAlternativeName(
+        [x509.IPAddress(ip) if (ip := ip_of(host)) else x509.DNSName(host) for host in hosts]
+    )
 
 
 def _now() -> datetime:

@@ -46,6 +46,7 @@ __all__ = [
     "KEY",
     "ROOT",
     "ROOT_KEY",
+    "TOKEN",
     "Choices",
     "Cluster",
     "Files",
@@ -64,7 +65,7 @@ CREDENTIALS: Final = "backup.env"
 _ENVIRONMENT: Final = "admin.env"
 _FOLDER: Final = "_raftkv_folder"
 """The shell's variable in which admin.env has its own folder."""
-_TOKEN: Final = "admin.token"  # noqa: S105 - the name of its file
+TOKEN: Final = "admin.token"  # noqa: S105 - the name of its file
 CHOICES: Final = "cluster.toml"
 _HOSTS: Final = "hosts"
 
@@ -123,7 +124,7 @@ class Cluster:
     @classmethod
     def new(cls, folder: Path, choices: Choices, root: bytes) -> Cluster:
         """Return a cluster without nodes."""
-        return cls(folder, choices, {}, {ROOT: root, SECRET_FILE: fresh_secret(), _TOKEN: make_token() + b"\n"})
+        return cls(folder, choices, {}, {ROOT: root, SECRET_FILE: fresh_secret(), TOKEN: make_token() + b"\n"})
 
     @classmethod
     def read(cls, folder: Path) -> Cluster:
@@ -138,12 +139,12 @@ class Cluster:
             raise ConfigError(f"{folder / CHOICES}: {error}") from None
         found = [path for path in (folder / _HOSTS).iterdir() if re.fullmatch(r"node\d+", path.name)]
         hosts = {path.name: path.read_text().strip() for path in sorted(found, key=lambda path: _number(path.name))}
-        if missing := [name for name in (SECRET_FILE, _TOKEN) if not (folder / name).exists()]:
+        if missing := [name for name in (SECRET_FILE, TOKEN) if not (folder / name).exists()]:
             raise ConfigError(
                 f"{folder} lacks {' and '.join(missing)}, as git carries no secrets; copy the newest from another "
                 f"admin, or from {ETC} on a host"
             )
-        shared = {name: (folder / name).read_bytes() for name in (ROOT, SECRET_FILE, _TOKEN)}
+        shared = {name: (folder / name).read_bytes() for name in (ROOT, SECRET_FILE, TOKEN)}
         if choices.backup and not choices.backup_folder:
             shared[CREDENTIALS] = (folder / CREDENTIALS).read_bytes() if (folder / CREDENTIALS).exists() else b""
         cluster = cls(folder, choices, hosts, shared)
@@ -155,6 +156,11 @@ class Cluster:
         """Like `hosts`, without the nodes that a later one on the same host replaces."""
         newest = {host: node_id for node_id, host in self.hosts.items()}
         return {node_id: host for host, node_id in newest.items()}
+
+    @property
+    def former(self) -> set[str]:
+        """The ids of the nodes that were removed or replaced."""
+        return {*self.removed, *self.hosts} - self.current.keys()
 
     @property
     def is_trial(self) -> bool:
@@ -220,7 +226,7 @@ class Cluster:
 
         guarded = {
             "access": "names",
-            "token_file": at + _TOKEN,
+            "token_file": at + TOKEN,
             "tls_cert_file": at + CHAIN,
             "tls_key_file": at + KEY,
         }
@@ -261,7 +267,7 @@ class Cluster:
         return (
             f"RAFTKV_URL=https://{address(host, ports.http)}\n"
             f"RAFTKV_MANAGEMENT_URL=https://{address(host, ports.management)}\n"
-            f"RAFTKV_CA_FILE={ETC}{ROOT}\nRAFTKV_TOKEN_FILE={ETC}{_TOKEN}\n"
+            f"RAFTKV_CA_FILE={ETC}{ROOT}\nRAFTKV_TOKEN_FILE={ETC}{TOKEN}\n"
         ).encode()
 
     def _admin_environment(self, variables: str) -> Files:
@@ -294,10 +300,10 @@ class Cluster:
             "RAFTKV_URL": urls(ports.http),
             "RAFTKV_MANAGEMENT_URL": urls(ports.management),
             "RAFTKV_CA_FILE": path(ROOT),
-            "RAFTKV_TOKEN_FILE": path(_TOKEN),
+            "RAFTKV_TOKEN_FILE": path(TOKEN),
         }
         if self.choices.etcd:
-            user = f'"admin:$(cat {path(_TOKEN)})"'
+            user = f'"admin:$(cat {path(TOKEN)})"'
             values |= {"ETCDCTL_ENDPOINTS": urls(ports.etcd), "ETCDCTL_CACERT": path(ROOT), "ETCDCTL_USER": user}
         if self.choices.backup:
             values |= {"RAFTKV_BACKUP_TARGET": shlex.quote(self.choices.backup), KEY_VARIABLE: path(BACKUP_KEY)}

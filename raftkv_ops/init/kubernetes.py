@@ -31,7 +31,17 @@ from raftkv_ops.init.options import ETC, parse
 from raftkv_ops.init.restore import BACKUP, Restore
 from raftkv_ops.init.sharing import merge_files, merge_options, shared_files
 
-__all__ = ["MANIFESTS", "NODES", "WORKLOAD", "Kubernetes", "check_names", "check_workload", "pod_names"]
+__all__ = [
+    "MANIFESTS",
+    "NODES",
+    "WORKLOAD",
+    "Kubernetes",
+    "certified_hosts",
+    "check_names",
+    "check_workload",
+    "members_domain",
+    "pod_names",
+]
 
 _NAME: Final = re.compile(r"[a-z]([a-z0-9-]{0,50}[a-z0-9])?")
 """At most 52 letters: Kubernetes appends 11 to a StatefulSet's name in a label."""
@@ -72,6 +82,18 @@ def pod_names(name: str, count: int) -> list[str]:
     return [f"{name}-{number}" for number in range(count)]
 
 
+def members_domain(name: str, namespace: str) -> str:
+    """Return the domain in which each pod has its name."""
+    return f"{name}-members.{namespace}.svc"
+
+
+def certified_hosts(name: str, namespace: str) -> list[str]:
+    """Return the hosts of the certificate that all pods share."""
+    service = f"{name}.{namespace}"
+    inside = [f"*.{members_domain(name, namespace)}", f"{service}.svc"]
+    return [*inside, *(f"{host}.cluster.local" for host in inside), service, name, "localhost"]
+
+
 class Kubernetes:
     """Makes the files of a cluster on Kubernetes, with the methods of `Machines`. Its hosts are names of pods."""
 
@@ -79,7 +101,7 @@ class Kubernetes:
         self._cluster = cluster
         self._image = image or f"raftkv:{__version__}"
         self._name, self._namespace = cluster.choices.name, cluster.choices.namespace
-        self._domain = f"{self._name}-members.{self._namespace}.svc"
+        self._domain = members_domain(self._name, self._namespace)
         self._kubectl = f"kubectl --namespace {self._namespace}"
         self._deploy = f"raftkv deploy {cluster.argument('')}"
 
@@ -214,10 +236,7 @@ class Kubernetes:
         )
 
     def _certificates(self, authority: Authority, key: bytes) -> bytes:
-        service = f"{self._name}.{self._namespace}"
-        inside = [f"*.{self._domain}", f"{service}.svc"]
-        hosts = [*inside, *(f"{host}.cluster.local" for host in inside), service, self._name, "localhost"]
-        chain = authority.issue(self._name, hosts, key)
+        chain = authority.issue(self._name, certified_hosts(self._name, self._namespace), key)
         return self._secret("tls", {ROOT: self._cluster.shared[ROOT], CHAIN: chain, KEY: key})
 
     def _secret(self, suffix: str, contents: Files) -> bytes:

@@ -5,6 +5,9 @@
 Any member can be asked. It answers when this node has all data and is a voting member. Until then the request is
 repeated every two seconds, because the members may still be starting, or an operator may yet fix the reason for a
 refusal. It is also repeated after a restart: the data directory is marked `joining` until the answer has come.
+
+With `node.auto_join`, the node adds `replace=true`, to take the place of any member at its address. It is not ready
+before that member has left, and it stops asking if `raftkv begin` tells it to begin a cluster.
 """
 
 from __future__ import annotations
@@ -33,6 +36,11 @@ ANSWER_BYTES_MAX: Final = 64 << 10
 CLUSTER_ID: Final = "raftkv-cluster-id"
 DONE: Final = 200
 NOT_FOUND: Final = 404
+_JOINING: Final = "it is joining the cluster"
+AUTO_JOIN_REMEDY: Final = (
+    "It joins once a majority of the members runs. If that is lost, run `raftkv recover` on a survivor; if all are "
+    "lost, `raftkv restore` on one node; for an empty cluster, `raftkv begin` on one node"
+)
 
 
 class _Answer(NamedTuple):
@@ -57,8 +65,6 @@ class Joiner:
         """`is_member` tells whether the node has become a member by other means, and `held_sizes` what its storage
         holds (`fsm/sizes.py`). Raises ConfigError for unusable credential files."""
         node = config.node
-        self._address = Address.parse(node.join_addr)
-        self._shown = node.join_addr
         self._data = data
         self._logger = logger
         self._is_member = is_member
@@ -67,16 +73,19 @@ class Joiner:
         self._held = largest(held_sizes)
         self._tls = join_tls(node)
         join_token(node)
-        self.refusal = ""
+        self.refusal = _JOINING if node.auto_join else ""
         """Why the node has not joined yet, as far as a member said."""
 
-    async def run(self) -> None:
-        """Ask until the node is a member. Raises IdentityMismatch if the cluster is not the one this node belongs
-        to."""
-        self._logger.info("asking a member to be let in", at=self._shown, **self._parameters)
+    async def run(self) -> bool:
+        """Ask until the node is a member, and return True; False if it is to begin a cluster instead. Raises
+        IdentityMismatch if the cluster is not the one this node belongs to."""
+        self._logger.info("asking a member to be let in", at=self._node.join_addr, **self._parameters)
         asking = asyncio.ensure_future(self._ask_until_in())
         try:
             while not (asking.done() or self._is_member()):  # the member that added this node may be dead
+                if self._node.auto_join and self._data.beginning_file.exists():
+                    self._logger.info("told to begin a cluster")
+                    return False
                 await asyncio.wait((asking,), timeout=RETRY_INTERVAL_S)
             if asking.done():
                 asking.result()
@@ -85,19 +94,26 @@ class Joiner:
         self._logger.info("this node is a member now")
         self.refusal = ""
         self._data.end_joining()
+        return True
 
     async def _ask_until_in(self) -> None:
-        while why_not := await self._ask():
-            refusal = f"{self._shown} has not let this node join: {why_not}"
-            if refusal != self.refusal:
-                self._logger.warning("not let in yet, asking again", at=self._shown, reason=why_not)
-                self.refusal = refusal
+        reasons: dict[str, str] = {}
+        remedy = {"remedy": AUTO_JOIN_REMEDY} if self._node.auto_join else {}
+        while True:
+            for address in self._node.join_addresses:
+                if not (why_not := await self._ask(address)):
+                    return
+                if why_not != reasons.get(address):
+                    self._logger.warning("not let in yet, asking again", at=address, reason=why_not, **remedy)
+                    reasons[address] = why_not
+                refusals = (f"{at} has not let this node join: {why}" for at, why in reasons.items())
+                self.refusal = ". ".join([*refusals, *remedy.values()])
             await asyncio.sleep(RETRY_INTERVAL_S)
 
-    async def _ask(self) -> str:
+    async def _ask(self, address: str) -> str:
         """Send one request. Returns why the node was not added, or "" if it was."""
         try:
-            answer = await asyncio.wait_for(self._request(), ANSWER_S)
+            answer = await asyncio.wait_for(self._request(address), ANSWER_S)
         except (OSError, EOFError, asyncio.TimeoutError, ValueError, ConfigError) as error:
             return self._explained(error)
         if answer.status == NOT_FOUND:
@@ -120,10 +136,11 @@ class Joiner:
             return f"{text}; if it speaks TLS, set node.join_ca_file to the CA of its certificate"
         return text
 
-    async def _request(self) -> _Answer:
-        host, port = self._address
-        query = urlencode({**self._parameters, "clusterID": self._data.identity.cluster_id})
-        lines = [f"GET /join?{query} HTTP/1.1", f"Host: {self._shown}", "Connection: close"]
+    async def _request(self, address: str) -> _Answer:
+        host, port = Address.parse(address)
+        replace = {"replace": "true"} if self._node.auto_join else {}
+        query = urlencode({**self._parameters, "clusterID": self._data.identity.cluster_id, **replace})
+        lines = [f"GET /join?{query} HTTP/1.1", f"Host: {address}", "Connection: close"]
         # Older members would refuse these as parameters.
         lines += [f"Raftkv-Key-Bytes: {self._held['key_bytes']}", f"Raftkv-Value-Bytes: {self._held['value_bytes']}"]
         if token := join_token(self._node):  # read each time, because the token file may have been replaced

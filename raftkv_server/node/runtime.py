@@ -109,7 +109,7 @@ class NodeRuntime:
         self._on_waiting: Callable[[], None]
         self._triage = Triage(config, registry, data, self._logger)
         self._restart: asyncio.Future[Callable[[], None]]
-        """Done when a repair needs a restart of the parts; see `Repair.run`."""
+        """Done when a repair or `raftkv begin` needs a restart of the parts; see `Repair.run`."""
 
     # ---------------------------------------------------------------- public state
 
@@ -238,7 +238,11 @@ class NodeRuntime:
         parts.consensus.started = True
 
     async def _repair(self) -> None:
-        self._restart.set_result(await self.parts.damage.repair.run())
+        self._restart_parts(await self.parts.damage.repair.run())
+
+    def _restart_parts(self, between: Callable[[], None] = lambda: None) -> None:
+        if not self._restart.done():
+            self._restart.set_result(between)
 
     def _join_if_configured(self, parts: Assembly) -> None:
         """Ask to join, if the configuration says so. A node that has its data but no vote yet asks again, because a
@@ -248,9 +252,11 @@ class NodeRuntime:
 
         def is_member() -> bool:
             """Return whether this node is a member for good. An entry that adds it can still be lost with its leader
-            until it is applied."""
+            until it is applied. With `auto_join`, its predecessor must have left too."""
             nonlocal named_by
-            is_named = config.node.id in [member.node_id for member in parts.engine.members()]
+            addresses = {member.node_id: member.address for member in parts.engine.members()}
+            own = addresses.pop(config.node.id, None)
+            is_named = own is not None and not (config.node.auto_join and own in addresses.values())
             named_by = min(named_by, parts.engine.status().last_index) if is_named else inf
             return parts.machine.applied.index >= named_by
 
@@ -262,7 +268,11 @@ class NodeRuntime:
             joiner = Joiner(config, data, self._logger, is_member=is_member, held_sizes=parts.machine.held_sizes)
             data.begin_joining()
             parts.status.why_not_joined = lambda: joiner.refusal
-            self._spawn(joiner.run(), "joining")
+            self._spawn(self._join(joiner), "joining")
+
+    async def _join(self, joiner: Joiner) -> None:
+        if not await joiner.run():
+            self._restart_parts()  # an engine begins a cluster only before its start
 
     async def _listen(self, parts: Assembly, socket: Path) -> None:
         await parts.server.start(socket, self._env.data.prepare_socket)

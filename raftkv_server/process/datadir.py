@@ -6,6 +6,7 @@
     DATA/damaged/         the store, while the node repairs it (`node/damage/files.py`)
     DATA/unrestored       exists until `raftkv restore` has loaded the cluster's initial data
     DATA/joining          exists while the node asks to join a cluster
+    DATA/beginning        left by `raftkv begin`, until the node has begun a cluster
     DATA/recovering       exists while `raftkv recover` changes the directory
     DATA/migrating        exists while `raftkv migrate` changes the directory; holds the target (`Migration`)
     DATA/log/  DATA/storage/  DATA/consensus/  DATA/streams/
@@ -37,6 +38,7 @@ import msgspec
 from raftkv_core import system
 from raftkv_core._util.files import make_folder, sync, write_file
 from raftkv_core.config import Config
+from raftkv_core.config.node_id import IDENTITY_FILE
 from raftkv_core.errors import DataDirectoryError, DirectoryFull, DirectoryLocked, IdentityMismatch, Unavailable
 from raftkv_server.process import socketdir
 from raftkv_server.process.owners import Owner, other_owner
@@ -93,12 +95,13 @@ class Layout:
 
     def __init__(self, path: Path | str) -> None:
         self.path = Path(path)
-        self.identity_file = self.path / "identity.json"
+        self.identity_file = self.path / IDENTITY_FILE
         self.lock_file = self.path / "lock"
         self.faulty_file = self.path / "faulty"
         self.damaged = self.path / "damaged"
         self.unrestored_file = self.path / "unrestored"
         self.joining_file = self.path / "joining"
+        self.beginning_file = self.path / "beginning"
         self.recovery_file = self.path / "recovering"
         self.migration_file = self.path / "migrating"
         self.log = self.path / "log"
@@ -169,6 +172,15 @@ class Layout:
         return self.identity_file.exists() or any(
             folder.is_dir() and any(folder.iterdir()) for folder in self._with_data
         )
+
+    def has_joined(self) -> bool:
+        """Return whether the node has been a member. Only meaningful for one with `node.join_addr`."""
+        return self.holds_data() and not self.joining_file.exists()
+
+    def ask_to_begin(self) -> None:
+        """Let a node with `node.auto_join` begin a cluster, now or at its next start. Raises OSError."""
+        make_folder(self.path)
+        write_file(self.beginning_file, b"raftkv begin\n")
 
     def forget(self) -> None:
         """Remove all data of a node whose creation failed. The `unrestored` mark goes last."""
@@ -341,6 +353,8 @@ class DataDirectory(Layout):
             data = cls(layout.path, lock, identity)
             if restoring:
                 data.mark_unrestored()
+            if config.node.auto_join and not layout.holds_data():
+                data.begin_joining()
             if identity != read_identity(layout):
                 layout.with_room(layout.identity_file, data._write_identity)
             layout.with_room(layout.pid_file, lambda: _note_pid(layout.pid_file))
@@ -384,6 +398,11 @@ class DataDirectory(Layout):
         """Stop asking, because this node is a member. If it is removed later, it does not ask again."""
         if self.joining_file.exists():
             _remove(self.joining_file)
+
+    def end_beginning(self) -> None:
+        """Drop the request of `ask_to_begin`, so that it acts only once."""
+        if self.beginning_file.exists():
+            _remove(self.beginning_file)
 
     def begin_recovery(self) -> None:
         """From now on, only a recovery can open this directory."""

@@ -21,7 +21,7 @@ __all__ = ["check_join_files", "join_tls", "join_token"]
 
 def check_join_files(node: NodeSettings, layout: Layout) -> None:
     """Raise ConfigError, which names the key, for an unusable file. Members are not checked: they need none."""
-    if node.join_addr and (layout.joining_file.exists() or not layout.holds_data()):
+    if node.join_addr and not layout.has_joined():
         join_token(node)
         join_tls(node)
 

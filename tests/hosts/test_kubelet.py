@@ -9,14 +9,13 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import wait_for
+from tests.hosts.kubernetes import KUBECTL, lose_volume, start_kubernetes
 from tests.hosts.lab import MARKS, PATIENT, Lab
 from tests.hosts.wheels import prepare_image
 from tools.docs.check import ROOT
 
 pytestmark = [*MARKS, pytest.mark.needs("kubernetes", "kubelet", "etcd")]
 
-PROGRAMS = "etcd coredns kubectl kubelet kube-apiserver kube-controller-manager kube-proxy kube-scheduler"
-KUBECTL = "kubectl -n infra"
 DEPLOY = "raftkv deploy store --yes"
 READS = f"""ip=$({KUBECTL} get service store -o jsonpath='{{.spec.clusterIP}}')
 until [ -e stop ]; do
@@ -31,19 +30,8 @@ def pods(lab: Lab) -> str:
     return lab.run(f"{KUBECTL} get pod store-0 store-2 -o jsonpath='{{.items[*].metadata.uid}}'")
 
 
-def lose_volume(lab: Lab, pod: str) -> None:
-    lab.run(f"{KUBECTL} delete pvc data-{pod} --wait=false; {KUBECTL} delete pod {pod}")
-
-
 def begin(lab: Lab) -> None:
-    (programs := lab.home / "programs").mkdir()
-    for name in PROGRAMS.split():
-        shutil.copy(str(shutil.which(name)), programs)
-    lab.kubernetes(programs)
-    lab.run(
-        "kubectl create namespace infra; kubectl label namespace infra pod-security.kubernetes.io/enforce=restricted"
-    )
-    wait_for(lambda: lab.run(f"{KUBECTL} get serviceaccount default --ignore-not-found"), "the namespace")
+    start_kubernetes(lab)
     lab.run("raftkv init store --kubernetes --namespace infra --image example.org/raftkv:test")
     lab.run(f"cat >>store/raftkv.toml; {DEPLOY}; {KUBECTL} exec store-0 -- raftkv put hello world", PATIENT)
     assert lab.run(DEPLOY).count("up to date") == 4

@@ -19,7 +19,7 @@ _FILES = ("Makefile", "pyproject.toml", "requirements.txt", "setup.py", "MANIFES
 def copy_sources(folder: Path) -> None:
     """Copy what `make dist` needs."""
     install()
-    for path in (*ROOT.glob("raftkv_*"), ROOT / "plugins", ROOT / "tools", ROOT / "constraints"):
+    for path in (*ROOT.glob("raftkv_*"), ROOT / "plugins", ROOT / "tools", ROOT / "constraints", ROOT / "charts"):
         shutil.copytree(path, folder / path.name, ignore=shutil.ignore_patterns("*.egg-info", "tests", "__pycache__"))
     shutil.copytree(ROOT / "docs/examples", folder / "docs/examples", ignore=shutil.ignore_patterns("*.egg-info"))
     for name in _FILES:

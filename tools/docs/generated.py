@@ -1,6 +1,6 @@
 """Writes the parts of the documentation that follow from the code.
 
-    python -m tools.docs.generated            # write tables in pages, and the files under config/
+    python -m tools.docs.generated            # write tables in pages, and files under config/ and charts/
     python -m tools.docs.generated --check    # list outdated files, and fail if there are any
 
 A page marks the place with two comments, and the text between them is replaced:
@@ -25,6 +25,7 @@ from pathlib import Path
 
 from raftkv_core.registry import Registry
 from tools.docs import command_line_reference, configuration_reference, http_reference
+from tools.packaging import chart
 
 __all__ = ["MODULES", "built", "outdated"]
 
@@ -64,7 +65,7 @@ def built(text: str) -> str:
 
 def outdated(registry: Registry, root: Path = ROOT) -> Iterator[tuple[Path, str]]:
     """Yield the files that differ from the code, with their new content."""
-    for name, text in configuration_reference.files(registry):
+    for name, text in (*configuration_reference.files(registry), *chart.generated_files(ROOT)):
         yield from _if_changed(root / name, text)
     for page in (configuration_reference.DOCS, http_reference.DOCS):
         path = root / page

@@ -1,6 +1,6 @@
-"""Build the wheels of `raftkv` into dist/, one for each processor, and print their paths: `make dist`.
+"""Build the wheels of `raftkv`, one for each processor, and the Helm chart into dist/: `make dist`.
 
-They differ only in the sidecar's program, which Go cross-compiles.
+The wheels differ only in the sidecar's program, which Go cross-compiles.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tools.go.programs import ROOT, build
+from tools.packaging.chart import package
 from tools.packaging.dependencies import collect
 from tools.sidecar import PROGRAM, install
 
@@ -42,7 +43,7 @@ def main() -> None:
     )
     pythons = parser.parse_args().python
     built, dist = programs(), ROOT / "dist"
-    for old in dist.glob("raftkv-*.whl"):
+    for old in (*dist.glob("raftkv-*.whl"), *dist.glob("raftkv-*.tgz")):
         old.unlink()
     if (dependencies := dist / "dependencies").exists():
         shutil.rmtree(dependencies)
@@ -59,8 +60,8 @@ def main() -> None:
         for python in pythons:
             print(f"==> Collecting the dependencies for Python {python} on {processor}", flush=True)
             collect(next(dist.glob(f"raftkv-*_{processor}.whl")), python, processor, dependencies)
-    for wheel in sorted(dist.glob("raftkv-*.whl")):
-        print(wheel.relative_to(ROOT))
+    for path in (*sorted(dist.glob("raftkv-*.whl")), package(ROOT, dist)):
+        print(path.relative_to(ROOT))
 
 
 if __name__ == "__main__":

@@ -102,6 +102,7 @@ MACHINE: Mapping[str, Need] = {
     "kubelet": Need(
         "needs kubelet, coredns and apt-get", lambda: all(map(shutil.which, ("kubelet", "coredns", "apt-get")))
     ),
+    "helm": Need("needs Helm", lambda: shutil.which("helm") is not None),
     "strace": Need("needs strace", lambda: _runs("strace", "-e", "trace=none", "true")),
     "age": Need("needs age and zstd", lambda: all(map(shutil.which, ("age", "zstd")))),
     "curl": Need("needs curl", lambda: shutil.which("curl") is not None),

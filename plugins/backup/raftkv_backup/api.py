@@ -31,6 +31,7 @@ __all__ = [
     "credentials_template",
     "fetch",
     "find_unreadable",
+    "list_epoch_ids",
     "list_epochs",
     "make_key",
     "public_keys",
@@ -66,6 +67,15 @@ def list_epochs(address: str, credentials_file: Path | None = None) -> list[Epoc
     from raftkv_backup.target import Target
 
     return read_epochs(Target(address, credentials_file))
+
+
+def list_epoch_ids(address: str, credentials_file: Path | None = None) -> list[str]:
+    """Return the ids of the epochs at an address, also of those without a complete backup; there may be none."""
+    require_libraries()
+    from raftkv_backup.epochs import epoch_ids
+    from raftkv_backup.target import Target
+
+    return epoch_ids(Target(address, credentials_file))
 
 
 def find_unreadable(

@@ -84,6 +84,7 @@ def recover(
             data.clear_engine()
             node = config.node
             asyncio.run(begin_engine(env, [Member(node.id, node.raft_advertise or node.raft_bind)]))
+        data.end_joining()
         data.end_recovery()
         logger.warning("this node is the only member now; start it, and let others join with empty directories")
         return survivor

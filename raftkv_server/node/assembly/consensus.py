@@ -144,9 +144,14 @@ class ConsensusParts:
         return not (self._machine.history_id or self._machine.applied.index or self._state.triage.is_repairing)
 
     async def bootstrap_if_configured(self) -> None:
-        """Bootstrap a cluster if the configuration asks for it, the store has no epoch, and the engine agrees."""
-        if not self._env.config.node.bootstrap or not self.is_new:
-            return
+        """Bootstrap a cluster if the configuration or `raftkv begin` asks for it, the store has no epoch, and the
+        engine agrees."""
+        node, data = self._env.config.node, self._env.data
+        if self.is_new and (node.bootstrap or (node.auto_join and data.beginning_file.exists())):
+            await self._bootstrap()
+        data.end_beginning()
+
+    async def _bootstrap(self) -> None:
         members = configured_members(self._env.config)
         if await self.engine.ask_before_bootstrap(members):
             if not self._machine.revision and self._env.data.unrestored_file.exists():
@@ -154,6 +159,7 @@ class ConsensusParts:
                     f"a restore into {self._env.data.path} was begun and not finished: run `raftkv restore` again, "
                     "or begin with an empty directory"
                 )
+            self._env.data.end_joining()
             await self.engine.bootstrap(members, Position(0, 0))
 
     # ---------------------------------------------------------------- the log

@@ -130,12 +130,13 @@ def restore(
     clock; a clock that is behind the backup's is refused with ConfigError. `short` keeps them below 10^14.
 
     A directory that holds data is refused. A member that was started before it was restored holds none: it keeps its
-    log and its identity, by which the other members know it. After any error (StreamInvalid, StorageError, OSError,
-    or StorageTooSmall before any key is written) the directory is as it was before.
+    log and its identity, by which the other members know it. Nor does a node with `auto_join` that has never got
+    any; at its next start it begins the cluster, alone. After any error (StreamInvalid, StorageError, OSError, or
+    StorageTooSmall before any key is written) the directory is as it was before.
     """
     layout = Layout(config.node.data_dir)
     was_empty, was_marked = not layout.holds_data(), layout.unrestored_file.exists()
-    if not (was_empty or was_marked):
+    if not (was_empty or was_marked or (config.node.auto_join and not layout.has_joined())):
         raise _holds_data(layout)
     check_backup(source, min_revision, short=short)
     with DataDirectory.open(config, restoring=was_empty) as data:  # if killed from here on, it begins no cluster
@@ -180,6 +181,10 @@ def _fill(
             snapshot_file.write()
     finally:
         storage.close()
+    if config.node.auto_join:
+        data.clear_engine()  # a leader may have begun to admit it
+        data.ask_to_begin()
+        data.end_joining()
     data.unrestored_file.unlink(missing_ok=True)
     return meta
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from itertools import count
-from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -13,7 +12,6 @@ import pytest
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_ops.deploy import rollout
 from raftkv_ops.deploy.rollout import CommandFailed, Node, Rollout
-from raftkv_ops.init.cluster import Choices, Cluster
 
 
 class Member(Node):
@@ -59,8 +57,7 @@ def planned(states: str) -> tuple[Rollout, list[Member], list[str]]:
     nodes += [Member(f"node{n}", nodes, events, is_up=state == "+") for n, state in enumerate(states, 1)]
     for node in nodes:
         node.ask()
-    cluster = Cluster(Path("c"), Choices(name="c", id="", consensus=""), {node.id: node.id for node in nodes}, {})
-    return Rollout(cluster, nodes), nodes, events
+    return Rollout("c", nodes), nodes, events
 
 
 @pytest.mark.parametrize(("states", "order"), [("+++", "231"), ("++-", "321"), ("-+-", "132"), ("---", "123")])

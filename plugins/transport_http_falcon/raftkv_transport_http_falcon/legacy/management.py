@@ -19,6 +19,7 @@ from raftkv_transport_http_falcon.api.management.cluster import (
     add_member,
     check_member,
     remove_member,
+    take_address,
 )
 from raftkv_transport_http_falcon.api.messages import schemas
 from raftkv_transport_http_falcon.api.messages.answers import JSON, TEXT
@@ -64,14 +65,15 @@ class JoinResource(_ChangeResource):
     """Add the member with the id `peerID` at `peerAddress`.
 
     A node that already belongs to a cluster sends its id in `clusterID`. The answer has this cluster's id in
-    `Raftkv-Cluster-Id`. `Raftkv-Key-Bytes` and `Raftkv-Value-Bytes` say what its storage can hold.
+    `Raftkv-Cluster-Id`. `Raftkv-Key-Bytes` and `Raftkv-Value-Bytes` say what its storage can hold. With `replace`,
+    the node takes the place of any member at its address.
     """
 
     on_get = on_post = with_description(
         _ChangeResource.answer,
         what="[join the cluster](#the-management-listener), as nodes with `JOIN_ADDR` do",
         answers=(text(200, "Raftkv-Cluster-Id"), text(400), text(500)),
-        parameters=("peerID", "peerAddress", "clusterID"),
+        parameters=("peerID", "peerAddress", "clusterID", "replace"),
     )
 
     async def _change(self, req: Request, query: Query, resp: Response) -> None:
@@ -82,7 +84,8 @@ class JoinResource(_ChangeResource):
         cluster_id = await self._check_cluster(req.store, query.text("clusterID"))
         if "clusterID" in query:  # a node always sends it; a script that asks for one cannot know its storage
             await _check_sizes(req, node_id)
-        await add_member(req.store, Member(node_id, address), timeout_s=ADD_S)
+        admit = take_address if query.flag("replace") else add_member
+        await admit(req.store, Member(node_id, address), timeout_s=ADD_S)
         resp.data = b"Joined successfully"
         resp.set_header(CLUSTER_ID, cluster_id)
 

@@ -35,6 +35,7 @@ __all__ = [
     "add_member",
     "check_member",
     "remove_member",
+    "take_address",
 ]
 
 Members = Sequence[dict[str, Any]]
@@ -168,6 +169,28 @@ async def add_member(store: Store, member: Member, *, timeout_s: float) -> None:
                 code="address_taken",
             )
     await store.add_member(member, timeout_s=timeout_s)
+
+
+async def take_address(store: Store, member: Member, *, timeout_s: float) -> None:
+    """Add a member, and then remove those that had its address. The leader adds it only if it answers there with the
+    cluster's secret, so they are gone. An interrupted call can be repeated. Raises Unavailable, also while another
+    address changes hands: its former member still counts for the majority."""
+    await _wait_for_leader(store)
+    found = await _members(store)
+    addresses = [each["address"] for each in found if each["address"] != member.address]
+    is_under_way = any(each["node_id"] == member.node_id for each in found)
+    if not is_under_way and (busy := [each for each in addresses if addresses.count(each) > 1]):
+        raise Unavailable(
+            f"nothing was changed: the member at {busy[0]} is being replaced. If that does not end, start its node, "
+            "or remove the former member with `raftkv members remove`"
+        )
+    former = {each for each, at in _voters(found).items() if at == member.address} - {member.node_id}
+    await store.add_member(member, timeout_s=timeout_s)
+    for each in await _members(store):
+        if each["node_id"] in former:
+            if each["reachable"]:
+                raise Unavailable(f"{each['node_id']} was not removed, as it still answers at {member.address}")
+            await remove_member(store, each["node_id"], force=False, timeout_s=CHANGE_S)
 
 
 async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: float) -> None:

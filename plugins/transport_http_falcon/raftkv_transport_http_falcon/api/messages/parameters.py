@@ -72,6 +72,7 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "peerID": (str, "the node's id"),
     "peerAddress": (Port, "the address at which other members reach the node"),
     "clusterID": (str, "the id of the node's cluster"),
+    "replace": (bool, "take the place of any member at this address"),
     "ttl_s": (LeaseSeconds, "time to live, unless it is renewed"),
     "lease": (schemas.LeaseId, "the id of a lease"),
     "after.lease": (schemas.LeaseId, "continue after this lease"),

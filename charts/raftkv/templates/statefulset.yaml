@@ -1,0 +1,105 @@
+{{- $name := include "raftkv.name" . -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "raftkv.metadata" (list . "") | nindent 2 }}
+  annotations:
+    raftkv/job: {{ $name }}-rollout-{{ include "raftkv.hash" . }} # any other Job stops
+spec:
+  # No `replicas`: members must leave before their pods do, so the Job scales.
+  serviceName: {{ $name }}-members
+  podManagementPolicy: Parallel # no pod is ready before a majority runs
+  updateStrategy: {type: OnDelete} # a rolling update would stop a pod while another is down
+  selector:
+    matchLabels:
+      {{- include "raftkv.labels" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "raftkv.labels" . | nindent 8 }}
+      annotations:
+        {{- range $key, $value := .Values.podAnnotations }}
+        {{ quote $key }}: {{ quote $value }}
+        {{- end }}
+        raftkv/config: |
+          {{- include "raftkv.config" . | nindent 10 }}
+    spec:
+      {{- include "raftkv.pod" . | nindent 6 }}
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 60
+      {{- $peers := dict "matchLabels" (include "raftkv.labels" . | fromYaml) }}
+      {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $peers | toJson }}
+      affinity:
+        podAntiAffinity:
+          {{- if eq .Values.spread.hosts "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution: [{{ $apart }}]
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ $apart }}}]
+          {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ eq .Values.spread.zones "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
+          labelSelector: {{ toJson $peers }}
+      containers:
+        - name: raftkv
+          {{- include "raftkv.container" . | nindent 10 }}
+          command: [sh, -c]
+          args:
+            - |
+              trap exit TERM
+              [ ! -e /data/hold ] || echo "waiting until /data/hold is removed"
+              while [ -e /data/hold ]; do sleep 1; done
+              # A volume from `raftkv init --kubernetes` has its node in a numbered folder.
+              numbered=`ls -dv /data/node[0-9]*/ 2>/dev/null | tail -n 1`
+              [ -e /data/node ] || [ -z "$numbered" ] || ln -s "$numbered" /data/node
+              [ "${FIRST_NODE%-*}" != "$POD" ] || raftkv begin --config /etc/raftkv/raftkv.toml --node "$FIRST_NODE" --yes
+              exec raftkv serve /etc/raftkv/raftkv.toml
+          env:
+            {{- include "raftkv.env" (list . "localhost") | nindent 12 }}
+            - name: FIRST_NODE
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}-begun, key: first_node, optional: true}
+          lifecycle:
+            preStop: # it serves until the Service has dropped it
+              exec: {command: [sleep, "5"]}
+          startupProbe:
+            httpGet: {scheme: HTTPS, port: 8080, path: /livez}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 43200 # a day, for a restore; the supervisor replaces a node that hangs
+          livenessProbe:
+            httpGet: {scheme: HTTPS, port: 8080, path: /livez}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {scheme: HTTPS, port: 8080, path: /readyz}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            {{- include "raftkv.volumeMounts" . | nindent 12 }}
+      volumes:
+        {{- include "raftkv.volumes" . | nindent 8 }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ quote .Values.storage.size }}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "raftkv.metadata" (list . "") | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "raftkv.labels" . | nindent 6 }}

@@ -1,0 +1,26 @@
+# `helm test` writes a key, which ends after a minute, and runs the doctor.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ include "raftkv.name" . }}-test-{{ include "raftkv.hash" . }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "raftkv.jobLabels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: test
+    raftkv/config: ""
+spec:
+  {{- include "raftkv.pod" . | nindent 2 }}
+  automountServiceAccountToken: false
+  restartPolicy: Never
+  containers:
+    - name: test
+      {{- include "raftkv.container" . | nindent 6 }}
+      command: [sh, -ec, raftkv put helm-test ok --ttl 60; raftkv doctor]
+      env:
+        {{- include "raftkv.env" (list . (include "raftkv.name" .)) | nindent 8 }}
+      resources: {{ toJson .Values.jobs.resources }}
+      volumeMounts:
+        - {name: files, mountPath: /etc/raftkv, readOnly: true}
+  volumes:
+    {{- include "raftkv.volumes" . | nindent 4 }}

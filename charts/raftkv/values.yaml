@@ -1,0 +1,97 @@
+# docs/run/kubernetes.md in RaftKV's repository explains the chart. No value holds a secret.
+
+# The name of the cluster and of its objects. Empty: the release's. It cannot be changed later.
+name: ""
+
+image:
+  # Required. Build the image from the repository's Dockerfile, and push it to your registry.
+  repository: ""
+  # Empty: the chart's version.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# 1, 3, 5 or 7. A lower number deletes the volumes of the members that leave.
+replicas: 3
+
+# false: the first install begins no cluster, so that you can restore a backup.
+begin: true
+
+# Any options of raftkv.toml, such as {limits: {request_timeout_s: 10}}. A change restarts the pods, one at a time.
+config:
+  consensus:
+    use: sidecar
+  security:
+    audit_file: /data/audit.jsonl
+    audit_bytes_max: 100MiB
+    audit_admin_name: admin
+  transport:
+    http:
+      workers: 2
+
+# Serve etcd's clients at port 2379.
+etcd:
+  enabled: false
+
+backup:
+  # s3://, gs:// or az:// with BUCKET/PATH; or /backups, with `claim`. Empty: no backups.
+  target: ""
+  # Public keys of age. Keep the private key outside Kubernetes.
+  recipients: []
+  # A Secret whose key backup.env has lines such as AWS_REGION=eu-west-1.
+  credentialsSecret: ""
+  # A PersistentVolumeClaim that all pods can mount (ReadWriteMany), at /backups.
+  claim: ""
+
+credentials:
+  # A Secret with the keys cluster.secret and admin.token. Empty: the chart makes NAME-credentials.
+  existingSecret: ""
+
+tls:
+  # A Secret with the keys tls.crt, tls.key and ca.crt, as cert-manager writes it. Empty: the chart makes NAME-tls,
+  # and renews it.
+  existingSecret: ""
+  # Further names or addresses for the certificate that the chart makes.
+  extraHosts: []
+
+# Further Secrets, whose keys become files in /etc/raftkv, for options that name a file.
+extraSecrets: []
+
+# Kubernetes does not let an upgrade change these two.
+storage:
+  size: 10Gi
+  # Empty: the default class.
+  className: ""
+
+resources:
+  requests: {cpu: 500m, memory: 1Gi}
+  limits: {cpu: "2", memory: 2Gi}
+
+# A host for each pod, and as many pods in each zone: preferred or required.
+spread:
+  hosts: preferred
+  zones: preferred
+nodeSelector: {}
+tolerations: []
+
+# A change restarts the pods, one at a time.
+podAnnotations: {}
+
+jobs:
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+    limits: {cpu: "1", memory: 256Mi}
+  # A Job that takes longer is stopped.
+  timeoutSeconds: 3600
+
+# For the Prometheus operator: a ServiceMonitor, and a PrometheusRule with RaftKV's alerts.
+serviceMonitor:
+  enabled: false
+  # A Secret whose key `token` is from `raftkv token add prometheus --metrics`.
+  tokenSecret: ""
+  labels: {}
+
+networkPolicy:
+  enabled: false
+  # Who may reach the ports 8080 and 2379, as in a policy's `from`; include Prometheus. Empty: the namespace's pods.
+  clients: []

@@ -1,0 +1,90 @@
+"""`raftkv begin`: its options, and the signs of an earlier cluster for which it refuses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+from raftkv_backup import api
+
+from raftkv_client.cli.asking import CliClient, document
+from raftkv_client.errors import OutcomeUnknown, Unavailable
+from raftkv_core.config import Config, NodeSettings, load_config
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_ops.backup_source import SERVICE
+from raftkv_server.cli.terminal import confirm_by_name
+from raftkv_server.process.datadir import Layout
+
+__all__ = ["begin", "describe_backups"]
+
+_ANSWER_S: Final = 5.0
+
+
+def begin(
+    config: Annotated[
+        Path | None,
+        typer.Option("--config", "-c", help="The node's configuration file. Default: only the environment."),
+    ] = None,
+    *,
+    anew: Annotated[bool, typer.Option("--anew", help="Begin empty although the backups have a cluster.")] = False,
+    node: Annotated[str | None, typer.Option(metavar="ID", help="Refuse unless the node has this id.")] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Begin an empty cluster at a node with `node.auto_join`; the other nodes then join it.
+
+    Run this once, on one node. A running node begins within seconds, a stopped
+    one at its next start. The command refuses if the node has been a member, if
+    a member answers at `node.join_addr`, or if the backups' target has a cluster
+    or cannot be read. It cannot know of members that are down.
+    """
+    resolved = load_config(config, registry=Registry.discover()).config
+    own, layout = resolved.node, Layout(resolved.node.data_dir)
+    if not own.auto_join:
+        raise ConfigError("this is for nodes with node.auto_join; others begin a cluster by node.bootstrap = true")
+    if node not in (None, own.id):
+        raise ConfigError(f"this node is not {node}; nothing was changed")
+    if layout.has_joined():
+        raise ConfigError(
+            f"{own.id} has the data of a cluster; nothing was changed. If its majority is lost, use `raftkv recover`"
+        )
+    for address in _addresses_with_members(own):
+        raise ConfigError(
+            f"a member of a cluster answers at {address}; nothing was changed. This node joins it once a majority "
+            "runs. If that is lost, run `raftkv recover` on a survivor"
+        )
+    if not anew and (backups := describe_backups(resolved)):
+        raise ConfigError(
+            f"{backups}; nothing was changed. Restore it with `raftkv backups fetch` and `raftkv restore`, or pass "
+            "--anew to begin without its data"
+        )
+    typer.echo("If an earlier cluster is only down, its members and this one will never merge.", err=True)
+    confirm_by_name(resolved.cluster.name, yes=yes)
+    layout.ask_to_begin()
+    typer.echo(f"the node on {layout.path} begins the cluster {resolved.cluster.name}, as soon as it runs")
+
+
+def describe_backups(config: Config) -> str:
+    """Say which epochs the backups' target has; "" if none, or without a target. Raises RaftkvError if it cannot be
+    read."""
+    for service in config.extensions.get("service", ()):
+        if service.name == SERVICE:
+            target, credentials = service.settings["target"], service.settings["credentials_file"]
+            if epochs := api.list_epoch_ids(target, Path(credentials) if credentials else None):
+                return f"{target} has backups of an earlier cluster (epoch {', '.join(each[:8] for each in epochs)})"
+    return ""
+
+
+def _addresses_with_members(node: NodeSettings) -> Iterator[str]:
+    scheme = "https" if node.join_ca_file or node.join_cert_file else "http"
+    token_file, ca_file = (Path(file) if file else None for file in (node.join_token_file, node.join_ca_file))
+    for address in node.join_addresses:
+        with (
+            suppress(Unavailable, OutcomeUnknown),
+            CliClient(f"{scheme}://{address}", token_file, ca_file, _ANSWER_S) as db,
+        ):
+            if document(db.ask_once("GET", "/v1/members"))["members"]:
+                yield address

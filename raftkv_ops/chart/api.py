@@ -1,0 +1,93 @@
+"""Kubernetes' API, as a pod reaches it with its service account.
+
+The Jobs need six kinds of objects and four verbs. The official client would add a dozen libraries to the image.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import ssl
+import time
+from http import HTTPStatus
+from http.client import HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv_ops.deploy.pod import Namespace
+from raftkv_ops.deploy.rollout import POLL_INTERVAL_S, CommandFailed
+
+__all__ = ["OwnNamespace"]
+
+_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+_GROUPS: Final = {"statefulset": "apis/apps/v1", "poddisruptionbudget": "apis/policy/v1"}
+_ANSWER_S: Final = 30.0
+_RETRY_S: Final = 120.0
+"""How long a request is repeated while the API is away or busy, or while a disruption budget refuses it."""
+
+
+class OwnNamespace(Namespace):
+    """The namespace of this pod."""
+
+    def __init__(self) -> None:
+        super().__init__((_ACCOUNT / "namespace").read_text().strip())
+        self._tls = ssl.create_default_context(cafile=_ACCOUNT / "ca.crt")
+
+    def get(self, name: str) -> dict[str, Any]:
+        return dict(json.loads(self._request("GET", self._path(name)) or "{}"))
+
+    def delete(self, name: str) -> None:
+        self._request("DELETE", self._path(name))
+
+    def post(self, path: str, document: Any) -> None:
+        self._request("POST", path, document)
+
+    def read_log(self, pod: str, lines: int) -> bytes:
+        return self._request("GET", f"{self._path(f'pod/{pod}')}/log?container=raftkv&tailLines={lines}")
+
+    def create(self, kind: str, name: str, instance: str, data: dict[str, str]) -> None:
+        """Create a Secret or ConfigMap; fail if it has other values for these keys.
+
+        A Role can limit an apply to certain names, but not a POST. With a manager of its own, an apply overwrites
+        nothing."""
+        labels = {"app.kubernetes.io/name": "raftkv", "app.kubernetes.io/instance": instance}
+        document = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name, "labels": labels}, "data": data}
+        path = f"{self._path(f'{kind.lower()}/{name}')}?fieldManager=raftkv-{secrets.token_hex(4)}"
+        self._request("PATCH", path, document, "application/apply-patch+yaml")
+
+    def patch(self, name: str, changes: dict[str, Any]) -> None:
+        self._request("PATCH", self._path(name), changes, "application/merge-patch+json")
+
+    def _path(self, name: str) -> str:
+        kind, _, rest = name.partition("/")
+        return f"/{_GROUPS.get(kind, 'api/v1')}/namespaces/{self.name}/{kind}s/{rest}"
+
+    def _request(self, method: str, path: str, document: Any = None, media_type: str = "application/json") -> bytes:
+        """Return the answer's body; b"" if the object to get or delete does not exist."""
+        deadline = time.monotonic() + _RETRY_S
+        while True:
+            try:
+                status, body = self._send(method, path, document, media_type)
+            except (OSError, HTTPException) as error:
+                status, body = HTTPStatus.SERVICE_UNAVAILABLE, repr(error).encode()
+            if status < HTTPStatus.MULTIPLE_CHOICES:
+                return body
+            if status == HTTPStatus.NOT_FOUND and document is None:
+                return b""
+            may_pass = status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
+            if not may_pass or time.monotonic() > deadline:
+                raise CommandFailed(f"Kubernetes refuses {method} {path}: {body.decode(errors='replace')}")
+            time.sleep(POLL_INTERVAL_S)
+
+    def _send(self, method: str, path: str, document: Any, media_type: str) -> tuple[int, bytes]:
+        host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+        token = (_ACCOUNT / "token").read_text().strip()  # the kubelet replaces it each hour
+        connection = HTTPSConnection(host, port, timeout=_ANSWER_S, context=self._tls)
+        try:
+            body = None if document is None else json.dumps(document)
+            connection.request(method, path, body, {"Authorization": f"Bearer {token}", "Content-Type": media_type})
+            answer = connection.getresponse()
+            return answer.status, answer.read()
+        finally:
+            connection.close()

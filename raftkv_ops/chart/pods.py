@@ -1,0 +1,122 @@
+"""The chart's StatefulSet and its pods, as its Job sees them: a pod's node is whichever answers at its address."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv_client.cli.asking import CliClient
+from raftkv_client.errors import ClientError
+from raftkv_core.errors import RaftkvError
+from raftkv_ops.chart.api import OwnNamespace
+from raftkv_ops.deploy.pod import REVISION, Pod, is_ready
+from raftkv_ops.deploy.rollout import CommandFailed, on_all, run, say
+from raftkv_ops.init.cluster import Ports
+from raftkv_ops.init.kubernetes import members_domain
+
+__all__ = ["ChartPod", "StatefulSet"]
+
+_JOB: Final = "raftkv/job"
+"""Annotation of the StatefulSet: the name of the Job that was rendered with it."""
+_ANSWER_S: Final = 5.0
+_PORTS: Final = Ports()
+
+
+class StatefulSet:
+    """Methods raise RaftkvError, also once a later release of the chart has brought another Job."""
+
+    def __init__(self, namespace: OwnNamespace, name: str, job: str) -> None:
+        self.namespace, self.name, self._job = namespace, name, job
+        self._object = f"statefulset/{name}"
+        namespace.wait(self._object, self._is_ours)  # kubectl and ArgoCD may create the Job first
+        self.revision = namespace.wait_observed(self._object)["status"]["updateRevision"]
+
+    @property
+    def replicas(self) -> int:
+        return int(self.check_turn()["spec"]["replicas"])
+
+    def check_turn(self) -> dict[str, Any]:
+        """Return the StatefulSet, if this Job is still the one to change it."""
+        if not self._is_ours(found := self.namespace.get(self._object)):
+            raise RaftkvError("the release has changed or is gone, so this Job stops")
+        return found
+
+    def grow(self, replicas: int) -> None:
+        if replicas > self.replicas:
+            self._scale(replicas)
+
+    def shrink(self, replicas: int) -> None:
+        """Drop the last pods with their volumes, which would stop a later pod of that name. No member may be there.
+
+        Kubernetes keeps a volume until its pod has ended. So the volumes go first, and a Job that is interrupted
+        leaves no volume without a pod."""
+        if dropped := range(replicas, self.replicas):
+            for number in dropped:
+                self.namespace.delete(f"persistentvolumeclaim/data-{self.name}-{number}")
+            self._scale(replicas)
+
+    def host_of(self, number: int) -> str:
+        return f"{self.name}-{number}.{members_domain(self.name, self.namespace.name)}"
+
+    def number_of(self, address: str) -> int | None:
+        """Return the number of the pod with this Raft address; None for a member that runs elsewhere."""
+        number = address.partition(".")[0].rpartition("-")[2]
+        return int(number) if number.isdigit() and address == f"{self.host_of(int(number))}:{_PORTS.raft}" else None
+
+    def survey(self) -> list[ChartPod]:
+        """Return all pods, asked for their status."""
+        pods = [ChartPod(self, number) for number in range(self.replicas)]
+        on_all(ChartPod.ask, pods)
+        ids = {each["address"]: each["node_id"] for pod in pods for each in pod.status.get("members", ())}
+        for pod in pods:
+            if pod.status or is_ready(pod.found):
+                pod.running = pod.id = pod.status.get("node_id") or ids.get(pod.address, pod.place)
+        return pods
+
+    def _scale(self, replicas: int) -> None:
+        say(f"scaling to {replicas} pods")
+        self.namespace.patch(f"{self._object}/scale", {"spec": {"replicas": replicas}})
+        self.namespace.wait_observed(self._object)
+
+    def _is_ours(self, found: dict[str, Any]) -> bool:
+        return bool(found.get("metadata", {}).get("annotations", {}).get(_JOB) == self._job)
+
+
+class ChartPod(Pod):
+    """Its id is that of the last node that answered there, or else the pod's name."""
+
+    def __init__(self, owner: StatefulSet, number: int) -> None:
+        self._owner, self._host, self._error = owner, owner.host_of(number), ""
+        place = f"{owner.name}-{number}"
+        super().__init__(place, place, f"{self._host}:{_PORTS.raft}", owner.namespace)
+        if self.found and self.found["metadata"]["labels"].get(REVISION) != owner.revision:
+            self.changes = ["a new pod"]
+
+    @property
+    def has_cluster(self) -> bool:
+        """Whether its node is known to have the data of a cluster."""
+        return is_ready(self.found) or bool(self.status.get("history_id") or self.status.get("members"))
+
+    def read_status(self) -> bytes:
+        files = (Path(os.environ[name]) for name in ("RAFTKV_TOKEN_FILE", "RAFTKV_CA_FILE"))
+        try:
+            with CliClient(f"https://{self._host}:{_PORTS.http}", *files, timeout=_ANSWER_S) as db:
+                status = bytes(db.ask_once("GET", "/v1/status").body)
+        except ClientError as error:
+            self._error = str(error)
+            raise CommandFailed(self._error) from error
+        self.id, self._error = json.loads(status)["node_id"], ""
+        return status
+
+    def describe_trouble(self) -> str:
+        return super().describe_trouble() + (f" ({self._error})" if self._error else "")
+
+    def raftkv(self, *words: str) -> bytes:
+        self._owner.check_turn()
+        return run(["raftkv", *words, f"--url=https://{self._host}:{_PORTS.management}"])
+
+    def apply(self) -> None:
+        self._owner.check_turn()
+        super().apply()

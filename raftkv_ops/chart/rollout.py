@@ -1,0 +1,93 @@
+"""Brings the chart's pods to their number and to the newest template, after an install, upgrade or rollback."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+
+from raftkv_core.errors import RaftkvError
+from raftkv_ops.chart.beginning import begin_once
+from raftkv_ops.chart.pods import ChartPod, StatefulSet
+from raftkv_ops.deploy.rollout import Node, Rollout, on_all, say, wait_until
+
+__all__ = ["roll_out"]
+
+
+def roll_out(workload: StatefulSet, replicas: int, find_objection: Callable[[], str]) -> None:
+    """Raises RaftkvError at the first step that fails. See `begin_once` for `find_objection`."""
+    workload.grow(replicas)
+    pods = workload.survey()
+    if not any(pod.has_cluster for pod in pods):  # nothing serves, and the last template may be the cause
+        on_all(ChartPod.apply, [pod for pod in pods if pod.changes])
+        on_all(ChartPod.wait_started, pods[:replicas])
+    begin_once(workload, pods, find_objection)
+    workload.grow(_pods_with_members(workload, pods))  # after an uninstall, Kubernetes makes one pod
+    pods = workload.survey()
+    rollout = _ChartRollout(workload, pods[:replicas], pods[replicas:])
+    rollout.carry_out()
+    rollout.finish()
+
+
+def _pods_with_members(workload: StatefulSet, pods: Sequence[ChartPod]) -> int:
+    """Return how many pods the members need to elect a leader; 0 if they have one."""
+    if any(pod.status.get("leader") for pod in pods):
+        return 0
+    numbers = (workload.number_of(each["address"]) for pod in pods for each in pod.status.get("members", ()))
+    return max((number + 1 for number in numbers if number is not None), default=0)
+
+
+class _ChartRollout(Rollout):
+    """Pods join by themselves. So this admits none, and stops none while another is not ready."""
+
+    def __init__(self, workload: StatefulSet, staying: Sequence[ChartPod], surplus: Sequence[ChartPod]) -> None:
+        super().__init__(workload.name, staying)
+        self._workload, self._staying, self._surplus = workload, staying, surplus
+
+    @property
+    def leaving(self) -> list[str]:
+        """Those that cannot be reached come first, as the others may be needed for the majority."""
+        numbers = self._surplus_members()
+        return sorted(numbers, key=lambda each: (self.members[each].get("reachable") is not False, -numbers[each]))
+
+    def finish(self) -> None:
+        self._await_all("the rollout is not complete")
+        super().finish()
+
+    def _remove_leaving(self) -> None:
+        if not self._surplus:
+            return
+        # A pod that is dropped while it joins would remain as a dead member.
+        wait_until(lambda: on_all(Node.ask, self._surplus), lambda: not any(map(_is_joining, self._surplus)))
+        while True:
+            if not self._await_leader():
+                raise RaftkvError("no pod was removed, as the cluster has no leader; see `raftkv doctor`")
+            self._best.status["members"] = json.loads(self._best.raftkv("members", "list", "--json"))  # the leader's
+            self._workload.shrink(max(self._surplus_members().values(), default=len(self._staying) - 1) + 1)
+            if not (leaving := self.leaving):
+                return
+            self._members("remove", leaving[0])
+
+    def _surplus_members(self) -> dict[str, int]:
+        """Return the number of each voter's pod, if that is to go."""
+        numbers = {each: self._workload.number_of(self.members[each]["address"]) for each in self.voters}
+        return {each: number for each, number in numbers.items() if number and number >= len(self._staying)}
+
+    def _await_majority(self, node: Node, *, needs_rest: bool = False) -> None:
+        if node.status.get("ready"):
+            self._await_all(f"{node.place} was not stopped")
+        super()._await_majority(node, needs_rest=needs_rest)
+
+    def _await_all(self, consequence: str) -> None:
+        pods = self._staying
+        on_all(ChartPod.wait_started, pods)
+        if not wait_until(lambda: on_all(Node.ask, pods), lambda: all(pod.status.get("ready") for pod in pods)):
+            unwell = next(pod for pod in pods if not pod.status.get("ready"))
+            say(f"the log of {unwell.place}:")
+            unwell.give_up()
+            raise RaftkvError(f"{consequence}. {unwell.place}: {unwell.describe_trouble()}")
+
+
+def _is_joining(pod: ChartPod) -> bool:
+    """A node that was removed knows members, and is not among them."""
+    members = [each["node_id"] for each in pod.status.get("members", ())]
+    return bool(pod.status) and not pod.status["ready"] and (not members or pod.id in members)

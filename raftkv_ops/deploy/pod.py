@@ -1,0 +1,94 @@
+"""A node in a pod of a StatefulSet, and what it needs of Kubernetes. `raftkv deploy` reaches that through kubectl,
+and the chart's Job through the API."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any, Final
+
+from raftkv_ops.deploy.rollout import POLL_INTERVAL_S, CommandFailed, Node, say
+
+__all__ = ["REVISION", "Namespace", "Pod", "is_ready"]
+
+REVISION: Final = "controller-revision-hash"
+"""Label of a pod: the version of the StatefulSet that it was made from."""
+_WAIT_S: Final = 600.0
+"""For Kubernetes to schedule a pod and to pull its image."""
+
+
+class Namespace(ABC):
+    """The objects of one namespace, by names such as `pod/store-0`. Methods raise CommandFailed."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    @abstractmethod
+    def get(self, name: str) -> dict[str, Any]:
+        """Return an object; empty if there is none."""
+
+    @abstractmethod
+    def delete(self, name: str) -> None:
+        """Delete an object, if it exists."""
+
+    @abstractmethod
+    def post(self, path: str, document: Any) -> None:
+        """Send a document to a path of the API."""
+
+    @abstractmethod
+    def read_log(self, pod: str, lines: int) -> bytes:
+        """Return the end of a node's log."""
+
+    def wait(self, name: str, is_done: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        deadline = time.monotonic() + _WAIT_S
+        while not ((found := self.get(name)) and is_done(found)):
+            state = json.dumps(found.get("status"))
+            if time.monotonic() > deadline or re.search("ImagePullBackOff|InvalidImageName", state):
+                raise CommandFailed(f"{name} does not get on: {state}")
+            time.sleep(POLL_INTERVAL_S)
+        return found
+
+    def wait_observed(self, name: str) -> dict[str, Any]:
+        """Wait until an object's controller has seen its last change."""
+        return self.wait(name, lambda now: now["status"].get("observedGeneration") == now["metadata"]["generation"])
+
+
+class Pod(Node):
+    def __init__(self, node_id: str, place: str, address: str, namespace: Namespace) -> None:
+        super().__init__(node_id, place, address)
+        self._namespace, self._name = namespace, f"pod/{place}"
+        self.found = namespace.get(self._name)
+
+    def apply(self) -> None:
+        if not self.needs_start:
+            return  # the kubelet renews mounted files
+        if self.found and is_ready(self._namespace.get(self._name)):
+            self._evict()
+        elif self.found:
+            self._namespace.delete(self._name)
+        self.wait_started(instead_of=self.found.get("metadata", {}).get("uid"))
+
+    def wait_started(self, instead_of: str | None = None) -> None:
+        """`instead_of` is the uid of a pod that is ending."""
+        self.found = self._namespace.wait(
+            self._name, lambda pod: pod["metadata"]["uid"] != instead_of and pod["status"]["phase"] != "Pending"
+        )
+
+    def give_up(self) -> None:
+        say(self._namespace.read_log(self.place, 40).decode(errors="replace"), "  ")
+
+    def _evict(self) -> None:
+        """The disruption budget also keeps a drain, or a second deployment, from stopping another pod."""
+        budget = f"poddisruptionbudget/{self.place.rpartition('-')[0]}"
+        self._namespace.wait(budget, lambda found: found["status"]["disruptionsAllowed"] > 0)
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": self.place}}
+        self._namespace.post(f"/api/v1/namespaces/{self._namespace.name}/pods/{self.place}/eviction", eviction)
+
+
+def is_ready(pod: dict[str, Any]) -> bool:
+    return ("Ready", "True") in (
+        (each["type"], each["status"]) for each in pod.get("status", {}).get("conditions", ())
+    )

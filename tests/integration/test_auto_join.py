@@ -1,0 +1,169 @@
+"""Real nodes with `node.auto_join`, whose files differ only in their addresses."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from raftkv_backup.api import make_key
+
+from raftkv_testing.deployment import wait_for
+from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes, raftkv
+
+pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.backup, pytest.mark.timeout(600)]
+
+ENGINES = [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
+
+
+@pytest.fixture
+def three(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[list[ClusterNode]]:
+    """Nodes that have not been started. Each asks itself too."""
+    (secret := tmp_path / "secret").write_text("a secret of the whole cluster\n")
+    with closing(Nodes(tmp_path, getattr(request, "param", "pysyncobj"))) as nodes:
+        made = nodes.make("a", "b", "c")
+        for node in made:
+            more = f'auto_join = true\n[security]\naudit_file = "{node.folder}/audit"'
+            node.configure(join=", ".join(each.management for each in made), more=more)
+            edit(node, f'id = "{node.node_id}"\n', "")
+            edit(node, "[cluster]\n", f'[cluster]\nsecret_file = "{secret}"\n')
+        yield made
+
+
+def edit(node: ClusterNode, old: str, new: str) -> None:
+    node.config.write_text(node.config.read_text().replace(old, new))
+
+
+def begin(node: ClusterNode, *options: str):
+    return raftkv("begin", "--config", node.config, "--yes", *options)
+
+
+def start(*nodes: ClusterNode) -> None:
+    for node in nodes:
+        if node.process is None:
+            node.start(wait=False)
+    for node in nodes:
+        node.wait_ready(PATIENCE_S)
+
+
+def lose(*nodes: ClusterNode) -> None:
+    for node in nodes:
+        node.kill_all()
+        node.lose_disk()
+
+
+def start_waiting(*nodes: ClusterNode) -> None:
+    for node in nodes:
+        node.log.write_text("")
+        node.start(wait=False)
+    for node in nodes:
+        node.wait_for_output("`raftkv begin` on one node")
+        wait_for(node.ready_status, "its listener", PATIENCE_S)
+
+
+def check_members(*nodes: ClusterNode) -> None:
+    wanted = {node.status()["node_id"]: node.raft for node in nodes}
+    assert {node_id: each["address"] for node_id, each in nodes[0].members().items()} == wanted
+
+
+def audited(nodes: list[ClusterNode], event: str) -> set[str]:
+    lines = [json.loads(line) for node in nodes for line in (node.folder / "audit").read_text().splitlines()]
+    return {each["member"] for each in lines if each["event"] == event and each["outcome"] == "done"}
+
+
+@pytest.mark.parametrize(
+    "three", [ENGINES[0], pytest.param("sidecar", marks=[pytest.mark.sidecar, pytest.mark.long])], indirect=True
+)
+def test_a_node_with_a_lost_disk_replaces_its_predecessor(three: list[ClusterNode]) -> None:
+    """Nodes wait for `raftkv begin`. Then even the first one comes back by itself, under a new id."""
+    first, *others = three
+    start_waiting(first)
+    assert begin(first).returncode == 0
+    start(*three)
+    first.put("kept", b"1")
+    old = first.status()["node_id"]
+    lose(first)
+    start(first)
+    check_members(*three)
+    assert first.get("kept") == b"1"
+    wait_for(lambda: audited(three, "remove_member") == {old}, "the audit log")
+    assert first.status()["node_id"] in audited(others, "add_member") - {old}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("three", ENGINES, indirect=True)
+def test_a_lost_majority_waits_for_a_recovery(three: list[ClusterNode]) -> None:
+    """Empty nodes neither join the survivor nor begin beside it, until it has been recovered."""
+    survivor, *lost = three
+    assert begin(survivor).returncode == 0
+    start(*three)
+    survivor.put("kept", b"1")
+    members = survivor.members().keys()
+    lose(*lost)
+    start_waiting(*lost)
+    lost[0].wait_for_output("A change needs a majority")
+    assert survivor.members().keys() == members
+    assert "a member of a cluster answers" in begin(lost[0]).stderr
+    assert "has the data of a cluster" in begin(survivor).stderr
+    survivor.stop()
+    assert raftkv("recover", "--config", survivor.config, "--force-new-cluster", "--yes").returncode == 0
+    start(*three)
+    check_members(*three)
+    assert lost[1].get("kept") == b"1"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("three", ENGINES, indirect=True)
+def test_a_total_loss_is_restored_on_one_node(three: list[ClusterNode], tmp_path: Path) -> None:
+    """That node has already waited, and needs no `begin`; a restart does not repeat the restore."""
+    assert begin(three[0]).returncode == 0
+    start(three[0])
+    three[0].put("kept", b"1")
+    assert raftkv("backup", file := tmp_path / "backup", "--config", three[0].config).returncode == 0
+    lose(three[0])
+    start_waiting(*three)
+    three[1].stop()
+    assert "it begins the cluster" in raftkv("restore", file, "--config", three[1].config).stdout
+    start(*three)
+    check_members(*three)
+    three[0].put("later", b"2")
+    three[1].stop()
+    assert "holds data" in raftkv("restore", file, "--config", three[1].config).stderr
+    start(three[1])
+    assert (three[1].get("kept"), three[1].get("later")) == (b"1", b"2")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("three", ENGINES, indirect=True)
+def test_only_the_node_at_the_address_with_the_secret_replaces(three: list[ClusterNode], tmp_path: Path) -> None:
+    """Neither a node that claims a living member's address nor one with another secret changes the members."""
+    first, second, third = three
+    assert begin(first).returncode == 0
+    start(*three)
+    members = first.members().keys()
+    claim = f"/join?peerID=other&peerAddress={second.raft}&replace=true"
+    assert first.request("GET", claim, port=first.management_port).status != 200
+    lose(third)
+    (wrong := tmp_path / "wrong").write_text("the secret of another cluster\n")
+    edit(third, str(tmp_path / "secret"), str(wrong))
+    third.start(wait=False)
+    third.wait_for_output("the secrets differ")
+    assert {node_id for node_id, each in first.members().items() if each["role"] != "learner"} == members
+
+
+@pytest.mark.pysyncobj
+def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) -> None:
+    """A target that cannot be read, or has an epoch, leaves the directory empty; `--anew` overrules the epoch."""
+    node, target = three[0], tmp_path / "target"
+    with node.config.open("a") as file:
+        file.write(f'[service]\nuse = ["backup"]\n[service.backup]\ntarget = "{target}"\n')
+        file.write(f'recipients = ["{make_key()[1]}"]\n')
+    assert "does not exist" in begin(node).stderr
+    (target / ("ab" * 16)).mkdir(parents=True)
+    assert "backups of an earlier cluster (epoch abababab)" in begin(node).stderr
+    assert "this node is not" in begin(node, "--anew", "--node", "another").stderr
+    assert not node.data.exists()
+    assert begin(node, "--anew").returncode == 0
+    assert (node.data / "beginning").exists()
