@@ -107,7 +107,11 @@ class ChartPod(Pod):
         except ClientError as error:
             self._error = str(error)
             raise CommandFailed(self._error) from error
-        self.id, self._error = json.loads(status)["node_id"], ""
+        said = json.loads(status)
+        if any(each["node_id"] == said["node_id"] and each["address"] != self.address for each in said["members"]):
+            self._error = f"{said['node_id']} answers there"  # DNS still has an address that another pod got
+            raise CommandFailed(self._error)
+        self.id, self._error = said["node_id"], ""
         return status
 
     def describe_trouble(self) -> str:

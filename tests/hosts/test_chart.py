@@ -1,0 +1,277 @@
+"""The Helm chart and the commands of docs/run/kubernetes.md, under a real kubelet (`kube.sh`)."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from raftkv_backup.api import make_key
+
+from raftkv_testing.deployment import wait_for
+from tests.hosts.kubernetes import lose_volume, start_kubernetes
+from tests.hosts.lab import HERE, MARKS, PATIENT, Lab
+from tests.hosts.wheels import prepare_image
+from tools.docs.check import ROOT
+
+pytestmark = [*MARKS, pytest.mark.needs("kubernetes", "kubelet", "etcd", "helm")]
+
+PATIENCE_S = 600
+PAGE = (ROOT / "docs/run/kubernetes.md").read_text()
+IMAGE = "--set image.repository=example.org/raftkv"
+SMALL = """
+image: {tag: test}
+resources: {requests: {cpu: 100m, memory: 256Mi}}
+config:
+  limits: {request_timeout_s: 30}
+  transport: {http: {workers: 1}}
+  consensus:
+    sidecar: {disk_timeout_ms: 60000, heartbeat_timeout_ms: 2000, election_timeout_ms: 2000, leader_lease_timeout_ms: 2000}
+"""
+"""Values for pods that share one slow computer."""
+CLAIM = """---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backups},
+  spec: {volumeName: v1, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}"""
+TARGET = "/mnt/shared/volumes/1"
+UPGRADE = "helm upgrade store charts/raftkv --reuse-values --wait --timeout 15m"
+ROLLBACK = "helm rollback store --wait --timeout 15m"
+
+
+@pytest.fixture
+def site(lab: Lab, wheel: Path) -> Lab:
+    """A namespace with a quota, in which kubectl and Helm work by default."""
+    prepare_image("kube.sh", wheel)
+    start_kubernetes(lab)
+    (lab.home / "charts").symlink_to(ROOT / "charts")
+    (lab.home / "small.yaml").write_text(SMALL)
+    lab.run("kubectl config set-context --current --namespace infra")
+    lab.run("kubectl create quota all --hard=requests.cpu=2,requests.memory=8Gi,limits.cpu=20,limits.memory=20Gi")
+    return lab
+
+
+def follow(lab: Lab, heading: str) -> str:
+    """Run the first commands below a heading of the page, with the values for this computer."""
+    block = re.search(rf"(?ms)^#+ {heading}\n.*?^```console\n(.*?)^```", PAGE)[1]
+    return lab.run(re.sub(r"(?m)^\$ ", "", block).replace(IMAGE, f"{IMAGE} -f small.yaml"))
+
+
+def pods(lab: Lab) -> dict[str, str]:
+    """Return the uid of each pod with a node."""
+    found = json.loads(lab.run("kubectl get pods -l app.kubernetes.io/name=raftkv -o json"))["items"]
+    return {each["metadata"]["name"]: each["metadata"]["uid"] for each in found}
+
+
+def replaced(lab: Lab, before: dict[str, str]) -> list[str]:
+    return sorted(name for name, uid in pods(lab).items() if before.get(name) != uid)
+
+
+def status(lab: Lab, pod: str = "store-0") -> dict:
+    return json.loads(lab.run(f"kubectl exec {pod} -- raftkv status --json --config /etc/raftkv/raftkv.toml"))
+
+
+def check(lab: Lab, count: int = 3) -> None:
+    """So many members are well, and there are no other pods or volumes."""
+    doctor = "kubectl exec store-0 -- raftkv doctor || true"
+    wait_for(lambda: f"{count} of {count} members: nothing needs" in lab.run(doctor), "the doctor", PATIENCE_S)
+    wait_for(lambda: lab.run("kubectl get pvc -o name").count("data-store") == count, "the volumes", PATIENCE_S)
+    assert len(pods(lab)) == count
+    assert lab.run("kubectl exec store-0 -- raftkv get hello").strip() == "world"
+
+
+def check_waiting(lab: Lab, *names: str) -> None:
+    """These pods have no cluster, and say what to do."""
+    for pod in names:
+        wait_for(lambda: "raftkv restore" in lab.run(f"kubectl logs {pod} || true"), f"{pod}'s remedy", PATIENCE_S)  # noqa: B023
+        assert not status(lab, pod)["history_id"]
+
+
+def fetch_credentials(lab: Lab) -> str:
+    """Return the variables for a client of the Service."""
+    lab.run(
+        """for file in ca.pem admin.token; do kubectl exec store-0 -- cat /etc/raftkv/$file >$file; done
+        echo "$(kubectl get service store -o jsonpath={.spec.clusterIP}) store" >>/etc/hosts"""
+    )
+    return "RAFTKV_URL=https://store:8080 RAFTKV_CA_FILE=ca.pem RAFTKV_TOKEN_FILE=admin.token"
+
+
+@contextmanager
+def writing(lab: Lab) -> Iterator[None]:
+    """Meanwhile a client of the Service sees no failure, and keeps its lock."""
+    with lab.start(f"{fetch_credentials(lab)} python {shlex.quote(str(HERE / 'writer.py'))}") as writer:
+        assert writer.stdout.readline() == "writing\n"
+        yield
+        assert (writer.communicate()[0], writer.returncode) == ("", 0)
+
+
+def upgrade(lab: Lab) -> None:
+    """Each pod is replaced, the leader's last."""
+    before, leader = pods(lab), status(lab)["leader"]
+    lab.run(f"{UPGRADE} --set etcd.enabled=true")
+    assert replaced(lab, before) == [*before]
+    log = lab.run("kubectl logs job/$(kubectl get statefulset store -o jsonpath={.metadata.annotations.raftkv/job})")
+    assert re.findall(r"(\S+): starting", log)[-1] == leader
+
+
+def bad_image(lab: Lab) -> None:
+    before = pods(lab)
+    lab.run(f"! {UPGRADE} --set image.tag=missing --timeout 45s")
+    lab.run(ROLLBACK)
+    assert not replaced(lab, before)
+
+
+def bad_options(lab: Lab) -> None:
+    """A misspelt one stops no pod. One that only a node with data refuses stops one pod."""
+    before = pods(lab)
+    assert "Did you mean" in lab.run(f"! {UPGRADE} --set config.limits.value_byte=5")
+    assert not replaced(lab, before)
+    assert "belongs to storage" in lab.run(f"! {UPGRADE} --set config.storage.use=memory")
+    assert len(replaced(lab, before)) == 1
+    history = json.loads(lab.run("helm history store -o json"))
+    lab.run(f"{ROLLBACK} {history[-3]['revision']}")
+    assert len(replaced(lab, before)) == 1
+
+
+def resize(lab: Lab) -> None:
+    """3 to 5 to 3 to 5, back to 3 by a rollback, and from 5 to 1. No pod that stays is restarted."""
+    first = pods(lab)["store-0"]
+    follow(lab, "Change, scale and upgrade")
+    check(lab, 5)
+    for command, count in ((UPGRADE, 3), (UPGRADE, 5), (ROLLBACK, 3), (UPGRADE, 5), (UPGRADE, 1), (UPGRADE, 3)):
+        lab.run(command + f" --set replicas={count}" * (command == UPGRADE))
+        check(lab, count)
+    assert pods(lab)["store-0"] == first
+
+
+def lost_volume(lab: Lab) -> None:
+    old = status(lab, "store-1")["node_id"]
+    follow(lab, "When volumes are lost")
+    check(lab)
+    logs = lab.run("for n in 0 2; do kubectl exec store-$n -- cat /data/audit.jsonl; done")
+    assert any(old in line for line in logs.splitlines() if "remove_member" in line)
+
+
+def rollout_with_a_pod_down(lab: Lab) -> None:
+    before = pods(lab)
+    lab.run("kubectl exec store-2 -- touch /data/hold; kubectl delete pod store-2")
+    assert "store-2" in lab.run(f"! {UPGRADE} --set podAnnotations.round=1")
+    assert "was not stopped" in lab.run(f"! {UPGRADE} --set podAnnotations.round=1")
+    assert replaced(lab, before) == ["store-2"]
+    lab.run(f"kubectl exec store-2 -- rm /data/hold; {UPGRADE} --set podAnnotations.round=1")
+    assert replaced(lab, before) == [*before]
+
+
+def renewal(lab: Lab) -> None:
+    """The CronJob replaces a certificate that is due, here for its names, and restarts nothing."""
+    before, read = pods(lab), "kubectl get secret store-tls -o jsonpath='{.data.node\\.pem}'"
+    old = lab.run(read)
+    renew = "kubectl create job {0} --from cronjob/store-renew; kubectl wait --for condition=Complete job/{0} --timeout 5m"
+    lab.run(renew.format("early"))
+    assert lab.run(read) == old
+    lab.run(f"{UPGRADE} --no-hooks --set 'tls.extraHosts={{kv.example.org}}'; {renew.format('due')}")
+    served = "openssl s_client -connect store:8080 </dev/null 2>/dev/null | openssl x509 -noout -text"
+    wait_for(lambda: "kv.example.org" in lab.run(served), "the new certificate", PATIENCE_S)
+    assert not replaced(lab, before)
+
+
+def test_the_cluster_serves_through_every_change(site: Lab) -> None:
+    """A writer sees no failure and keeps its lock, and after each step the doctor is content."""
+    assert "nothing needs action" in follow(site, "Kubernetes")
+    with writing(site):
+        for step in (upgrade, bad_image, bad_options, resize, lost_volume, rollout_with_a_pod_down, renewal):
+            print(step.__name__, flush=True)
+            step(site)
+            check(site)
+
+
+def reinstall(lab: Lab) -> None:
+    lab.run(
+        f"helm uninstall store --wait --cascade foreground; helm install store charts/raftkv {IMAGE} -f small.yaml --wait"
+    )
+
+
+def two_lost_volumes(lab: Lab) -> None:
+    lose_volume(lab, "store-1", "store-2")
+    check_waiting(lab, "store-1", "store-2")
+    assert "raftkv recover" in lab.run(f"! {UPGRADE}")
+    follow(lab, "A lost majority")
+
+
+def all_lost(lab: Lab) -> None:
+    """The record keeps a new cluster from beginning, and without it the backups do."""
+    revision, epoch = (status(lab)[key] for key in ("revision", "history_id"))
+
+    def is_saved() -> bool:
+        listed = json.loads(lab.run(f"raftkv backups list --target {TARGET} --json 2>/dev/null || echo []"))
+        return any(each["id"] == epoch and each["revision"] >= revision for each in listed)
+
+    wait_for(is_saved, "the backup", PATIENCE_S)
+    lose_volume(lab, *pods(lab))
+    assert "records an earlier cluster" in lab.run(f"! {UPGRADE}")
+    assert "has backups of an earlier cluster" in lab.run(f"kubectl delete configmap store-begun; ! {UPGRADE}")
+    check_waiting(lab, *pods(lab))
+    lab.run(f"find {TARGET} -mindepth 1 -maxdepth 1 ! -name {epoch} -exec rm -r {{}} +")  # or `fetch` would ask which
+    lab.environ["RAFTKV_BACKUP_TARGET"] = TARGET
+    follow(lab, "Everything lost")
+
+
+def restart_after_restore(lab: Lab) -> None:
+    """Neither the restore nor the beginning is repeated."""
+    epoch = status(lab)["history_id"]
+    lab.run(f"kubectl exec store-0 -- raftkv put later 1; {UPGRADE} --set podAnnotations.round=1")
+    assert (status(lab)["history_id"], lab.run("kubectl exec store-0 -- raftkv get later").strip()) == (epoch, "1")
+
+
+def test_nothing_begins_or_is_lost_in_silence(site: Lab) -> None:
+    """After an uninstall, a lost majority and a total loss, the cluster has its data."""
+    key, recipient = make_key()
+    (site.home / "backup.key").write_text(key)
+    backup = {"target": "/backups", "claim": "backups", "recipients": [recipient]}
+    (site.home / "small.yaml").write_text(f"{SMALL}backup: {json.dumps(backup)}\n")
+    site.run(f"kubectl create -f -; chown 10001 {TARGET}", CLAIM)
+    follow(site, "Kubernetes")
+    for step in (reinstall, two_lost_volumes, all_lost, restart_after_restore):
+        print(step.__name__, flush=True)
+        step(site)
+        check(site)
+
+
+def test_plain_manifests_with_secrets_by_reference(site: Lab) -> None:
+    """The certificate has cert-manager's keys. A second apply, and a second Job, restart nothing."""
+    site.run(
+        """raftkv init store --kubernetes --namespace infra
+        raftkv_pem() { sed -n "s/^  $1: //p" store/kubernetes/tls.yaml | base64 -d; }
+        kubectl create secret generic certificate --from-file ca.crt=store/ca.pem --from-file tls.key=store/node.key \\
+            --from-file tls.crt=<(raftkv_pem node.pem)
+        kubectl create secret generic mine --from-file store/admin.token --from-file store/cluster.secret"""
+    )
+    own = "tls: {existingSecret: certificate}\ncredentials: {existingSecret: mine}\n"
+    (site.home / "small.yaml").write_text(SMALL.replace("  consensus:\n", "  consensus:\n    use: pysyncobj\n") + own)
+    follow(site, "ArgoCD, and plain kubectl")
+    site.run("kubectl exec store-0 -- raftkv put hello world")
+    before = pods(site)
+    follow(site, "ArgoCD, and plain kubectl")
+    site.run("kubectl delete jobs --all")
+    follow(site, "ArgoCD, and plain kubectl")
+    assert not replaced(site, before)
+    assert site.run("kubectl get secrets -o name").split() == ["secret/certificate", "secret/mine"]
+    check(site)
+
+
+def test_the_chart_takes_over_a_cluster_from_a_folder(site: Lab) -> None:
+    """The members and the credentials stay, and a writer notices nothing. Then a lost volume needs no admin."""
+    site.run(
+        "kubectl delete quota all; raftkv init store --kubernetes --namespace infra --image example.org/raftkv:test"
+    )
+    site.run(
+        "cat >>store/raftkv.toml; raftkv deploy store --yes; kubectl exec store-0 -- raftkv put hello world", PATIENT
+    )
+    site.run("kubectl wait --for condition=Ready pod store-0 store-1 store-2 --timeout 5m")
+    with writing(site):
+        follow(site, "From a folder to the chart")
+        check(site)
+        assert [each["node_id"] for each in status(site)["members"]] == ["node1", "node2", "node3"]
+        lost_volume(site)
