@@ -100,9 +100,9 @@ class ChartPod(Pod):
         return is_ready(self.found) or bool(self.status.get("history_id") or self.status.get("members"))
 
     def read_status(self) -> bytes:
-        files = (Path(os.environ[name]) for name in ("RAFTKV_TOKEN_FILE", "RAFTKV_CA_FILE"))
+        token_file, ca_file = (Path(os.environ[name]) for name in ("RAFTKV_TOKEN_FILE", "RAFTKV_CA_FILE"))
         try:
-            with CliClient(f"https://{self._host}:{_PORTS.http}", *files, timeout=_ANSWER_S) as db:
+            with CliClient(f"https://{self._host}:{_PORTS.http}", token_file, ca_file, timeout=_ANSWER_S) as db:
                 status = bytes(db.ask_once("GET", "/v1/status").body)
         except ClientError as error:
             self._error = str(error)

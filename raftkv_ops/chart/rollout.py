@@ -56,6 +56,7 @@ class _ChartRollout(Rollout):
     def _remove_leaving(self) -> None:
         if not self._surplus:
             return
+        self._await_all("no pod was removed")
         # A pod that is dropped while it joins would remain as a dead member.
         wait_until(lambda: on_all(Node.ask, self._surplus), lambda: not any(map(_is_joining, self._surplus)))
         while True:

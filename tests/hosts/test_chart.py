@@ -30,7 +30,8 @@ config:
   limits: {request_timeout_s: 30}
   transport: {http: {workers: 1}}
   consensus:
-    sidecar: {disk_timeout_ms: 60000, heartbeat_timeout_ms: 2000, election_timeout_ms: 2000, leader_lease_timeout_ms: 2000}
+    sidecar:
+      {disk_timeout_ms: 60000, heartbeat_timeout_ms: 2000, election_timeout_ms: 2000, leader_lease_timeout_ms: 2000}
 """
 """Values for pods that share one slow computer."""
 CLAIM = """---
@@ -168,7 +169,8 @@ def renewal(lab: Lab) -> None:
     """The CronJob replaces a certificate that is due, here for its names, and restarts nothing."""
     before, read = pods(lab), "kubectl get secret store-tls -o jsonpath='{.data.node\\.pem}'"
     old = lab.run(read)
-    renew = "kubectl create job {0} --from cronjob/store-renew; kubectl wait --for condition=Complete job/{0} --timeout 5m"
+    renew = "kubectl create job {0} --from cronjob/store-renew"
+    renew += "; kubectl wait --for condition=Complete job/{0} --timeout 5m"
     lab.run(renew.format("early"))
     assert lab.run(read) == old
     lab.run(f"{UPGRADE} --no-hooks --set 'tls.extraHosts={{kv.example.org}}'; {renew.format('due')}")
@@ -188,9 +190,8 @@ def test_the_cluster_serves_through_every_change(site: Lab) -> None:
 
 
 def reinstall(lab: Lab) -> None:
-    lab.run(
-        f"helm uninstall store --wait --cascade foreground; helm install store charts/raftkv {IMAGE} -f small.yaml --wait"
-    )
+    lab.run("helm uninstall store --wait --cascade foreground")
+    lab.run(f"helm install store charts/raftkv {IMAGE} -f small.yaml --wait")
 
 
 def two_lost_volumes(lab: Lab) -> None:
@@ -262,10 +263,9 @@ def test_plain_manifests_with_secrets_by_reference(site: Lab) -> None:
 
 
 def test_the_chart_takes_over_a_cluster_from_a_folder(site: Lab) -> None:
-    """The members and the credentials stay, and a writer notices nothing. Then a lost volume needs no admin."""
-    site.run(
-        "kubectl delete quota all; raftkv init store --kubernetes --namespace infra --image example.org/raftkv:test"
-    )
+    """Members and credentials stay, and a writer notices nothing. Then a lost volume needs no admin."""
+    site.run("kubectl delete quota all")
+    site.run("raftkv init store --kubernetes --namespace infra --image example.org/raftkv:test")
     site.run(
         "cat >>store/raftkv.toml; raftkv deploy store --yes; kubectl exec store-0 -- raftkv put hello world", PATIENT
     )

@@ -36,6 +36,37 @@ def test_solo_cannot_join(tmp_path: Path) -> None:
     assert "consensus 'solo' does not replicate, so the node cannot" in refusal(tmp_path, "node.join_addr = 'a:6000'")
 
 
+AUTO_JOIN = "node.auto_join = true\nnode.join_addr = 'a:6000, b:6000'\ncluster.secret_file = 's'\n"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "fault"),
+    [
+        ("", "node.id = 'node1'\n", "remove node.id"),
+        ("", "node.bootstrap = true\n", "run `raftkv begin`"),
+        ("", MEMBERS, "remove cluster.members"),
+        ("", "node.raft_bind = '0.0.0.0:8088'\n", "needs node.raft_advertise"),
+        ("'a:6000, b:6000'", "''", "needs node.join_addr"),
+        ("b:6000", "b", "expected host:port"),
+        ("'s'", "''", "needs cluster.secret_file"),
+    ],
+)
+def test_auto_join_refuses_what_could_begin_or_admit_wrongly(tmp_path: Path, old: str, new: str, fault: str) -> None:
+    """Each refusal names the option to change."""
+    assert fault in refusal(tmp_path, RAFT + AUTO_JOIN.replace(old, new, 1))
+
+
+def test_auto_join_takes_the_id_from_the_data_directory(tmp_path: Path) -> None:
+    """An empty directory gets a new one each time, named after the host."""
+    text = RAFT + AUTO_JOIN + "node.raft_advertise = 'store-0.members:8088'\n"
+    first, second = (resolve(tmp_path, text).config.node for _ in range(2))
+    assert re.fullmatch("store-0-[0-9a-f]{8}", first.id)
+    assert first.id != second.id
+    Path(first.data_dir).mkdir()
+    Path(first.data_dir, "identity.json").write_text('{"format": 1, "node_id": "node7"}')
+    assert resolve(tmp_path, text).config.node.id == "node7"
+
+
 def test_a_node_begins_a_cluster_or_joins_one(tmp_path: Path) -> None:
     """Both at once is a mistake that would make two clusters."""
     text = RAFT + "node.bootstrap = true\nnode.join_addr = 'a:6000'"

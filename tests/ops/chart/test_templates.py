@@ -1,0 +1,142 @@
+"""What the chart renders, without Kubernetes."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import tarfile
+
+import pytest
+import tomlkit
+import yaml
+
+from raftkv_core import __version__
+from raftkv_core.config import load_config
+from raftkv_core.registry import Registry
+from tools.docs.check import ROOT
+from tools.packaging.chart import CHART, package
+
+RECIPIENT = "age150yqe4mzsakjkyjc5gkq68v0c70tsgjxrarwphlzmscztszz6g3qqqd2am"
+EVERYTHING = {
+    "etcd": {"enabled": True},
+    "backup": {"target": "s3://bucket/a", "recipients": [RECIPIENT], "credentialsSecret": "bucket"},
+    "serviceMonitor": {"enabled": True, "tokenSecret": "prometheus", "labels": {"release": "monitoring"}},
+    "networkPolicy": {"enabled": True},
+}
+needs_helm = pytest.mark.needs("helm")
+
+
+def helm(values, chart=ROOT / CHART):
+    command = ["helm", "template", "store", chart, "--namespace=infra", "--set=image.repository=x", "--values=-"]
+    return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True, check=False)
+
+
+def render(values, chart=ROOT / CHART):
+    """Return the objects by kind."""
+    done = helm(values, chart)
+    assert done.returncode == 0, done.stderr
+    found = {}
+    for each in filter(None, yaml.safe_load_all(done.stdout)):
+        found.setdefault(each["kind"], []).append(each)
+    return found
+
+
+def pod_template(values):
+    return render(values)["StatefulSet"][0]["spec"]["template"]
+
+
+def options(values):
+    return pod_template(values)["metadata"]["annotations"]["raftkv/config"]
+
+
+def test_no_template_depends_on_the_cluster_or_on_chance():
+    """ArgoCD renders without Kubernetes, and at each sync."""
+    for path in (ROOT / CHART / "templates").iterdir():
+        unstable = r"\b(lookup|rand[A-Z]\w+|uuidv4|gen[A-Z]\w+|now|Is(Install|Upgrade)|Revision|Capabilities)\b"
+        assert not re.search(rf"{{{{[^}}]*{unstable}", path.read_text()), path
+
+
+def test_the_package_is_the_same_each_time(tmp_path):
+    """It has the release's version."""
+    first = package(ROOT, tmp_path).read_bytes()
+    archive = package(ROOT, tmp_path)
+    assert archive.read_bytes() == first
+    with tarfile.open(archive) as tar:
+        about = yaml.safe_load(tar.extractfile("raftkv/Chart.yaml"))
+    assert about["version"] == about["appVersion"] == __version__
+
+
+@needs_helm
+def test_the_package_renders_like_the_folder(tmp_path):
+    """Neither has a Secret, or a number of pods."""
+    objects = render(EVERYTHING, package(ROOT, tmp_path))
+    assert objects == render(EVERYTHING)
+    assert "Secret" not in objects
+    assert "replicas" not in objects["StatefulSet"][0]["spec"]
+
+
+@needs_helm
+def test_scaling_leaves_the_pods_as_they_are():
+    """The Job may delete only the volumes beyond the wanted number."""
+    assert pod_template({"replicas": 5}) == pod_template({})
+    rules = [rule for role in render({"replicas": 5})["Role"] for rule in role["rules"]]
+    assert all(rule["resourceNames"] for rule in rules)
+    (volumes,) = (rule["resourceNames"] for rule in rules if rule["resources"] == ["persistentvolumeclaims"])
+    assert min(volumes) == "data-store-5"
+
+
+@needs_helm
+@pytest.mark.sidecar
+@pytest.mark.lmdb
+@pytest.mark.etcd
+@pytest.mark.http
+@pytest.mark.backup
+def test_a_node_accepts_the_options(tmp_path):
+    """The values' lists and the chart's are joined, and a large integer stays one."""
+    given = {"limits": {"queue_bytes": 1 << 30, "request_timeout_s": 2.5}, "transport": {"use": ["http"]}}
+    (path := tmp_path / "raftkv.toml").write_text(options({**EVERYTHING, "config": given}))
+    environ = {"RAFTKV_NODE__RAFT_ADVERTISE": "store-0.store-members.infra.svc:8088"}
+    config = load_config(path, environ=environ, registry=Registry.discover()).config
+    assert (config.limits.queue_bytes, config.limits.request_timeout_s) == (1 << 30, 2.5)
+    assert [each.name for each in (*config.transports, *config.extensions["service"])] == ["http", "etcd", "backup"]
+
+
+@needs_helm
+def test_any_text_reaches_the_file_as_it_is():
+    """Also in keys, and in lists of tables."""
+    table = {"a.b": 'x"\n[node]\\ <é> {{ .Values }} $(POD)', "no": False, "list": [{"k y": {"z": [1, "2"]}}]}
+    assert tomlkit.parse(options({"config": {"sign_in": {"mine": table}}})).unwrap()["sign_in"]["mine"] == table
+
+
+@needs_helm
+def test_each_alert_is_for_this_cluster_alone():
+    """Otherwise another cluster's leader would hide that this one has none."""
+    objects = render(EVERYTHING)
+    (group,) = objects["PrometheusRule"][0]["spec"]["groups"]
+    (original,) = yaml.safe_load((ROOT / "config/prometheus-rules.yml").read_text())["groups"]
+    assert [rule["alert"] for rule in group["rules"]] == [rule["alert"] for rule in original["rules"]]
+    job = objects["ServiceMonitor"][0]["spec"]["endpoints"][0]["relabelings"][0]["replacement"]
+    for rule in group["rules"]:
+        assert len(re.findall(r"\b(raftkv_\w+|up)\b", rule["expr"])) == rule["expr"].count(f'{{job="{job}"') > 0
+
+
+@needs_helm
+@pytest.mark.parametrize(
+    ("values", "fault"),
+    [
+        ({"replica": 3}, "replica"),
+        ({"replicas": 2}, "replicas"),
+        ({"name": "My.Store"}, "cannot name the cluster"),
+        ({"config": {"node": {"data_dir": "/tmp"}}}, "the chart decides node.data_dir"),
+        ({"backup": {"target": "s3://a"}}, "needs backup.recipients"),
+        ({"backup": {"target": "s3://a", "recipients": ["AGE-SECRET-KEY-1X"]}}, "recipients"),
+        ({"backup": {"target": "/data/b", "recipients": [RECIPIENT]}}, "backup.claim"),
+        ({"serviceMonitor": {"enabled": True}}, "serviceMonitor.tokenSecret"),
+    ],
+)
+def test_wrong_values_are_refused(values, fault):
+    """The message names the value."""
+    done = helm(values)
+    assert done.returncode
+    assert fault in done.stderr
