@@ -245,8 +245,8 @@ def test_plain_manifests_with_secrets_by_reference(site: Lab) -> None:
     site.run(
         """raftkv init store --kubernetes --namespace infra
         raftkv_pem() { sed -n "s/^  $1: //p" store/kubernetes/tls.yaml | base64 -d; }
-        kubectl create secret generic certificate --from-file ca.crt=store/ca.pem --from-file tls.key=store/node.key \\
-            --from-file tls.crt=<(raftkv_pem node.pem)
+        kubectl create secret generic certificate --from-file ca.crt=store/ca.pem \\
+            --from-file tls.key=store/node.key --from-file tls.crt=<(raftkv_pem node.pem)
         kubectl create secret generic mine --from-file store/admin.token --from-file store/cluster.secret"""
     )
     own = "tls: {existingSecret: certificate}\ncredentials: {existingSecret: mine}\n"

@@ -16,7 +16,13 @@ spec:
   containers:
     - name: test
       {{- include "raftkv.container" . | nindent 6 }}
-      command: [sh, -ec, raftkv put helm-test ok --ttl 60; raftkv doctor]
+      command: [sh, -ec]
+      args:
+        - |
+          raftkv put helm-test ok --ttl 60
+          # DNS may keep the old address of a replaced pod for 30 seconds.
+          for _ in 1 2 3 4 5; do raftkv doctor >/dev/null && break; sleep 10; done
+          raftkv doctor
       env:
         {{- include "raftkv.env" (list . (include "raftkv.name" .)) | nindent 8 }}
       resources: {{ toJson .Values.jobs.resources }}
