@@ -90,18 +90,11 @@ class KeyWrite(KeyOperation, frozen=True):
         return 1
 
 
-@describes(Op.PUT)
-class Put(KeyWrite, frozen=True):
-    """Sets a key without a lease. Apply refuses any `lease` but 0."""
+class _WholePut(KeyWrite, frozen=True):
+    """Carries the key's whole value and its lease."""
 
     value: bytes
     lease: int
-    attributes: dict[str, str] | None
-    want_previous: bool
-
-    def check(self) -> None:
-        if not is_plain_put(self.key, self.value, self.lease, self.attributes, self.want_previous):
-            _check_put(self.key, self.value, self.lease, self.attributes, self.want_previous)
 
     def sent_value(self) -> bytes:
         return self.value
@@ -113,12 +106,22 @@ class Put(KeyWrite, frozen=True):
         return self.lease
 
 
+@describes(Op.PUT)
+class Put(_WholePut, frozen=True):
+    """Sets a key without a lease. Apply refuses any `lease` but 0."""
+
+    attributes: dict[str, str] | None
+    want_previous: bool
+
+    def check(self) -> None:
+        if not is_plain_put(self.key, self.value, self.lease, self.attributes, self.want_previous):
+            _check_put(self.key, self.value, self.lease, self.attributes, self.want_previous)
+
+
 @describes(Op.PUT_LEASED)
-class PutLeased(KeyWrite, frozen=True):
+class PutLeased(_WholePut, frozen=True):
     """Sets a key that ends with a lease. With `ttl_ms`, it creates that lease; with 0, the lease must exist."""
 
-    value: bytes
-    lease: int
     ttl_ms: int
     attributes: dict[str, str] | None
     want_previous: bool
@@ -127,15 +130,6 @@ class PutLeased(KeyWrite, frozen=True):
         _check_put(self.key, self.value, self.lease, self.attributes, self.want_previous)
         check_lease(self.lease)
         check_ttl(self.ttl_ms, minimum=0)
-
-    def sent_value(self) -> bytes:
-        return self.value
-
-    def new_value(self) -> bytes:
-        return self.value
-
-    def named_lease(self) -> int:
-        return self.lease
 
 
 @describes(Op.PUT_KEEPING)
