@@ -15,6 +15,8 @@ from raftkv_core.commands.typed.transactions import Transaction, WideTxn
 
 KEY, LEASE = b"app/key", 7
 """The examples work on this key, whose value must be a number, and on this lease."""
+SECOND_KEY = b"app/second"
+"""Any other argument of bytes. It may be a value, or a further key."""
 
 _BY_NAME = {
     "key": KEY,
@@ -42,7 +44,7 @@ _BY_NAME = {
     "digests": [1, 2],
     "interval_ms": 1_000,
 }
-_BY_TYPE = {bytes: b"22", int: 1, bool: False, str: "ann", bytes | None: b"22", int | None: 1}
+_BY_TYPE = {bytes: SECOND_KEY, int: 1, bool: False, str: "ann", bytes | None: SECOND_KEY, int | None: 1}
 _EXCEPTIONS = {"Put": {"lease": 0}, "PutLeased": {"ttl_ms": 0}, "LeaseGrant": {"lease": LEASE + 1}}
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, IntEnum, auto
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final, TypeVar, final
 
 from msgspec import Struct
 
@@ -126,7 +126,10 @@ class TypedOperation(Struct, frozen=True, gc=False):
 
 
 class KeyOperation(TypedOperation, frozen=True):
-    """An operation on one key or one range. Derive from `KeyWrite`, `KeyDelete` or `KeyRead`."""
+    """An operation on one key or one range. Derive from `KeyWrite`, `KeyDelete` or `KeyRead`.
+
+    An operation on several keys derives from `TypedOperation` instead, and lists one of these for each key.
+    """
 
     key: bytes
     sender = Sender.RIGHTS_ON_KEYS
@@ -149,9 +152,11 @@ class KeyOperation(TypedOperation, frozen=True):
     def records_max(self) -> int:
         """Return how many records it may hold in memory, in units of the largest value."""
 
+    @final  # sizes, weights and transactions would miss a second key
     def key_operations(self) -> Sequence[KeyOperation]:
         return (self,)
 
+    @final
     def all_compares(self) -> Sequence[TypedCompare]:
         return ()
 

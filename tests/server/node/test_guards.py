@@ -10,8 +10,9 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_core.commands import Status
+from raftkv_core.commands.records import user_key
 from raftkv_core.commands.typed import TYPES
-from raftkv_core.commands.typed.base import Growth, KeyOperation, Sender
+from raftkv_core.commands.typed.base import Growth, Sender
 from raftkv_core.commands.typed.cluster import AdminOperation
 from raftkv_core.commands.typed.keys import Add, KeyWrite
 from raftkv_core.config import LimitSettings, SecuritySettings
@@ -25,22 +26,24 @@ from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_server.fsm import apply
 from raftkv_server.fsm.parts import Command
 from raftkv_server.fsm.sizes import LONG_KEYS
+from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.users import User
 from raftkv_server.rates.costs import cost_of
 from raftkv_testing.machine_store import MachineStore
-from tests.support.operations import KEY, LEASE, encode, example_of
+from tests.support.operations import KEY, LEASE, SECOND_KEY, encode, example_of
 
 OF_CLIENTS = [kind for kind in TYPES.values() if kind.sender is not Sender.NODE]
 OF_NODES = [kind for kind in TYPES.values() if kind.sender is Sender.NODE]
 ON_KEYS = [kind for kind in OF_CLIENTS if example_of(kind).key_operations()]
 WRITING = [kind for kind in ON_KEYS if any(each.writes for each in example_of(kind).key_operations())]
-SETTING = [kind for kind in TYPES.values() if issubclass(kind, KeyWrite)]
-BEFORE = (commands.format_8(), commands.put(KEY, b"1"), commands.lease_grant(LEASE, 60_000))
+SETTING = [kind for kind in WRITING if any(isinstance(each, KeyWrite) for each in example_of(kind).key_operations())]
+KEYS = (commands.put(KEY, b"1"), commands.put(SECOND_KEY, b"22"))
+BEFORE = (commands.format_8(), *KEYS, commands.lease_grant(LEASE, 60_000))
 
 
 @pytest.fixture
 def prepared(start_node):
-    """`async with prepared() as node`: a node that has the examples' key and lease."""
+    """`async with prepared() as node`: a node that has the examples' keys and lease."""
 
     @asynccontextmanager
     async def prepare(**sections):
@@ -68,11 +71,24 @@ async def refusal_of(store, operation):
     return None
 
 
-def with_large_arguments(kind, size):
-    """Return an example whose arguments of bytes, other than the key, have this size."""
+def key_arguments(kind):
+    """Return the names of the arguments that the description takes for keys."""
     usual = example_of(kind)
-    names = [name for name in kind.__struct_fields__ if name != "key" and type(getattr(usual, name)) is bytes]
+    keys = [each.key for each in (*usual.key_operations(), *usual.all_compares())]
+    return [name for name in kind.__struct_fields__ if getattr(usual, name) in keys]
+
+
+def with_large_arguments(kind, size):
+    """Return an example whose arguments of bytes, other than keys, have this size."""
+    usual, keys = example_of(kind), key_arguments(kind)
+    names = [name for name in kind.__struct_fields__ if name not in keys and type(getattr(usual, name)) is bytes]
     return example_of(kind, **dict.fromkeys(names, b"1" * size)) if names else None
+
+
+def events_of_keys(kind):
+    """Return "put" or "delete" for each write of the example."""
+    writes = [each for each in example_of(kind).key_operations() if each.writes]
+    return sorted("put" if isinstance(each, KeyWrite) else "delete" for each in writes)
 
 
 @pytest.mark.parametrize("kind", TYPES.values())
@@ -94,6 +110,30 @@ def test_apply_does_what_the_description_says(run, kind):
             if change.record is not None:
                 assert write.new_value() in (None, change.record.value)
                 assert operation.growth() is Growth.DATA
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("kind", OF_CLIENTS)
+def test_apply_reads_only_the_described_keys(run, kind, monkeypatch):
+    """Its sender could otherwise learn or copy a value that it has no right to read."""
+    read, get, scan = [], WriteBuffer.get, WriteBuffer._scan_keys
+
+    def recording_get(buffer, table, key):
+        read.extend([key] if table == "kv" else [])
+        return get(buffer, table, key)
+
+    def recording_scan(buffer, start, end):
+        read.append(start)
+        return scan(buffer, start, end)
+
+    async def scenario():
+        store, operation = prepared_store(), example_of(kind)
+        monkeypatch.setattr(WriteBuffer, "get", recording_get)
+        monkeypatch.setattr(WriteBuffer, "_scan_keys", recording_scan)
+        store.apply(encode(operation))
+        for key in map(user_key, read):
+            assert any(start <= key < (end or b"\xff") for start, end in operation.ranges()), key
 
     run(scenario())
 
@@ -123,7 +163,7 @@ def test_users_need_the_described_rights(kind):
 def test_every_command_counts_for_a_rate(kind):
     """`top` lists it under its key."""
     cost = cost_of(Command(encode(example_of(kind))))
-    assert (cost.writes, cost.key) == (1, KEY if kind in ON_KEYS else b"")
+    assert (cost.writes, cost.key) == (len(events_of_keys(kind)) or 1, KEY if kind in ON_KEYS else b"")
 
 
 def test_the_short_cut_to_the_key_serves_only_puts():
@@ -181,7 +221,7 @@ def test_quotas_count_every_write(run, kind):
     async def scenario():
         store = prepared_store()
         store.put(KEY, b"9")
-        store.apply(commands.quota_set(b"app/", bytes_max=len(KEY) + 1))
+        store.apply(commands.quota_set(KEY, bytes_max=len(KEY) + 1))
         assert store.apply(encode(example_of(kind))).status == Status.QUOTA_EXCEEDED
 
     run(scenario())
@@ -271,13 +311,13 @@ def test_the_limit_on_values_holds_for_every_write(run, prepared):
     run(scenario())
 
 
-@pytest.mark.parametrize("kind", [kind for kind in TYPES.values() if issubclass(kind, KeyOperation)])
-def test_a_long_key_needs_raised_limits(run, kind):
+@pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind in ON_KEYS for name in key_arguments(kind)])
+def test_a_long_key_needs_raised_limits(run, kind, name):
     """Members whose storage cannot hold it are asked first."""
 
     async def scenario():
         store, key = MachineStore(), b"a" * (KEY_BYTES_MAX + 1)
-        store.apply(encode(example_of(kind, key=key, end=b"b")))
+        store.apply(encode(example_of(kind, **{name: key}, end=b"b")))
         assert store._machine.state.sizes == LONG_KEYS
 
     run(scenario())
@@ -291,11 +331,11 @@ def test_the_audit_log_has_a_line_for_each_change(run, prepared, tmp_path):
     async def scenario():
         async with prepared(security=SecuritySettings(audit_file=str(file), audit_prefixes=["app/"])) as node:
             for kind in (*WRITING, *logged):
-                for command in (commands.put(KEY, b"1"), commands.name_add("ann", ["a*"], backup=True)):
+                for command in (*KEYS, commands.name_add("ann", ["a*"], backup=True)):
                     await node.store.propose(command)
                 known = file.read_text().count("\n")
                 if (await node.store.propose(encode(example_of(kind)))).status == Status.OK or kind in WRITING:
-                    [line] = map(json.loads, file.read_text().splitlines()[known:])
-                    assert line["event"] in ((kind.audit_name,) if kind in logged else ("put", "delete")), kind
+                    events = [json.loads(line)["event"] for line in file.read_text().splitlines()[known:]]
+                    assert sorted(events) == ([kind.audit_name] if kind in logged else events_of_keys(kind)), kind
 
     run(scenario())
