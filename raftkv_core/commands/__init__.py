@@ -45,7 +45,7 @@ from raftkv_core.commands.typed.keys import (
     PutLeased,
 )
 from raftkv_core.commands.typed.leases import Expire, LeaseGrant, LeaseKeepalive, LeaseRevoke
-from raftkv_core.commands.typed.transactions import LeasedTxn, Txn, WideTxn, check_list
+from raftkv_core.commands.typed.transactions import LeasedTxn, Txn, WideTxn, check_lists
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.values import Outcome, Status
 
@@ -288,8 +288,8 @@ def op_txn(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Se
 
 
 def _check_made(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation]) -> None:
+    check_lists((compares, then, otherwise))
     for part, kind in ((compares, Compare), (then, Operation), (otherwise, Operation)):
-        check_list(part)
         if not {kind}.issuperset(map(type, part)):
             raise InvalidRequest("a transaction is made of what compare() and op_…() return", code="bad_txn")
 

@@ -18,8 +18,6 @@ from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 
 __all__ = ["are_plain", "columns_of_plain_puts", "decode_put", "decode_sequenced_put", "is_plain_put"]
 
-BULK_OPERATIONS_MIN: Final = 8
-"""Number of operations from which checking all at once is faster."""
 _KEY_BYTES_MAX: Final = limits.KEY_BYTES_MAX
 _VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX
 """Limits that every store takes."""
@@ -74,13 +72,9 @@ def decode_sequenced_put(data: bytes) -> tuple[bytes, bytes, bytes] | None:
 
 
 def columns_of_plain_puts(operations: Sequence[Any]) -> tuple[Sequence[bytes], Sequence[bytes]] | None:
-    """Return keys and values if a branch has many encoded operations, all of them plain puts; otherwise None.
-    Checking them together takes a fifth of the time."""
-    if (
-        len(operations) < BULK_OPERATIONS_MIN
-        or set(map(type, operations)) - _ARRAYS
-        or set(map(len, operations)) != {6}
-    ):
+    """Return keys and values if all encoded operations of a branch are plain puts; otherwise None. Checking many
+    of them together takes a fifth of the time."""
+    if set(map(type, operations)) - _ARRAYS or set(map(len, operations)) != {6}:
         return None
     ops, keys, values, leases, attributes, wants = zip(*operations, strict=True)
     is_plain = (

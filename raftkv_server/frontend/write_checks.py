@@ -128,12 +128,13 @@ class WriteChecks:
     def _writes_of(self, command: Command) -> tuple[list[KeyOperation], dict[str, list[KeyOperation]]]:
         """Return the operations that checks may want to see, and those that may change each check's rules."""
         command.check()
-        writes = [each for each in command.operation.key_operations() if each.writes]
-        return [each for each in writes if self._seeing_deletes or isinstance(each, KeyWrite)], {
-            name: found
-            for name, prefix in self._rule_prefixes.items()
-            if (found := [each for each in writes if _writes_below(prefix, each)])
-        }
+        writes, rule_writes = [each for each in command.operation.key_operations() if each.writes], {}
+        for name, prefix in self._rule_prefixes.items():
+            if found := [each for each in writes if _writes_below(prefix, each)]:
+                rule_writes[name] = found
+        return writes if self._seeing_deletes else [
+            each for each in writes if isinstance(each, KeyWrite)
+        ], rule_writes
 
     async def _is_empty(self) -> bool:
         return not (await self._store.get_many([]))[1].revision

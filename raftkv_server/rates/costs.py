@@ -65,10 +65,12 @@ def cost_of(command: Command) -> Cost:
 
 
 def _cost_of_keys(command: Command, compares: Sequence[TypedCompare], operations: Sequence[KeyOperation]) -> Cost:
-    compared = [each.bounds() for each in compares if each.end is not None]
-    others = () if isinstance(operations, PlainPuts) else operations
-    ranges = [each.bounds() for each in others if each.is_range()]
-    reads = len([each for each in others if not each.writes])
+    compared = [each.bounds() for each in compares if each.end is not None] if compares else []
+    ranges, reads = [], 0
+    for each in () if isinstance(operations, PlainPuts) else operations:
+        reads += not each.writes
+        if each.is_range():
+            ranges.append(each.bounds())
     return Cost(
         command,
         key if operations and type(key := operations[0].key) is bytes else b"",
@@ -76,7 +78,7 @@ def _cost_of_keys(command: Command, compares: Sequence[TypedCompare], operations
         len(compares) + reads,
         compared,
         bool(compared or ranges),
-        ranges if isinstance(command.operation, WideTxn) else (),
+        ranges if ranges and isinstance(command.operation, WideTxn) else (),
         bool(compared or (ranges and {*ranges} - _claimed_locks(operations))),
     )
 

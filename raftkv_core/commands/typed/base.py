@@ -31,6 +31,7 @@ TYPES: Final[dict[int, type[TypedOperation]]] = {}
 """The class of each operation, by its number."""
 _TARGETS: Final = frozenset(map(int, Target))
 _OPERATORS: Final = frozenset(map(int, Operator))
+_VALUE: Final = int(Target.VALUE)
 
 
 class Sender(Enum):
@@ -185,7 +186,7 @@ class TypedCompare(Struct, frozen=True, gc=False):
             raise InvalidRequest(f"there is no compare target {safe_repr(self.target)}", code="bad_compare")
         if type(self.operator) is not int or self.operator not in _OPERATORS:
             raise InvalidRequest(f"there is no compare operator {safe_repr(self.operator)}", code="bad_compare")
-        if self.target != Target.VALUE:
+        if self.target != _VALUE:
             check_number("what is compared with anything but a value", self.operand, "bad_compare")
         elif type(self.operand) is not bytes:
             raise InvalidRequest(f"a value is compared with bytes, not {safe_repr(self.operand)}", code="bad_compare")

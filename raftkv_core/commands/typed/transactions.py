@@ -6,7 +6,7 @@ kind of transaction before it can be a part of one.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final, TypeVar
 
 from raftkv_core import limits
@@ -26,8 +26,10 @@ from raftkv_core.commands.typed.base import (
 from raftkv_core.commands.typed.keys import Put
 from raftkv_core.errors import InvalidRequest
 
-__all__ = ["LeasedTxn", "Part", "PlainPuts", "StrictTxn", "Transaction", "Txn", "WideTxn", "check_list"]
+__all__ = ["LeasedTxn", "Part", "PlainPuts", "StrictTxn", "Transaction", "Txn", "WideTxn", "check_lists"]
 
+BULK_OPERATIONS_MIN: Final = 8
+"""Number of operations from which checking all at once is faster."""
 _ARRAYS: Final = (list, tuple)
 _INTEGERS: Final = (int, Op)
 
@@ -149,23 +151,25 @@ class StrictTxn(WideTxn, frozen=True):
     raise_cause = "a revert"
 
 
-def _nest(transaction: Transaction) -> Iterator[Transaction]:
-    """Yield a transaction, and each one inside it."""
-    yield transaction
+def _nest(transaction: Transaction) -> list[Transaction]:
+    """Return a transaction, and each one inside it."""
+    found = [transaction]
     for part in (*transaction.then, *transaction.otherwise):
-        if isinstance(part, Transaction):
-            yield from _nest(part)
+        if type(part) is WideTxn:  # the only kind that is ever nested
+            found += _nest(part)
+    return found
 
 
-def check_list(encoded: Sequence[Any]) -> None:
-    """Check the type and the size of a transaction's compares, or of one of its branches."""
-    if type(encoded) not in _ARRAYS:
-        raise InvalidRequest("a transaction is made of what compare() and op_…() return", code="bad_txn")
-    if len(encoded) > limits.TXN_OPERATIONS_MAX:
-        raise InvalidRequest(
-            f"a transaction has {len(encoded)} operations; at most {limits.TXN_OPERATIONS_MAX} are allowed",
-            code="txn_too_large",
-        )
+def check_lists(lists: Sequence[Any]) -> None:
+    """Check the types and the sizes of a transaction's compares and branches."""
+    for encoded in lists:
+        if type(encoded) not in _ARRAYS:
+            raise InvalidRequest("a transaction is made of what compare() and op_…() return", code="bad_txn")
+        if len(encoded) > limits.TXN_OPERATIONS_MAX:
+            raise InvalidRequest(
+                f"a transaction has {len(encoded)} operations; at most {limits.TXN_OPERATIONS_MAX} are allowed",
+                code="txn_too_large",
+            )
 
 
 class _Parser:
@@ -185,15 +189,14 @@ class _Parser:
             )
         if len(lists) != 3:
             raise InvalidRequest(f"operation {kind.op:d} takes 3 arguments, not {len(lists)}", code="malformed")
-        for each in lists:
-            check_list(each)
-            self._parts += len(each)
+        check_lists(lists)
+        compares, then, otherwise = lists
+        self._parts += len(compares) + len(then) + len(otherwise)
         if self._is_wide and self._parts > limits.WIDE_PARTS_MAX:
             raise InvalidRequest(
                 f"a transaction has more than {limits.WIDE_PARTS_MAX} compares and operations; split it",
                 code="txn_too_large",
             )
-        compares, then, otherwise = lists
         return kind(
             compares and [*map(self._compare, compares)],
             then and self._branch(then, depth),
@@ -206,7 +209,7 @@ class _Parser:
         return TypedCompare(*encoded)
 
     def _branch(self, encoded: Sequence[Any], depth: int) -> Sequence[Any]:
-        if columns := columns_of_plain_puts(encoded):
+        if len(encoded) >= BULK_OPERATIONS_MIN and (columns := columns_of_plain_puts(encoded)):
             return PlainPuts(*columns)
         parts = []
         for each in encoded:

@@ -32,17 +32,16 @@ _KEY_COST: Final = VALUE_BYTES_MAX // ROW_BYTES
 def cost_of(operation: TypedOperation, state: State) -> int:
     """Return how many rows a checked operation may examine; 0 if they are too few to hold it back. It may
     exceed `COST_MAX`, so that in a large store, one range and a hundred still get different lines."""
-    if isinstance(operation, StrictTxn):  # it steps over any number of deleted keys
-        return COST_MAX
     if not isinstance(operation, WideTxn):  # apply holds all others to `COMMAND_KEYS_MAX`
         return 0
-    range_cost = max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES)
-    operations = operation.key_operations()
-    if any(isinstance(each, KeyRead) and each.reads_history() for each in operations):
+    if isinstance(operation, StrictTxn):  # it steps over any number of deleted keys
         return COST_MAX
-    ranges = sum(each.is_range() for each in operations) + sum(
-        each.end is not None for each in operation.all_compares()
-    )
+    range_cost = max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES)
+    ranges = sum([each.end is not None for each in operation.all_compares()])
+    for each in operation.key_operations():
+        if isinstance(each, KeyRead) and each.reads_history():
+            return COST_MAX
+        ranges += each.is_range()
     cost = ranges * range_cost + (operation.count_parts() - 1 - ranges) * _KEY_COST
     return cost if cost >= COST_MIN else 0
 

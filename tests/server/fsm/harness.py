@@ -11,9 +11,10 @@ from unittest import mock
 from raftkv_storage_memory.memory_storage import MemoryStorage
 
 from raftkv_core import commands
-from raftkv_core.commands import NO_BASE, Base, Outcome, entries, plain_puts
+from raftkv_core.commands import NO_BASE, Base, Outcome, entries
 from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.commands.entries import ProposalId
+from raftkv_core.commands.typed import transactions
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
 from raftkv_core.interfaces.storage import Storage
 from raftkv_server.fsm import apply as apply_module
@@ -93,7 +94,7 @@ def small_bounds(*, keys: int = 6, size: int = 700, tick_removes: int = 2, trim_
         mock.patch.object(wide_module, "STEP_ROWS", 2),
         mock.patch.object(quotas_module, "STEP_KEYS", 2),
         mock.patch.object(quotas_module, "STEP_BYTES", 100),
-        mock.patch.object(plain_puts, "BULK_OPERATIONS_MIN", 1),
+        mock.patch.object(transactions, "BULK_OPERATIONS_MIN", 1),
         mock.patch.object(remembered_module, "EXPIRED_KEYS_MAX", tick_removes),
         mock.patch.object(state_module, "TRIM_ROWS_MIN", trim_rows),
         mock.patch.object(buffer_module, "GAP_ROWS_MIN", 1),
