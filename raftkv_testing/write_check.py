@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import ClassVar, Final
 
 from raftkv_core import commands
-from raftkv_core.commands import Outcome, Status
+from raftkv_core.commands import Status
 from raftkv_core.errors import RequestError
 from raftkv_core.hookspecs import WriteCheckPlugin
 from raftkv_core.interfaces.extensions import WriteCheck
@@ -36,10 +36,8 @@ class _CheckedStore(MachineStore):
         super().__init__()
         self.facts["write_checks"] = {name: ""}
         self.check = make_check(self)
-        self.checks = WriteChecks(self, super().propose, {name: self.check}, self.recall, timeout_s=timeout_s)
-
-    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        return await self.checks.propose(command, timeout_s=timeout_s)
+        self.checks = WriteChecks(self, self.propose, {name: self.check}, self.recall, timeout_s=timeout_s)
+        self.propose = self.checks.propose  # type: ignore[method-assign,assignment]  # as in a worker's store
 
 
 class WriteCheckContract(ExtensionKit):

@@ -93,7 +93,8 @@ class WriteCheck(ABC):
     """Set it if each rule is named after the prefix that it governs. Whoever may read that may then read the rule."""
 
     def __init__(self, store: Store, settings: Any) -> None:
-        """`settings` is an instance of the descriptor's schema. `store` has an admin's rights."""
+        """`settings` is an instance of the descriptor's schema. `store` has an admin's rights. Its node may
+        still be starting, so a task that begins here must retry after Unavailable."""
         self.store, self.settings = store, settings
 
     @abstractmethod

@@ -204,8 +204,7 @@ class WorkerStore:
     """The operations that always go to the node."""
 
     checks: Checks
-    propose: Propose
-    """A subclass makes both last, as a check's constructor gets the whole store."""
+    """A subclass makes them last, as a check's constructor gets the whole store, and then takes their `propose`."""
 
     def __init__(self, config: Config, layout: Layout) -> None:
         self._client = NodeClient(
@@ -216,6 +215,7 @@ class WorkerStore:
             protocol=PROTOCOL,
         )
         self._timeout_s = config.limits.request_timeout_s
+        self.propose: Propose = self._client.propose
         self._beating: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -340,7 +340,7 @@ class SharedStore(ReadingStore, WorkerStore):
             node_id=config.node.id,
             timeout_s=config.limits.request_timeout_s,
         )
-        self.checks = make_checks(self, self._client.propose)
+        self.checks = make_checks(self, self.propose)
         self.propose = self.checks.propose
 
     def _close_reader(self) -> None:
@@ -364,7 +364,7 @@ class SocketStore(WorkerStore):
         self.progress = self._client.feed.progress
         self.quiet_until = self._client.feed.quiet_until
         self._gets = _Gets(self._get_rows, config.limits.queue_commands)
-        self.checks = make_checks(self, self._client.propose)
+        self.checks = make_checks(self, self.propose)
         self.propose = self.checks.propose
 
     async def _get_rows(

@@ -73,6 +73,7 @@ class WriteChecks:
         self._store = store
         self._send = send
         self._checks = checks
+        self._unclosed = [*checks.values()]
         self._recall = recall
         self._timeout_s = timeout_s
         self._rules = CheckRules(store, checks)
@@ -83,9 +84,10 @@ class WriteChecks:
         self.shown_rules = [each.rules_prefix.decode() for each in checks.values() if each.shows_rules]
 
     async def close(self) -> None:
+        """Close each check once. A node that is its own worker closes its store twice."""
         self._rules.close()
-        for check in self._checks.values():
-            await check.close()
+        while self._unclosed:
+            await self._unclosed.pop(0).close()
 
     def propose(self, command: bytes, *, timeout_s: float | None = None) -> Coroutine[Any, Any, Outcome]:
         """Implement `Store.propose`. A plain put that no check concerns is not decoded, and gets no coroutine."""

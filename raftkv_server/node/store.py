@@ -13,7 +13,7 @@ from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberSta
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.interfaces.transport import Finding, ReadInfo, Standing
 from raftkv_server._util.pause_detector import PauseDetector
-from raftkv_server.auth.checks import MakeChecks
+from raftkv_server.auth.checks import MakeChecks, Propose
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.history import history_room, revision_at
 from raftkv_server.node.audit import AuditLog
@@ -114,7 +114,8 @@ class LocalStore(ReadingStore):
         self._pause_detector = pause_detector
         self._now_s = now_s
         self._leader_monitor = Monitor()
-        self.checks = make_checks(self, self._admit)
+        self.propose: Propose = self._admit  # a check's constructor may keep it
+        self.checks = make_checks(self, self.propose)
         self.propose = self.checks.propose
 
     def acknowledged(self, index: int) -> None:

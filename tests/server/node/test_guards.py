@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import runpy
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
@@ -22,6 +23,7 @@ from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv_server.auth import Access, Forbidden
 from raftkv_server.auth.callers import Caller, Validity
 from raftkv_server.auth.required_rights import check_command, key_of_put
+from raftkv_server.frontend.worker import SocketStore
 from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_server.fsm import apply
 from raftkv_server.fsm.parts import Command
@@ -31,6 +33,7 @@ from raftkv_server.fsm.users import User
 from raftkv_server.rates.costs import cost_of
 from raftkv_testing.machine_store import MachineStore
 from tests.support.operations import KEY, LEASE, SECOND_KEY, encode, example_of
+from tests.support.waiting import until
 
 OF_CLIENTS = [kind for kind in TYPES.values() if kind.sender is not Sender.NODE]
 OF_NODES = [kind for kind in TYPES.values() if kind.sender is Sender.NODE]
@@ -279,6 +282,46 @@ def test_a_wrapped_store_sees_every_command(run, prepared):
             for command in sent:
                 await Access(wrapped).door().enter(b"").propose(command)
             assert wrapped.commands == sent
+
+    run(scenario())
+
+
+def test_a_check_may_keep_propose_in_its_constructor(run, prepared, layout):
+    """Its own writes then pass no check, in a worker and in a node that is its own worker."""
+    kept = []
+
+    def make_checks(store, send):
+        kept.append(store.propose)
+        return WriteChecks(store, send, {"frozen": Frozen(store, None)}, store.recall, timeout_s=60.0)
+
+    async def scenario():
+        async with prepared() as node:
+            node.parts.env = replace(node.parts.env, make_checks=make_checks)
+            stores = node.parts._make_store(), SocketStore(node.parts.env.config, layout, make_checks)
+            await stores[1].start()
+            await until(lambda: stores[1]._client.connected)
+            for store, propose in zip(stores, kept, strict=True):
+                assert (await refusal_of(store, example_of(Add))).code == "check_refused"
+                assert (await propose(commands.add(KEY, 1))).status == Status.OK
+                await store.close()
+
+    run(scenario())
+
+
+def test_a_check_is_closed_once(run):
+    """Its store may be closed twice."""
+    closed = []
+
+    class Closing(Frozen):
+        async def close(self):
+            closed.append(self)
+
+    async def scenario():
+        store = MachineStore()
+        checks = WriteChecks(store, store.propose, {"closing": Closing(store, None)}, store.recall, timeout_s=60.0)
+        await checks.close()
+        await checks.close()
+        assert len(closed) == 1
 
     run(scenario())
 
