@@ -37,7 +37,7 @@ class _CheckedStore(MachineStore):
         self.facts["write_checks"] = {name: ""}
         self.check = make_check(self)
         self.checks = WriteChecks(self, self.propose, {name: self.check}, self.recall, timeout_s=timeout_s)
-        self.propose = self.checks.propose  # type: ignore[method-assign,assignment]  # as in a worker's store
+        self.propose = self.checks.propose  # type: ignore[method-assign]  # as in a worker's store
 
 
 class WriteCheckContract(ExtensionKit):
