@@ -15,8 +15,10 @@ from raftkv_core.commands.principal import principal_head as head_of
 from raftkv_core.commands.rules import LIMITS
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD as TURN_HEAD
 from raftkv_core.commands.typed import COMMANDS, TYPES
+from raftkv_core.commands.typed.base import Sender
 from raftkv_core.commands.typed.transactions import LeasedTxn, StrictTxn, Transaction, Txn, WideTxn
 from tests.server.fsm.harness import HISTORY
+from tests.support.operations import example_of
 
 RELEASED: dict[int, dict[int, tuple[str, int | None]]] = {
     2: {
@@ -118,3 +120,18 @@ def test_released_commands_have_the_parts_that_they_had() -> None:
         *("format", "history_revisions", "history_bytes", "tick_ms"),
         *("dedupe_ttl_ms", "dedupe_keys", "dedupe_bytes", "dedupe_outcome_bytes"),
     }
+
+
+def test_released_operations_have_the_guards_that_they_had() -> None:
+    """The tests of the guards believe each description, so this one states who may send an operation, whether a full
+    disk refuses it, and whether the audit log names it."""
+    released = [kind for kind in TYPES.values() if kind.form <= NEWEST]
+    assert {sender: {kind.op for kind in released if kind.sender is sender} for sender in Sender} == {
+        Sender.RIGHTS_ON_KEYS: {1, 2, 3, 16, 17, 18, 20, 31},
+        Sender.WRITER: {11, 12, 13},
+        Sender.ADMIN: {4, 5, 26, 27, 29, 32, 34, 35, 36, 38, 39, 40, 41, 42},
+        Sender.NODE: {6, 7, 8, 9, 10, 14, 24, 28, 30, 33, 37},
+        Sender.TRANSACTION: {15, 21, 22, 23},
+    }
+    assert {kind.op for kind in released if example_of(kind).growth()} == {1, 3, 11, 16, 17, 18, 20, 23, 31}
+    assert {kind.op for kind in released if kind.audit_name} == {4, 5, 9, 26, 27, 32, 35, 36, 38, 39, 40, 42}
