@@ -73,6 +73,7 @@ class WriteChecks:
         self._store = store
         self._send = send
         self._checks = checks
+        self._unclosed = [*checks.values()]
         self._recall = recall
         self._timeout_s = timeout_s
         self._rules = CheckRules(store, checks)
@@ -83,9 +84,10 @@ class WriteChecks:
         self.shown_rules = [each.rules_prefix.decode() for each in checks.values() if each.shows_rules]
 
     async def close(self) -> None:
+        """Close each check once. A node that is its own worker closes its store twice."""
         self._rules.close()
-        for check in self._checks.values():
-            await check.close()
+        while self._unclosed:
+            await self._unclosed.pop(0).close()
 
     def propose(self, command: bytes, *, timeout_s: float | None = None) -> Coroutine[Any, Any, Outcome]:
         """Implement `Store.propose`. A plain put that no check concerns is not decoded, and gets no coroutine."""
@@ -128,12 +130,13 @@ class WriteChecks:
     def _writes_of(self, command: Command) -> tuple[list[KeyOperation], dict[str, list[KeyOperation]]]:
         """Return the operations that checks may want to see, and those that may change each check's rules."""
         command.check()
-        writes = [each for each in command.operation.key_operations() if each.writes]
-        return [each for each in writes if self._seeing_deletes or isinstance(each, KeyWrite)], {
-            name: found
-            for name, prefix in self._rule_prefixes.items()
-            if (found := [each for each in writes if _writes_below(prefix, each)])
-        }
+        writes, rule_writes = [each for each in command.operation.key_operations() if each.writes], {}
+        for name, prefix in self._rule_prefixes.items():
+            if found := [each for each in writes if _writes_below(prefix, each)]:
+                rule_writes[name] = found
+        return writes if self._seeing_deletes else [
+            each for each in writes if isinstance(each, KeyWrite)
+        ], rule_writes
 
     async def _is_empty(self) -> bool:
         return not (await self._store.get_many([]))[1].revision

@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, IntEnum, auto
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final, TypeVar, final
 
 from msgspec import Struct
 
@@ -31,6 +31,7 @@ TYPES: Final[dict[int, type[TypedOperation]]] = {}
 """The class of each operation, by its number."""
 _TARGETS: Final = frozenset(map(int, Target))
 _OPERATORS: Final = frozenset(map(int, Operator))
+_VALUE: Final = int(Target.VALUE)
 
 
 class Sender(Enum):
@@ -126,7 +127,10 @@ class TypedOperation(Struct, frozen=True, gc=False):
 
 
 class KeyOperation(TypedOperation, frozen=True):
-    """An operation on one key or one range. Derive from `KeyWrite`, `KeyDelete` or `KeyRead`."""
+    """An operation on one key or one range. Derive from `KeyWrite`, `KeyDelete` or `KeyRead`.
+
+    An operation on several keys derives from `TypedOperation` instead, and lists one of these for each key.
+    """
 
     key: bytes
     sender = Sender.RIGHTS_ON_KEYS
@@ -149,9 +153,11 @@ class KeyOperation(TypedOperation, frozen=True):
     def records_max(self) -> int:
         """Return how many records it may hold in memory, in units of the largest value."""
 
+    @final  # sizes, weights and transactions would miss a second key
     def key_operations(self) -> Sequence[KeyOperation]:
         return (self,)
 
+    @final
     def all_compares(self) -> Sequence[TypedCompare]:
         return ()
 
@@ -180,7 +186,7 @@ class TypedCompare(Struct, frozen=True, gc=False):
             raise InvalidRequest(f"there is no compare target {safe_repr(self.target)}", code="bad_compare")
         if type(self.operator) is not int or self.operator not in _OPERATORS:
             raise InvalidRequest(f"there is no compare operator {safe_repr(self.operator)}", code="bad_compare")
-        if self.target != Target.VALUE:
+        if self.target != _VALUE:
             check_number("what is compared with anything but a value", self.operand, "bad_compare")
         elif type(self.operand) is not bytes:
             raise InvalidRequest(f"a value is compared with bytes, not {safe_repr(self.operand)}", code="bad_compare")
