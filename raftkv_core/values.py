@@ -105,6 +105,8 @@ class Status(IntEnum):
     QUOTA_EXCEEDED = 19
     NO_SUCH_QUOTA = 20
     TOO_MANY_LEASES = 21
+    MOVING = 22
+    """The store follows another one, and takes no writes until that move has ended."""
 
 
 class Outcome(NamedTuple):

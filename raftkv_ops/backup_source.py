@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
@@ -75,7 +76,7 @@ class BackupSource:
         if self.file is not None:
             if not self.file.is_file():  # no ConfigError: a missing file has exit status 1 in all commands
                 raise RaftkvError(f"{self.file} is neither a backup file, nor a folder or address of backups")
-            return self.file
+            return _as_backup(self.file, folder)
         from raftkv_backup import api  # noqa: PLC0415
 
         assert self.key_file is not None
@@ -91,6 +92,19 @@ class BackupSource:
         )
         typer.echo(f"Fetched {fetched}")
         return file
+
+
+def _as_backup(file: Path, folder: Path) -> Path:
+    """Convert the file if it is a snapshot of etcd."""
+    from raftkv_transport_etcd.moving.bolt import is_bolt  # noqa: PLC0415
+
+    if not is_bolt(file):
+        return file
+    from raftkv_transport_etcd.moving.convert import convert  # noqa: PLC0415 - it imports protobuf
+
+    remedy = f"Convert it with `raftkv etcd convert {shlex.quote(str(file))} FILE --accept`, and restore that file"
+    convert(file, converted := folder / "converted.backup", remedy=remedy)
+    return converted
 
 
 def _path_in(variable: str) -> Path | None:

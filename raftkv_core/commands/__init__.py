@@ -29,9 +29,10 @@ from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.commands.operations import NO_BASE, Base, Op, Operator, Target
 from raftkv_core.commands.plain_puts import are_plain, is_plain_put
 from raftkv_core.commands.records import decode_record
+from raftkv_core.commands.rules import RULES_MAX, Rules, rule_for
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.sequence_numbers import SEQUENCE_MARK, SEQUENCED_HEAD
-from raftkv_core.commands.typed import cluster, users
+from raftkv_core.commands.typed import cluster, moves, users
 from raftkv_core.commands.typed.base import TypedCompare, TypedOperation
 from raftkv_core.commands.typed.keys import (
     Add,
@@ -45,20 +46,25 @@ from raftkv_core.commands.typed.keys import (
     PutLeased,
 )
 from raftkv_core.commands.typed.leases import Expire, LeaseGrant, LeaseKeepalive, LeaseRevoke
+from raftkv_core.commands.typed.moves import MovedKey, MovedName
 from raftkv_core.commands.typed.transactions import LeasedTxn, Txn, WideTxn, check_lists
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.values import Outcome, Status
 
 __all__ = [
     "NO_BASE",
+    "RULES_MAX",
     "SETTINGS",
     "Base",
     "Compare",
     "LeaseIdGenerator",
+    "MovedKey",
+    "MovedName",
     "Op",
     "Operation",
     "Operator",
     "Outcome",
+    "Rules",
     "Status",
     "Target",
     "add",
@@ -77,6 +83,11 @@ __all__ = [
     "lease_grant",
     "lease_keepalive",
     "lease_revoke",
+    "move_copy",
+    "move_end",
+    "move_leases",
+    "move_names",
+    "move_replay",
     "name_add",
     "name_add_exchanged",
     "name_limit",
@@ -93,6 +104,7 @@ __all__ = [
     "put",
     "quota_remove",
     "quota_set",
+    "rule_for",
     "settings",
     "skip_revisions",
     "tokens_revoke",
@@ -346,6 +358,33 @@ def skip_revisions(revision: int) -> bytes:
     """Let a store without keys continue at `revision` or above, with no history before that. It changes nothing if
     the history begins there or later already, so it may be repeated."""
     return _command(cluster.SkipRevisions(revision))
+
+
+def move_copy(source: str, revision: int, keys: Sequence[MovedKey], *, is_last: bool) -> bytes:
+    """Set or delete up to 1,024 keys, as the store `source` has them at `revision`. The first part needs a store
+    without keys, which refuses other writes until `move_end`. Like all commands of a move, it may be repeated."""
+    return _command(moves.MoveCopy(source, revision, keys, is_last))
+
+
+def move_replay(source: str, revision: int, keys: Sequence[MovedKey]) -> bytes:
+    """Make the changes of the next revision. It is refused unless they lead to the same numbers as in `source`."""
+    return _command(moves.MoveReplay(source, revision, keys))
+
+
+def move_leases(source: str, ttls_ms: Mapping[int, int]) -> bytes:
+    """Set the time to live of up to 1,024 leases; 0 removes one that has no keys. Any user that may write all keys
+    of such a lease may use it."""
+    return _command(moves.MoveLeases(source, [*ttls_ms], [*ttls_ms.values()]))
+
+
+def move_names(source: str, names: Sequence[MovedName], now_s: int) -> bytes:
+    """Replace all users that the move has brought so far."""
+    return _command(moves.MoveNames(source, names, now_s))
+
+
+def move_end(source: str, revision: int) -> bytes:
+    """End the move at `revision`: clients may write, and leases begin to age."""
+    return _command(moves.MoveEnd(source, revision))
 
 
 def settings(changes: Mapping[str, int]) -> bytes:

@@ -61,6 +61,11 @@ class Op(IntEnum):
     FORMAT_8 = 43
     NAME_ADD_EXCHANGED = 44
     TOKENS_REVOKE = 45
+    MOVE_COPY = 46
+    MOVE_REPLAY = 47
+    MOVE_LEASES = 48
+    MOVE_NAMES = 49
+    MOVE_END = 50
 
 
 _LAST_OPERATIONS: Final = (

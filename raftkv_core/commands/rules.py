@@ -16,11 +16,13 @@ from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
 
-__all__ = ["DIGEST_BYTES", "LIMITS", "TOKEN_ID_BYTES", "Rules", "check_rules", "rule_for"]
+__all__ = ["DIGEST_BYTES", "LIMITS", "RULES_MAX", "TOKEN_ID_BYTES", "Rules", "check_rules", "rule_for"]
 
 DIGEST_BYTES: Final = 32
 TOKEN_ID_BYTES: Final = 4
 """A token's id is the start of its SHA-256."""
+RULES_MAX: Final = 256
+"""Limit on the rules of a user, which apply may have to compare with the keys of a lease."""
 LIMITS: Final = {"writes": 1, "write_bytes": 1, "reads": 1, "watches": 0, "leases": 0}
 """The kinds of a user's limits, with the lowest number of each. The first three are per second."""
 

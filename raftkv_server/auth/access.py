@@ -20,6 +20,7 @@ from raftkv_server.auth.callers import Caller, Unauthorized, Validity
 from raftkv_server.auth.checks import checks_of
 from raftkv_server.auth.exchange import Exchanged, exchange
 from raftkv_server.auth.limited import LimitedStore, OpenStore
+from raftkv_server.auth.passwords import Passwords
 from raftkv_server.auth.sign_ins import SignIns, require_unexpired, selected_sign_ins
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.auth.tokens import TOKEN_PREFIX, is_current_exchange
@@ -64,6 +65,7 @@ class Access:
         self._files = _token_files_of_node() if sign_ins else []
         self._users = UserCache(store, checks_of(store).shown_rules, self._sign_ins.report_gone)
         self._new_tokens = WaitingSignIn("exchange", lambda _token: self._users.catch_up(), self._sign_ins.log_fault)
+        self._passwords = Passwords(store, self._users)
         self._meter = Meter(store)
         self._claims: dict[bytes, Claims] = {}
         self._tasks: list[asyncio.Task[None]] = []
@@ -83,6 +85,7 @@ class Access:
         for task in tasks:
             with suppress(asyncio.CancelledError):
                 await task
+        self._passwords.close()
         await self._meter.close()
         await self._users.reported()
 
@@ -103,6 +106,7 @@ class Access:
             label=label,
             exchange=self._exchange,
             catch_up=self._new_tokens.identify,
+            passwords=self._passwords,
         )
 
     def _find(self, token: bytes, subject: str) -> Caller:
@@ -136,10 +140,12 @@ class Authenticator:
         label: str = "",
         exchange: Callable[[bytes], Awaitable[Exchanged | None]] | None = None,
         catch_up: Callable[[bytes], object] | None = None,
+        passwords: Passwords | None = None,
     ) -> None:
         """`catch_up` raises SignInPending until `users` has all changes from before its first call with a token."""
         self._exchange = exchange
         self._catch_up = catch_up
+        self._passwords = passwords
         self._sweep_at = 0.0
         self._label = label
         self._find = find or users.caller
@@ -191,6 +197,13 @@ class Authenticator:
         except Unauthorized as error:
             self._users.refused(error, "", address=address)
             raise
+
+    async def log_in(self, name: str, password: bytes, address: str = "") -> bytes | None:
+        """Return a token for the password of a user that came from a move; None if it is not that user's. Raises like
+        a write."""
+        if self._passwords is None or self.is_open or password.startswith(TOKEN_PREFIX):
+            return None
+        return await self._passwords.log_in(name, password, address)
 
     def _caller(self, token: bytes, subject: str) -> Caller:
         file = self._file

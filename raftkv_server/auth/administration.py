@@ -186,7 +186,11 @@ async def await_reachable(store: Store, number: int, timeout_s: float) -> list[s
 
 
 def _describe(token: Token) -> dict[str, Any]:
-    origin = {"issuer": token.issuer, "person": token.person} if token.issuer else {}
+    origin: dict[str, Any] = (
+        {"issuer": token.issuer, "person": token.person} if token.issuer or token.is_login else {}
+    )
+    if token.password_hash is not None:
+        origin = {"password": bool(token.password_hash)}
     return {"id": token.id.hex(), "created": token.created_s, **_expiry(token.expires_s), **origin}
 
 

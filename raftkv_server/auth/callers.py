@@ -122,6 +122,10 @@ class Caller:
         return self._known.tokens
 
     @property
+    def password_hash(self) -> str:
+        return self._known.password_hash or ""
+
+    @property
     def audit_facts(self) -> dict[str, str]:
         return {"name": self.audit_name, **({"person": self.person} if self.person else {})}
 

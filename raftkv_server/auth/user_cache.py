@@ -110,6 +110,13 @@ class UserCache:
             self._trust, name, self._users[name], identity.expires_s, keep_s=SIGN_IN_KEEP_S, person=identity.person
         )
 
+    def with_password(self, name: str) -> Caller | None:
+        """Return the user if it has a password. Raises Unavailable like `caller`."""
+        if not (name in self._users and self._users[name].password_hash):
+            return None
+        self._require_confirmed(name)
+        return self._make_caller(self._trust, name, self._users[name])
+
     def _require_confirmed(self, name: str) -> None:
         if boottime() > self._trust.until and not (name in self._users and _only_monitors(self._users[name])):
             raise Unavailable(
@@ -159,7 +166,10 @@ class UserCache:
             self.number, self._users = decode_users(news.row)
             names = self._users.items()
             self._credentials = {
-                each.digest: (name, each.expires_s) for name, known in names for each in known.tokens
+                each.digest: (name, each.expires_s)
+                for name, known in names
+                for each in known.tokens
+                if each.password_hash is None
             }
             self._issuers = {each.issuer for _name, known in names for each in known.tokens if each.issuer}
             self._credentials.update((known.subject, (name, 0)) for name, known in names if known.subject)

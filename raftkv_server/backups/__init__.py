@@ -11,6 +11,7 @@ verify_backup(path, folder)                         # restore it, and count what
 """
 
 from raftkv_server._util.scratch_folders import scratch_folder
+from raftkv_server.backups.building import build_backup
 from raftkv_server.backups.follower import BackupGap, Follower, FullBackup
 from raftkv_server.backups.merge import merge_backup
 from raftkv_server.backups.records import read_records
@@ -22,6 +23,7 @@ __all__ = [
     "BackupPosition",
     "Follower",
     "FullBackup",
+    "build_backup",
     "merge_backup",
     "read_records",
     "scratch_folder",

@@ -8,6 +8,7 @@ key, a transaction without writes), or is refused and has no effect.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from inspect import isgeneratorfunction
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
@@ -35,7 +36,7 @@ from raftkv_core.commands.records import (
     table_key,
     user_key,
 )
-from raftkv_core.commands.typed import TYPES, cluster, keys, leases, users
+from raftkv_core.commands.typed import TYPES, cluster, keys, leases, moves, users
 from raftkv_core.commands.typed.base import KeyOperation, TypedCompare, TypedOperation
 from raftkv_core.commands.typed.transactions import LeasedTxn, PlainPuts, StrictTxn, Txn, WideTxn
 from raftkv_core.errors import MachineFault, StreamNeeded
@@ -67,6 +68,7 @@ from raftkv_server.fsm.storage.meta import (
     SETTINGS_KEY,
     EpochIdentity,
     Meta,
+    MoveState,
     State,
     encode_seal,
     encode_settings,
@@ -74,13 +76,17 @@ from raftkv_server.fsm.storage.meta import (
 from raftkv_server.fsm.times import TIMES_FORM, Times
 from raftkv_server.fsm.users import Principal, Users
 
-__all__ = ["SEALED", "Applier", "Check", "MemberReport"]
+__all__ = ["MOVING", "SEALED", "Applier", "Check", "MemberReport"]
 
 SEALED: Final = (
     "the store is sealed: nothing changes any more until its nodes were stopped and migrated (raftkv migrate)"
 )
 """The error for commands after the seal."""
 
+MOVING: Final = "the store follows another one, and takes no writes until `raftkv etcd move` has cut over"
+
+UNKNOWN_TTL_MS: Final = 60_000
+"""For a lease that a move names before it tells its time to live."""
 PAUSE_ROWS: Final = 2_500
 """Rows after which apply pauses between two commands, or within the end of a lease. A pause wakes all watchers, so
 one transaction of the usual kind stays below it."""
@@ -197,6 +203,9 @@ class Applier:
         self.is_sealed = self.state.sealed_index > 0
         self.accepts_commands = bool(self.history_id) and not self.is_sealed
         """Whether an epoch has begun and is not sealed. Otherwise, commands are refused."""
+        self.is_moving = self.identity.move is not None and self.identity.move.phase != "ended"
+        """Whether only a move may change keys and leases."""
+        self._accepts_puts = self.accepts_commands and not self.is_moving
 
     @property
     def _is_format_1(self) -> bool:
@@ -213,7 +222,7 @@ class Applier:
         idempotency = self.idempotency if form >= _SEQUENCES_FORMAT else None
         principals = self.users.principals if form >= _USERS_FORMAT else {}
         while (done := len(outcomes)) < len(commands):
-            if self.accepts_commands:
+            if self._accepts_puts:
                 outcomes += apply_put_run(
                     commands,
                     done,
@@ -286,6 +295,8 @@ class Applier:
         try:
             if command.form > max(2, self._form):
                 raise CommandRefused(Status.UNSUPPORTED, f"an entry of format {self._form} has no {op.name}")
+            if self.is_moving and _disturbs_move(operation):
+                raise CommandRefused(Status.MOVING, MOVING)
             if op in _PAUSING:
                 return self._execute_in_steps(command)
             payload = _HANDLERS[op](self, operation)
@@ -592,6 +603,99 @@ class Applier:
     def _note_users_seen(self, seen: users.NamesSeen) -> None:
         self.users_seen[seen.node_id] = seen.number
 
+    # ---------------------------------------------------------------- a move from another store
+
+    def _current_move(self, command: moves.Move) -> MoveState:
+        move = self.identity.move
+        if move is None or move.phase == "ended" or move.source != command.source:
+            raise CommandRefused(Status.INVALID, f"the store does not follow {command.source}; use a new cluster")
+        return move
+
+    @_applies(moves.MoveCopy)
+    def _copy(self, copy: moves.MoveCopy) -> None:
+        state = self.state
+        if self.identity.move is None:
+            if state.keys or state.revision > copy.revision:
+                raise CommandRefused(
+                    Status.INVALID, "a move needs a store without keys or later revisions; use a new one"
+                )
+        elif (move := self._current_move(copy)).phase == "following" and copy.revision <= state.revision:
+            return
+        elif copy.revision < move.revision:
+            raise CommandRefused(Status.INVALID, f"a copy of the later revision {move.revision} is under way")
+        for each in copy.moved_keys():
+            self._copy_key(each)
+        self.quotas.settle()
+        state.revision = state.compacted = max(state.revision, copy.newest_change)
+        self._bound = HistoryBound(self._buffer.get, state)
+        move = MoveState(copy.source, "following" if copy.is_last else "copying", copy.revision)
+        self._set_identity(replace(self.identity, move=move))
+
+    def _copy_key(self, moved: moves.MovedKey) -> None:
+        """Replace a record without a change in the history, as a restore would."""
+        state, key, tkey = self.state, moved.key, table_key(moved.key)
+        old, new = self._buffer.get("kv", tkey), None
+        self.touch(0 if old is None else len(old))
+        if self.quotas.prefixes and (old, moved.value) != (None, None):
+            self.quotas.note(key, old, moved.value)
+        if old is not None and (old_lease := RECORD_HEAD.unpack_from(old)[5]):
+            self.leases.detach(old_lease, key)
+        if moved.value is not None:
+            self._attach_moved(moved)
+            remove_tombstone(self._buffer, tkey, state.compacted)
+            numbers = moved.create_revision, moved.mod_revision, moved.version, moved.lease
+            new = encode_record(*numbers, 0, moved.value, None)
+        for sign, row in ((-1, old), (1, new)):
+            if row is not None:
+                state.keys += sign
+                state.live_bytes += sign * (len(tkey) + len(row))
+                state.kv_digest = (state.kv_digest + sign * row_hash(key, row)) & DIGEST_MASK
+        self._buffer.put("kv", tkey, new)
+
+    def _attach_moved(self, moved: moves.MovedKey) -> None:
+        if moved.lease:
+            if not self.leases.exists(moved.lease):
+                self.leases.adopt(moved.lease, UNKNOWN_TTL_MS, self.settings["tick_ms"])
+            self.leases.attach(moved.lease, moved.key)
+
+    @_applies(moves.MoveReplay)
+    def _replay(self, replay: moves.MoveReplay) -> None:
+        if self._current_move(replay).phase == "copying" or replay.revision > self._revision:
+            raise CommandRefused(Status.FUTURE_REVISION, f"the store lacks revision {replay.revision - 1}")
+        for each in replay.moved_keys() if replay.revision == self._revision else ():
+            old = self._buffer.get("kv", tkey := table_key(each.key))
+            if each.value is None and old is not None:
+                self.touch(len(old))
+                self.remove(tkey, old)
+            elif each.value is not None and _numbers_after(old, self._revision) == each[3:]:
+                self._attach_moved(each)
+                self._write(each.key, old, each.value, each.lease, None)
+            else:
+                raise CommandRefused(Status.INVALID, f"revision {replay.revision} does not fit the keys here")
+
+    @_applies(moves.MoveLeases)
+    def _move_leases(self, move: moves.MoveLeases) -> None:
+        self._current_move(move)
+        for lease, ttl_ms in zip(move.leases, move.ttls_ms, strict=True):
+            if ttl_ms:
+                self.leases.adopt(lease, ttl_ms, self.settings["tick_ms"])
+            elif next(self.leases.keys(lease), None) is None:
+                self.leases.drop(lease)
+
+    @_applies(moves.MoveNames)
+    def _move_names(self, move: moves.MoveNames) -> int:
+        self._current_move(move)
+        return self.users.move(move)
+
+    @_applies(moves.MoveEnd)
+    def _end_move(self, end: moves.MoveEnd) -> None:
+        if self.identity.move == (ended := MoveState(end.source, "ended", end.revision)):
+            return
+        if self._current_move(end).phase == "copying" or end.revision != self.state.revision:
+            raise CommandRefused(Status.INVALID, f"the store does not stand at revision {end.revision}")
+        self.state.lease_grace_ms = self.state.clock_ms
+        self._set_identity(replace(self.identity, move=ended))
+
     # ---------------------------------------------------------------- the store itself
 
     @_applies(cluster.Format5, cluster.Format6, cluster.Format7, cluster.Format8)
@@ -616,8 +720,13 @@ class Applier:
         if state.keys:
             raise CommandRefused(Status.INVALID, "only a store without keys can skip revisions; use a new one")
         state.revision = state.compacted = max(revision, state.revision + 1)
-        self.identity = EpochIdentity(self.identity.cluster_id, self.history_id, state.revision)
-        self._buffer.put("meta", IDENTITY_KEY, self.identity.encode())
+        self._set_identity(replace(self.identity, base_revision=state.revision))
+
+    def _set_identity(self, identity: EpochIdentity) -> None:
+        """Nothing may refuse the command after this."""
+        self.identity = identity
+        self._buffer.put("meta", IDENTITY_KEY, identity.encode())
+        self._refresh_epoch()
 
     @_applies(cluster.RaiseLimits)
     def _raise_limits(self, limits: cluster.RaiseLimits) -> None:
@@ -656,8 +765,7 @@ class Applier:
         self._check_base(Base(*genesis.base))
         is_new = state.base == NO_BASE and state.form < TIMES_FORM  # a backup keeps its format, even an empty one
         self.new_cluster_format = NEWEST_FORMAT if is_new and not self._is_format_1 else 0
-        self.identity = EpochIdentity(genesis.cluster_id, genesis.history_id, genesis.base_revision)
-        self._buffer.put("meta", IDENTITY_KEY, self.identity.encode())
+        self._set_identity(EpochIdentity(genesis.cluster_id, genesis.history_id, genesis.base_revision))
         self._change_settings(cluster.Settings(genesis.settings))
         state.tick_max_ms = genesis.settings["tick_ms"]
         state.revision = state.compacted = genesis.base_revision
@@ -665,7 +773,6 @@ class Applier:
             state.lease_grace_ms = state.clock_ms
         state.history_total = 0  # `base` does not contain the old total, but every later history row depends on it
         self._bound = HistoryBound(self._buffer.get, state)
-        self._refresh_epoch()
 
     def _check_base(self, stated: Base) -> None:
         """Raise unless this store holds the data that the epoch begins with. A difference would otherwise show only
@@ -757,6 +864,22 @@ if _missing := TYPES.keys() - _HANDLERS.keys() - {Op.RANGE, Op.DELETE_RANGE}:  #
 
 _SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)
 _USERS_FORMAT: Final = format_of(Op.BY)
+
+
+def _disturbs_move(operation: TypedOperation) -> bool:
+    """Return whether an operation that is not the move's own could change keys, leases or the revision."""
+    return not isinstance(operation, moves.Move) and (
+        isinstance(operation, leases.LeaseOperation | cluster.SkipRevisions)
+        or any(each.writes for each in operation.key_operations())
+    )
+
+
+def _numbers_after(old: bytes | None, revision: int) -> tuple[int, int, int]:
+    """Return a key's revisions of creation and change, and its version, after a put."""
+    if old is None:
+        return revision, revision, 1
+    _form, _flags, create, _mod, version, _lease, _sub = RECORD_HEAD.unpack_from(old)
+    return create, revision, version + 1
 
 
 def _decode_member(row: bytes) -> MemberReport:

@@ -13,6 +13,8 @@ commands remove the rest.
 A lease belongs to the user that made it. Its row keeps that principal (`commands/principal.py`) with the rights
 version at which its keys were last found writable, so renewals check the keys again only after the user has lost a
 right. A revoke always does from format 5 on, because an admin may have attached any key.
+
+A lease from a move belongs to `ANYONE`: to each user that may write all its keys, as in etcd.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from typing import Final, NamedTuple
 
 from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
 from raftkv_core.commands.operations import Op, format_of
-from raftkv_core.commands.principal import user_of
+from raftkv_core.commands.principal import encode_principal, user_of
 from raftkv_core.commands.records import RECORD_HEAD, check_head, table_key
 from raftkv_core.commands.typed.base import TypedCompare
 from raftkv_core.errors import StorageDamaged
@@ -37,13 +39,16 @@ from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import USERS_KEY, State
 from raftkv_server.fsm.users import Principal
 
-__all__ = ["LEASE_RULES_FORM", "LeaseRow", "Leases", "decode_lease", "lease_key"]
+__all__ = ["ANYONE", "LEASE_RULES_FORM", "LeaseRow", "Leases", "decode_lease", "lease_key"]
 
 _ROW: Final = Struct(">BBQQB")
 _NOTHING: Final = bytes((FORMAT, 0))
 ID_BYTES: Final = 8
 LEASE_RULES_FORM: Final = format_of(Op.FORMAT_5)
 _PAGE_KEYS: Final = 256
+ANYONE: Final = "*"
+"""No user can have this name."""
+_ANYONE: Final = encode_principal(ANYONE, 0)
 
 
 class LeaseRow(NamedTuple):
@@ -120,7 +125,7 @@ class Leases:
             self.counts = +self.counts
 
     def _count(self, principal_id: bytes, change: int) -> None:
-        if principal_id:
+        if principal_id and principal_id != _ANYONE:
             name = user_of(principal_id)
             self._added[name] = self._added.get(name, 0) + change
             self.counts[name] += change
@@ -135,6 +140,12 @@ class Leases:
         principal_id = self.principal.encoded if self.principal else b""
         self._set(lease, LeaseRow(ttl_ms, expiry, own, principal_id))
         self._count(principal_id, 1)
+        self._state.leases += 1
+
+    def adopt(self, lease: int, ttl_ms: int, tick_ms: int) -> None:
+        """Create or replace a lease for a move."""
+        self.drop(lease)
+        self._set(lease, LeaseRow(ttl_ms, expiry_ms(self._state, given_ms(ttl_ms), tick_ms), False, _ANYONE))
         self._state.leases += 1
 
     def keep_alive(self, leases: Sequence[int], tick_ms: int) -> list[int]:
@@ -203,7 +214,8 @@ class Leases:
         principal, row = self.principal, self._row(lease)
         if principal is None or principal.is_admin or row is None or row.principal_id == principal.encoded:
             return False
-        self._check_owner(lease, row)
+        if row.principal_id != _ANYONE:
+            self._check_owner(lease, row)
         return self._has_foreign_key(lease, principal)
 
     def _has_foreign_key(self, lease: int, principal: Principal) -> bool:
@@ -227,7 +239,10 @@ class Leases:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
-        self._check_owner(lease, row)
+        if row.principal_id == _ANYONE:
+            self._check_rights(lease)
+        else:
+            self._check_owner(lease, row)
         if row.own and self._buffer.get("lease_keys", lease_key(lease) + key) is None:
             raise CommandRefused(
                 Status.LEASE_NOT_FOUND, f"lease {lease} is that of one other key alone; grant one for both"
@@ -319,7 +334,7 @@ class Leases:
     def ttl_ms_of(self, lease: int, name: str) -> int:
         """Return the time to live of one of a user's leases; 0 if the user has no such lease."""
         row = self._row(lease)
-        return row.ttl_ms if row is not None and row.expiry_ms and user_of(row.principal_id) == name else 0
+        return row.ttl_ms if row is not None and row.expiry_ms and user_of(row.principal_id) in (name, ANYONE) else 0
 
     def of_key(self, key: bytes, compares: Sequence[TypedCompare] = ()) -> int:
         """Return the lease of a key; 0 if it has none, does not exist, or fails one of these compares of it."""

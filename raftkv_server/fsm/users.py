@@ -7,25 +7,27 @@ members write them, and a new table would break released storage engines. The ro
 from __future__ import annotations
 
 from collections.abc import Mapping
+from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from raftkv_core.commands.principal import encode_principal
 from raftkv_core.commands.records import check_head, encode_attributes, row_hash
-from raftkv_core.commands.rules import LIMITS, TOKEN_ID_BYTES, Rules
+from raftkv_core.commands.rules import LIMITS, RULES_MAX, TOKEN_ID_BYTES, Rules
+from raftkv_core.commands.typed.moves import MovedName, MoveNames
 from raftkv_core.commands.typed.users import NameAdd, NameRemove
 from raftkv_core.limits import FORMAT, VALUE_BYTES_MAX
 from raftkv_core.values import WRITER, Status
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, USERS_KEY, State
 
-__all__ = ["Principal", "Token", "User", "Users", "decode_users"]
+__all__ = ["LOGIN", "Principal", "Token", "User", "Users", "decode_users"]
 
 USERS_BYTES_MAX: Final = VALUE_BYTES_MAX
 """Room for about 8,000 users with a token and three rules each."""
-RULES_MAX: Final = 256
-"""Limit on the rules of a user, which apply may have to compare with the keys of a lease."""
+LOGIN: Final = "password login"
+"""The person of a token that was exchanged for a password."""
 SCOPE_BYTES_MAX: Final = 66
 """Length of the longest `Principal.scope`."""
 _RELEASED_FIELDS: Final = 7
@@ -40,6 +42,12 @@ class Token(NamedTuple):
     issuer: str = ""
     """Only a token that was exchanged in format 8 or later has this, and a person."""
     person: str = ""
+    password_hash: str | None = None
+    """If it is set, this is no token but the password of a user from a move, which is listed and removed like one."""
+
+    @property
+    def is_login(self) -> bool:
+        return self.person == LOGIN and not self.issuer
 
     @property
     def id(self) -> bytes:
@@ -68,6 +76,17 @@ class User(NamedTuple):
     @property
     def tokens(self) -> list[Token]:
         return [Token(*fields) for fields in self.token_rows]
+
+    @property
+    def password_hash(self) -> str | None:
+        """None unless it came from a move; "" admits nobody."""
+        return next((each.password_hash for each in self.tokens if each.password_hash is not None), None)
+
+    def without_stale_logins(self) -> User:
+        """The tokens from a password end with it."""
+        if self.password_hash:
+            return self
+        return self._replace(token_rows=tuple(row for row in self.token_rows if not Token(*row).is_login))
 
 
 class Principal:
@@ -102,6 +121,16 @@ def _fields_of(user: User) -> tuple[Any, ...]:
     while count > _RELEASED_FIELDS and not user[count - 1]:
         count -= 1
     return user[:count]
+
+
+def _as_moved(old: User, moved: MovedName, created_s: int) -> User:
+    rows = old.token_rows
+    if old.password_hash != moved.password_hash:
+        digest = sha256(f"{moved.name} {moved.password_hash}".encode()).digest()
+        password = (digest, created_s, 0, "", "", moved.password_hash)
+        rows = (password, *(row for row in rows if Token(*row).password_hash is None and not Token(*row).is_login))
+    read, write = tuple(sorted({*moved.read})), tuple(sorted({*moved.write}))
+    return old._replace(read=read, write=write, admin=moved.admin, subject=moved.subject, token_rows=rows)
 
 
 def _first_expiries(users: dict[str, User]) -> dict[str, Token]:
@@ -198,7 +227,7 @@ class Users:
             old.limit_rows,
             old.backup and not change.backup,
         )
-        return self._set({name: new})
+        return self._set({name: new.without_stale_logins()})
 
     def revoke(self, issuer: str, person: str) -> int:
         """Remove the tokens with this issuer and person, where "" fits any. Returns the number of the change."""
@@ -210,10 +239,29 @@ class Users:
                 if issuer not in ("", token.issuer) or person not in ("", token.person)
             )
             if kept != old.token_rows:
-                changes[name] = old._replace(rights_version=self.number + 1, token_rows=kept)
+                changes[name] = old._replace(rights_version=self.number + 1, token_rows=kept).without_stale_logins()
         if not changes:
             raise CommandRefused(Status.NOT_GRANTED, "no token fits; `raftkv token list` shows issuers and persons")
         return self._set(changes)
+
+    def move(self, move: MoveNames) -> int:
+        """Replace the users of a move. They keep the tokens and limits that an admin has given them here. Returns the
+        number of the change."""
+        moved = {name: known for name, known in self._users.items() if known.password_hash is not None}
+        subjects = {known.subject: name for name, known in self._users.items() if name not in moved}
+        changes: dict[str, User | None] = dict.fromkeys(moved)
+        for each in move.moved_names():
+            if each.name in self._users and each.name not in moved:
+                raise CommandRefused(Status.INVALID, f"the name {each.name} exists here already; remove it first")
+            if each.subject and (other := subjects.setdefault(each.subject, each.name)) != each.name:
+                raise CommandRefused(
+                    Status.INVALID, f"the subject {each.subject!r} leads to {other}; remove it there"
+                )
+            if len(each.read) + len(each.write) > RULES_MAX:
+                raise CommandRefused(Status.TOO_LARGE, f"{each.name} would have more than {RULES_MAX} rules")
+            new = _as_moved(moved.get(each.name, User(0)), each, move.created_s)
+            changes[each.name] = new if new == moved.get(each.name) else new._replace(rights_version=self.number + 1)
+        return self._set(changes, grows=True)
 
     def limit(self, name: str, changes: Mapping[str, int | None]) -> int:
         """Set or lift some limits of a user. Returns the number of the change."""

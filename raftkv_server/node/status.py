@@ -22,7 +22,7 @@ from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.limits import FORMATS_REPORTED
 from raftkv_core.registry import Registry
 from raftkv_core.values import Finding
-from raftkv_server.fsm.apply import SEALED
+from raftkv_server.fsm.apply import MOVING, SEALED
 from raftkv_server.fsm.sizes import largest, reported
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.times import TIMES_FORM
@@ -193,6 +193,8 @@ class NodeStatus:
 
     def _write_findings(self) -> Iterator[Finding]:
         """Raise an alarm if writes are refused, or soon will be."""
+        if self.machine.is_moving:
+            yield Finding("alarm", "warning", MOVING, "Run that command again if it has stopped", listed_in="alarms")
         if self.machine.is_sealed:
             yield Finding("alarm", "warning", SEALED, "Finish the change of engine", listed_in="alarms")
         elif why := self.space.growth_refused():
@@ -277,6 +279,7 @@ class NodeStatus:
             "ready": not reasons,
             "reasons": reasons,
             "sealed": self._sealed(),
+            "move": machine.identity.move._asdict() if machine.identity.move else None,
             "findings": [each._asdict() for each in findings],
             "alarms": summaries(findings, "alarms"),
             "warnings": summaries(findings, "warnings"),

@@ -105,6 +105,7 @@ class NodeFacts(TypedDict):
     ready: Annotated[bool, _USERS]
     reasons: Annotated[list[str], _USERS]
     sealed: Annotated[_Object | None, _USERS]
+    move: Annotated[_Object | None, _USERS]
     findings: Annotated[list[_Object], _Shown(Audience.ADMINS, _reduce_findings)]
     alarms: Annotated[list[str], _USERS]
     warnings: Annotated[list[str], _ADMINS]

@@ -15,11 +15,11 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from raftkv_core.addresses import Address
-from raftkv_core.hookspecs import Listener, Register, hookimpl
+from raftkv_core.hookspecs import CommandPlugin, Listener, Register, hookimpl
 from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_server.frontend import Seconds, ServingSettings, in_workers
 
-__all__ = ["ETCD", "EtcdSettings", "raftkv_register_transport"]
+__all__ = ["ETCD", "EtcdSettings", "raftkv_register_commands", "raftkv_register_transport"]
 
 
 class EtcdSettings(ServingSettings, kw_only=True):
@@ -89,3 +89,9 @@ ETCD: Final = replace(_PLAIN, listeners=_listeners)
 @hookimpl
 def raftkv_register_transport(register: Register) -> None:
     register(ETCD)
+
+
+@hookimpl
+def raftkv_register_commands(register: Register) -> None:
+    summary = "Move from a running etcd, or convert its snapshot."
+    register(CommandPlugin("etcd", "raftkv_transport_etcd.moving.command:app", summary, group="Backup and repair"))

@@ -134,6 +134,8 @@ def _row(known: dict[str, Any]) -> tuple[str, str, str]:
 
 
 def _describe_token(token: dict[str, Any]) -> str:
+    if "password" in token:
+        return f"{token['id']} ({'its password' if token['password'] else 'no password'} from etcd)"
     until = f", until {_moment(token['expires'])}" if "expires" in token else ""
     origin = "".join(f", {part} {shlex.quote(token[part])}" for part in ("issuer", "person") if token.get(part))
     return f"{token['id']} ({time.strftime('%Y-%m-%d', time.gmtime(token['created']))}{until}{origin})"

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv_core.commands.operations import Op
-from raftkv_core.commands.typed import cluster, keys, leases, transactions, users  # noqa: F401 - they fill `TYPES`
+from raftkv_core.commands.typed import cluster, keys, leases, moves, transactions, users  # noqa: F401 - fill `TYPES`
 from raftkv_core.commands.typed.base import TYPES, Sender
 
 __all__ = ["COMMANDS", "TYPES"]

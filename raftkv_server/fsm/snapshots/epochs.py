@@ -14,6 +14,7 @@ replaced; the id identifies nodes that were left behind.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from raftkv_core.commands.records import ROW_OVERHEAD, row_hash
@@ -100,7 +101,7 @@ def continue_after_seal(txn: WriteTransaction) -> None:
     state.index, state.term = state.sealed
     state.sealed_index = state.sealed_term = 0
     txn.put("meta", STATE_KEY, state.encode())
-    continued = EpochIdentity(identity.cluster_id, meta.next_history_id, identity.base_revision)
+    continued = replace(identity, history_id=meta.next_history_id)
     txn.put("meta", IDENTITY_KEY, continued.encode())
     txn.delete("meta", ENGINE_KEY)
     txn.delete("meta", SEAL_KEY)

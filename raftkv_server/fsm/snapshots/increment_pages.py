@@ -109,7 +109,7 @@ def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
             page.keys_digest = _keys_digest_at(txn, meta, request.digest_at)
     elif request.cursor is None:
         page.end = End(position_of(meta, add_ids(map(row_id, read_unversioned(txn)))), [])
-    elif page.epoch == request.epoch and CHANGE_KEY.unpack(request.cursor)[0] > page.compacted:
+    elif page.epoch == request.epoch and CHANGE_KEY.unpack(request.cursor)[0] > page.compacted + _is_copying(meta):
         rows = Rows()
         rest = _add_keys(txn, meta.state, request.cursor, rows)
         page.has_more = rest is not None
@@ -182,3 +182,8 @@ def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, row
     first_time = TIMES_START + request.times_from.to_bytes(8, "big")
     times = txn.scan("meta", first_time, TIMES_END, reverse=True, limit=TIMES_MAX)
     return End(position, [("meta", key, row) for key, row in (*own, *times)] + members)
+
+
+def _is_copying(meta: Meta) -> bool:
+    """The parts of a move's copy change keys without a revision or history, so no increment could have them."""
+    return meta.identity.move is not None and meta.identity.move.phase == "copying"

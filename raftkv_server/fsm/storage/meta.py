@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from operator import attrgetter
 from struct import Struct
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 import msgpack
 import xxhash
@@ -23,7 +23,7 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Position
 
-__all__ = ["DIGEST_MASK", "EpochIdentity", "Meta", "State", "read_meta", "read_state", "stored_digest"]
+__all__ = ["DIGEST_MASK", "EpochIdentity", "Meta", "MoveState", "State", "read_meta", "read_state", "stored_digest"]
 
 STATE_KEY: Final = b"state"
 IDENTITY_KEY: Final = b"identity"
@@ -132,6 +132,15 @@ _FORMAT_1_STATE, _FORMAT_1_FIELDS = _row({"form", "lease_grace_ms", "tick_max_ms
 """The first release's layout, with format 1."""
 
 
+class MoveState(NamedTuple):
+    """How far a move from another store has come (`commands/typed/moves.py`)."""
+
+    source: str
+    phase: Literal["copying", "following", "ended"]
+    revision: int
+    """That of the last copy, or of the end."""
+
+
 @dataclass(frozen=True, slots=True)
 class EpochIdentity:
     """Identifies the cluster and its unbroken sequence of commands. Ids have 16 bytes, or are b"" before genesis."""
@@ -140,15 +149,19 @@ class EpochIdentity:
     history_id: bytes = b""
     base_revision: int = 0
     """Before genesis: the highest base that it may choose, or 0 for any (see `snapshots/epochs.py`)."""
+    move: MoveState | None = None
+    """Only from format 8 on. A new epoch drops it, as its revisions are no longer those of the other store."""
 
     def encode(self) -> bytes:
-        packed: bytes = msgpack.packb([self.cluster_id, self.history_id, self.base_revision])
+        move = [self.move] if self.move else []
+        packed: bytes = msgpack.packb([self.cluster_id, self.history_id, self.base_revision, *move])
         return bytes((FORMAT, 0)) + packed
 
     @classmethod
     def decode(cls, row: bytes) -> EpochIdentity:
         check_head("history's identity", row)
-        return cls(*msgpack.unpackb(row[2:]))
+        cluster_id, history_id, base_revision, *move = msgpack.unpackb(row[2:])
+        return cls(cluster_id, history_id, base_revision, *(MoveState(*each) for each in move))
 
 
 def encode_seal(next_history_id: bytes) -> bytes:

@@ -36,7 +36,7 @@ from raftkv_core.errors import Compacted, InvalidRequest, StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import COMMAND_KEYS_MAX, FORMAT, KEY_BYTES_MAX
 from raftkv_core.values import Change, ChangesPage, Lease, Record, new
-from raftkv_server.fsm.leases import ID_BYTES, decode_lease, lease_key
+from raftkv_server.fsm.leases import ANYONE, ID_BYTES, decode_lease, lease_key
 from raftkv_server.fsm.sizes import cannot_exist
 from raftkv_server.fsm.storage.change_scan import history_gap, scan_changes
 from raftkv_server.fsm.storage.columns import Columns
@@ -88,7 +88,10 @@ def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool, owner: s
     found = []
     stored = txn.scan("lease", lease_key(first), lease_key(first + 1) if keys else None)
     rows = ((key, decode_lease(packed)) for key, packed in stored)
-    for key, row in islice((each for each in rows if owner in (None, user_of(each[1].principal_id))), limit):
+    owners = (owner, ANYONE) if keys else (owner,)  # whoever knows the id of a moved lease may ask for it
+    for key, row in islice(
+        (each for each in rows if owner is None or user_of(each[1].principal_id) in owners), limit
+    ):
         until_ms = row.due_ms(meta.state, tick_ms) - meta.state.clock_ms - tick_ms if row.expiry_ms else 0
         left_ms = min(row.ttl_ms, max(0, until_ms))
         lease = int.from_bytes(key, "big")

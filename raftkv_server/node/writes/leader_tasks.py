@@ -223,7 +223,7 @@ class LeaseExpirer:
 
     def poll(self) -> None:
         machine, in_flight = self._machine, self._in_flight
-        if not self._leads or not machine.accepts_commands or len(in_flight) > EXPIRIES_MAX // 2:
+        if not self._leads or not machine.accepts_commands or machine.is_moving or len(in_flight) > EXPIRIES_MAX // 2:
             return
         if not self._due and machine.state.clock_ms != self._searched_ms:
             found = machine.leases.due(FETCHED_MAX)

@@ -717,12 +717,77 @@ class AuthStatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class AuthStatusResponse(_message.Message):
-    __slots__ = ("header", "enabled")
+    __slots__ = ("header", "enabled", "authRevision")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENABLED_FIELD_NUMBER: _ClassVar[int]
+    AUTHREVISION_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     enabled: bool
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., enabled: bool = ...) -> None: ...
+    authRevision: int
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., enabled: bool = ..., authRevision: _Optional[int] = ...) -> None: ...
+
+class StoredLease(_message.Message):
+    __slots__ = ("ID", "TTL")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    TTL_FIELD_NUMBER: _ClassVar[int]
+    ID: int
+    TTL: int
+    def __init__(self, ID: _Optional[int] = ..., TTL: _Optional[int] = ...) -> None: ...
+
+class StoredUser(_message.Message):
+    __slots__ = ("name", "password", "roles")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    name: bytes
+    password: bytes
+    roles: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, name: _Optional[bytes] = ..., password: _Optional[bytes] = ..., roles: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class StoredRole(_message.Message):
+    __slots__ = ("name", "keyPermission")
+    class Permission(_message.Message):
+        __slots__ = ("permType", "key", "range_end")
+        class Type(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+            __slots__ = ()
+            READ: _ClassVar[StoredRole.Permission.Type]
+            WRITE: _ClassVar[StoredRole.Permission.Type]
+            READWRITE: _ClassVar[StoredRole.Permission.Type]
+        READ: StoredRole.Permission.Type
+        WRITE: StoredRole.Permission.Type
+        READWRITE: StoredRole.Permission.Type
+        PERMTYPE_FIELD_NUMBER: _ClassVar[int]
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        RANGE_END_FIELD_NUMBER: _ClassVar[int]
+        permType: StoredRole.Permission.Type
+        key: bytes
+        range_end: bytes
+        def __init__(self, permType: _Optional[_Union[StoredRole.Permission.Type, str]] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    KEYPERMISSION_FIELD_NUMBER: _ClassVar[int]
+    name: bytes
+    keyPermission: _containers.RepeatedCompositeFieldContainer[StoredRole.Permission]
+    def __init__(self, name: _Optional[bytes] = ..., keyPermission: _Optional[_Iterable[_Union[StoredRole.Permission, _Mapping]]] = ...) -> None: ...
+
+class MoveRequest(_message.Message):
+    __slots__ = ("commands",)
+    COMMANDS_FIELD_NUMBER: _ClassVar[int]
+    commands: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, commands: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class MoveResponse(_message.Message):
+    __slots__ = ("header", "source", "phase", "revision", "own_names")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    PHASE_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    OWN_NAMES_FIELD_NUMBER: _ClassVar[int]
+    header: ResponseHeader
+    source: str
+    phase: str
+    revision: int
+    own_names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., source: _Optional[str] = ..., phase: _Optional[str] = ..., revision: _Optional[int] = ..., own_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class HealthCheckRequest(_message.Message):
     __slots__ = ("service",)

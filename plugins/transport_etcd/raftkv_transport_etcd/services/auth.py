@@ -1,4 +1,4 @@
-"""The Auth service. The password of a user is one of its tokens."""
+"""The Auth service. The password of a user is one of its tokens, or the one that it had in etcd."""
 
 from __future__ import annotations
 
@@ -25,14 +25,16 @@ class Auth:
         if self._authenticator.is_open:
             raise InvalidRequest("this listener needs no user and password", code="auth_off")
         try:
-            name, token = await self._sign_in(request.password.encode(), address)
+            name, token = await self._sign_in(request.name, request.password.encode(), address)
         except Unauthorized as error:
             raise InvalidRequest(str(error), code="bad_password") from None
         if name not in ("", request.name):
             raise InvalidRequest("the password is not a token of this user", code="bad_password")
         return pb.AuthenticateResponse(header=self._node.header(self._node.newest_sent), token=token.decode())
 
-    async def _sign_in(self, password: bytes, address: str) -> tuple[str, bytes]:
+    async def _sign_in(self, name: str, password: bytes, address: str) -> tuple[str, bytes]:
+        if token := await self._authenticator.log_in(name, password, address):
+            return name, token
         try:
             if exchanged := await self._authenticator.exchange(password, address):
                 return exchanged.name, exchanged.token

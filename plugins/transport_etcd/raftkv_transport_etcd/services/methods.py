@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from raftkv_server.auth import Authenticator
@@ -14,6 +15,7 @@ from raftkv_transport_etcd.services.health import Health
 from raftkv_transport_etcd.services.keys import Keys
 from raftkv_transport_etcd.services.leases import Leases
 from raftkv_transport_etcd.services.locks import Locks
+from raftkv_transport_etcd.services.move import MOVE, move
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.ranges import Ranges
 from raftkv_transport_etcd.services.rpc_types import Method, ServerStreaming, Streaming, Unary
@@ -105,6 +107,7 @@ def methods_of(
         Unary(f"{ELECTION}/Leader", "election/leader", pb.LeaderRequest, locks.leader),
         Streaming(f"{ELECTION}/Observe", "election/observe", pb.LeaderRequest, pb.LeaderResponse, locks.observe),
         Unary(f"{ELECTION}/Resign", "election/resign", pb.ResignRequest, locks.resign, "write"),
+        Unary(MOVE, "", pb.MoveRequest, partial(move, node), "write"),
         Unary(f"{HEALTH}/Check", "", pb.HealthCheckRequest, None, answer_anonymous=health.check),
         ServerStreaming(f"{HEALTH}/Watch", "", pb.HealthCheckRequest, pb.HealthCheckResponse, None, health.watch),
     ]

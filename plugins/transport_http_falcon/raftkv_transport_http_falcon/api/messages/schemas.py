@@ -427,6 +427,7 @@ class Token(Struct, kw_only=True):
     expires: Number | UnsetType = UNSET
     issuer: str | UnsetType = UNSET
     person: str | UnsetType = UNSET
+    password: bool | UnsetType = UNSET
 
 
 class TokensRevoked(Struct, kw_only=True):

@@ -1,0 +1,134 @@
+"""Reads the buckets of a file of bbolt, which is etcd's database and its snapshot.
+
+The file is a tree of pages. Each begins with its number, kind, count of elements, and count of further pages. A
+snapshot ends with the SHA-256 of the rest; a member's own file has no checksums, so every offset is checked.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from struct import Struct
+from typing import BinaryIO, Final, NamedTuple
+
+from raftkv_core.errors import StreamInvalid
+
+__all__ = ["Bolt", "Row", "is_bolt"]
+
+_PAGE: Final = Struct("<QHHI")
+_META: Final = Struct("<IIIIQQQQQQ")
+"""Magic, version, page size, flags, root page, its sequence, free list, pages, transaction, checksum."""
+_BRANCH: Final = Struct("<IIQ")
+_LEAF: Final = Struct("<IIII")
+_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")
+_VERSION: Final = 2
+_IS_BRANCH, _IS_LEAF = 1, 2
+_BUCKET_BYTES: Final = 16
+"""A bucket's root page and sequence. Without a root page, its only page follows."""
+_USUAL_PAGE_BYTES: Final = 4096
+_PAGE_BYTES_MAX: Final = 256 << 20
+_DEPTH_MAX: Final = 64
+_CHECKSUM_BYTES: Final = 32
+
+
+class Row(NamedTuple):
+    key: bytes
+    value: bytes
+    offset: int
+    """Of the value, in the file."""
+
+
+def is_bolt(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file.read(_PAGE.size + len(_MAGIC))[_PAGE.size :] == _MAGIC
+
+
+class Bolt:
+    """Methods raise StreamInvalid or OSError. The caller closes the file."""
+
+    def __init__(self, file: BinaryIO, name: str) -> None:
+        self._file, self._name = file, name
+        size = file.seek(0, os.SEEK_END)
+        if size < _PAGE.size + _META.size or self.read(_PAGE.size, len(_MAGIC)) != _MAGIC:
+            raise StreamInvalid(f"{name} is no snapshot of etcd; make one with `etcdctl snapshot save`")
+        self.has_checksum = size % 512 == _CHECKSUM_BYTES
+        first = self._read_meta(0)
+        second = self._read_meta(first[2] if first else _USUAL_PAGE_BYTES)
+        if not (first and second):  # the other one would be behind, or point to pages that were used again
+            raise self.damaged("one of its first two pages is wrong")
+        _magic, _version, self._page_bytes, _flags, root, *_, self._pages, _txn, _sum = max(
+            first, second, key=lambda meta: meta[8]
+        )
+        if size < self._pages * self._page_bytes or (size % 512 and not self.has_checksum):
+            raise StreamInvalid(f"{name} is cut short; copy or save it again")
+        if self.has_checksum:
+            self._check_sum(size - _CHECKSUM_BYTES)
+        self._buckets = {row.key: row for row in self._walk(*self._read_page(root))}
+
+    def rows(self, bucket: bytes) -> Iterator[Row]:
+        """Yield the rows of a top bucket in order; none if it does not exist."""
+        if (found := self._buckets.get(bucket)) is None:
+            return iter(())
+        if root := int.from_bytes(found.value[:8], "little"):
+            return self._walk(*self._read_page(root))
+        return self._walk(found.value[_BUCKET_BYTES:], found.offset + _BUCKET_BYTES)
+
+    def read(self, offset: int, length: int) -> bytes:
+        self._file.seek(offset)
+        if len(data := self._file.read(length)) != length:
+            raise StreamInvalid(f"{self._name} is cut short; copy or save it again")
+        return data
+
+    def damaged(self, why: str) -> StreamInvalid:
+        return StreamInvalid(f"{self._name} is damaged: {why}. Copy or save it again, or take another member's")
+
+    def _read_meta(self, offset: int) -> tuple[int, ...] | None:
+        data, checksum = self.read(offset + _PAGE.size, _META.size), 0xCBF29CE484222325
+        for byte in data[:-8]:  # FNV-1a
+            checksum = (checksum ^ byte) * 0x100000001B3 % (1 << 64)
+        meta = _META.unpack(data)
+        return meta if (meta[1], meta[-1]) == (_VERSION, checksum) and meta[2] >= 512 else None
+
+    def _check_sum(self, size: int) -> None:
+        digest = hashlib.sha256()
+        for offset in range(0, size, 1 << 20):
+            digest.update(self.read(offset, min(1 << 20, size - offset)))
+        if digest.digest() != self.read(size, _CHECKSUM_BYTES):
+            raise self.damaged("its checksum differs")
+
+    def _read_page(self, number: int) -> tuple[bytes, int]:
+        """Return a page and its offset."""
+        if not 2 <= number < self._pages:
+            raise self.damaged(f"it names page {number}, which it does not have")
+        offset = number * self._page_bytes
+        own_number, _kind, _count, further = _PAGE.unpack(self.read(offset, _PAGE.size))
+        length = (1 + further) * self._page_bytes
+        if own_number != number or number + further >= self._pages or length > _PAGE_BYTES_MAX:
+            raise self.damaged(f"page {number} has a wrong head")
+        return self.read(offset, length), offset
+
+    def _walk(self, page: bytes, offset: int) -> Iterator[Row]:
+        """Keys must ascend, and only a root may be empty. So no page is visited twice."""
+        last = None
+        for row in self._descend(page, offset, 0):
+            if last is not None and row.key <= last:
+                raise self.damaged(f"the keys near byte {row.offset} are out of order")
+            last = row.key
+            yield row
+
+    def _descend(self, page: bytes, offset: int, depth: int) -> Iterator[Row]:
+        _number, kind, count, _further = _PAGE.unpack_from(page.ljust(_PAGE.size, b"\0"))
+        end = _PAGE.size + count * _LEAF.size
+        if kind not in (_IS_BRANCH, _IS_LEAF) or end > len(page) or depth > _DEPTH_MAX or (depth and not count):
+            raise self.damaged(f"the page at byte {offset} is not part of a tree")
+        for at in range(_PAGE.size, end, _LEAF.size):
+            if kind == _IS_BRANCH:
+                yield from self._descend(*self._read_page(_BRANCH.unpack_from(page, at)[2]), depth + 1)
+                continue
+            _flags, distance, key_bytes, value_bytes = _LEAF.unpack_from(page, at)
+            start, middle = at + distance, at + distance + key_bytes
+            if start < end or (end := middle + value_bytes) > len(page):
+                raise self.damaged(f"a row of the page at byte {offset} lies outside its place")
+            yield Row(page[start:middle], page[middle:end], offset + middle)

@@ -1,0 +1,84 @@
+"""Finds what cannot come along from etcd, and asks for consent to the differences."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+import typer
+
+from raftkv_client.cli.plugins import printable
+from raftkv_core.commands import MovedKey, MovedName
+from raftkv_core.errors import ConfigError
+from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
+from raftkv_transport_etcd.moving.snapshot import Snapshot
+from raftkv_transport_etcd.moving.users import plan_names, quoted
+
+__all__ = ["Findings", "check_snapshot", "find_obstacle", "say"]
+
+_KEYS_SHOWN: Final = 100
+
+
+def say(line: str) -> None:
+    typer.echo(printable(line))
+
+
+def find_obstacle(key: MovedKey) -> str:
+    """Return why a key cannot be stored here; "" if it can."""
+    if len(key.key) > LONG_KEY_BYTES_MAX:
+        return f"it has {len(key.key):,} bytes, and the limit is {LONG_KEY_BYTES_MAX:,}"
+    if len(key.value or b"") > LARGE_VALUE_BYTES_MAX:
+        return f"its value has {len(key.value or b''):,} bytes, and the limit is {LARGE_VALUE_BYTES_MAX:,}"
+    return "its lease has a negative id" if key.lease < 0 else ""
+
+
+@dataclass
+class Findings:
+    names: list[MovedName] = field(default_factory=list)
+    obstacles: list[str] = field(default_factory=list)
+    """The keys that cannot come along."""
+    differences: list[str] = field(default_factory=list)
+    """Rights that would be wider, and users and leases that would be missing."""
+
+    def show(self) -> None:
+        for line in self.obstacles:
+            say(f"cannot come along: {line}")
+        for line in self.differences:
+            say(f"differs: {line}")
+
+    def confirm(self, *, accept: bool, remedy: str = "Pass --accept to go on with them") -> None:
+        """Raise ConfigError unless there is no finding, or the operator accepts them."""
+        if not (self.obstacles or self.differences) or accept:
+            return
+        if not (sys.stdin.isatty() and typer.confirm("Accept these differences?", err=True)):
+            raise ConfigError(f"there are differences, so nothing was changed. {remedy}")
+
+
+def check_snapshot(snapshot: Snapshot, *, with_subjects: bool) -> Findings:
+    """Read the whole snapshot, and say what it has."""
+    findings, count, size_bytes = Findings(), 0, 0
+
+    def note(difference: str) -> bool:
+        findings.differences += [difference] * (difference not in findings.differences)
+        return True
+
+    def obstacles() -> Iterator[str]:
+        nonlocal count, size_bytes
+        for key in snapshot.keys():  # noqa: SIM118 - no mapping
+            count, size_bytes = count + 1, size_bytes + len(key.key) + len(key.value or b"")
+            if why := find_obstacle(key):
+                yield f"the key {quoted(key.key)}: {why}"
+
+    findings.obstacles = [*islice(found := obstacles(), _KEYS_SHOWN)]
+    if more := sum(1 for _ in found):
+        findings.obstacles.append(f"{more:,} more keys")
+    findings.names = plan_names(snapshot, note, with_subjects=with_subjects)
+    leases = [each.ID for each in snapshot.leases()]
+    if negative := sum(each <= 0 for each in leases):
+        note(f"{negative:,} leases have negative ids, and are left out")
+    about = f"{count:,} keys, {size_bytes / 1e6:,.1f} MB, {len(leases):,} leases, {len(findings.names):,} users"
+    say(f"etcd at revision {snapshot.revision}: {about}")
+    return findings

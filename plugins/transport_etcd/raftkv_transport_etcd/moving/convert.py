@@ -1,0 +1,54 @@
+"""Converts a snapshot of etcd into a backup of RaftKV."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import typer
+
+from raftkv_core import commands, system
+from raftkv_core.commands import MovedKey, MovedName
+from raftkv_core.errors import ConfigError
+from raftkv_server.backups import build_backup
+from raftkv_transport_etcd.moving.check import check_snapshot, find_obstacle
+from raftkv_transport_etcd.moving.parts import copy_commands, lease_commands
+from raftkv_transport_etcd.moving.snapshot import Snapshot, open_snapshot
+
+__all__ = ["convert"]
+
+_SOURCE: Final = "a snapshot of etcd"
+
+
+def convert(path: Path, to: Path, *, remedy: str, accept: bool = False, with_subjects: bool = False) -> None:
+    """Print the differences, and ask for consent unless `accept` is set; `remedy` says how to give it. Raises
+    RaftkvError or OSError."""
+    with path.open("rb") as file:
+        try:
+            system.lock(file.fileno())  # etcd locks its file in the same way
+        except BlockingIOError:
+            raise ConfigError(f"{path} is in use; stop that etcd, or use `etcdctl snapshot save`") from None
+        with open_snapshot(path) as snapshot:
+            if not snapshot.has_checksum:
+                typer.echo(
+                    "warning: this is a member's own file, not a snapshot. It may lack acknowledged writes, and it "
+                    "has no checksum that would show damage",
+                    err=True,
+                )
+            findings = check_snapshot(snapshot, with_subjects=with_subjects)
+            findings.show()
+            findings.confirm(accept=accept, remedy=remedy)
+            build_backup(_fill(snapshot, findings.names), to)
+
+
+def _fill(snapshot: Snapshot, names: list[MovedName]) -> Iterator[bytes]:
+    keys = ((key, False) for key in snapshot.keys() if not find_obstacle(key))  # noqa: SIM118 - no mapping
+    newest: list[MovedKey] = []
+    yield from copy_commands(_SOURCE, snapshot.revision, keys, newest)
+    yield commands.move_copy(_SOURCE, snapshot.revision, newest, is_last=True)
+    yield from lease_commands(_SOURCE, ((each.ID, each.TTL) for each in snapshot.leases()))
+    if names:
+        yield commands.move_names(_SOURCE, names, int(time.time()))
+    yield commands.move_end(_SOURCE, snapshot.revision)

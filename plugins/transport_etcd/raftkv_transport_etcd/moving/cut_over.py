@@ -1,0 +1,123 @@
+"""Compares both stores, and hands the writes from etcd to RaftKV."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from itertools import zip_longest
+from typing import Final
+
+from raftkv_core import commands
+from raftkv_core.errors import RaftkvError
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving.check import say
+from raftkv_transport_etcd.moving.follower import Follower
+from raftkv_transport_etcd.moving.revisions import Revisions
+from raftkv_transport_etcd.moving.server import ALL_KEYS, PATIENCE_S, CallFailed, Server
+from raftkv_transport_etcd.moving.snapshot import moved_key
+from raftkv_transport_etcd.moving.users import quoted
+
+__all__ = ["compare", "cut_over", "report_later_writes"]
+
+QUIET_S: Final = 0.3
+"""How long etcd must take no client's write, before the cut counts."""
+SETTLE_S: Final = 3.0
+"""How long writes that were under way at the cut may go on arriving."""
+_PAGE_BYTES: Final = 4 << 20
+_PAGE_KEYS_MAX: Final = 2_000
+_WRITES_SHOWN: Final = 20
+_REMEDY: Final = (
+    "RaftKV stays read-only. Begin again with a new cluster, and check etcd with `etcdctl endpoint hashkv`"
+)
+
+
+def compare(etcd: Server, raftkv: Server, follower: Follower) -> None:
+    """Compare every key while following, each page at the revision that RaftKV has then. Raises RaftkvError."""
+    start, limit, count = b"\0", 16, 0
+    while True:
+        follower.step(0)
+        page = {"key": start, "range_end": b"\0", "limit": limit, "revision": follower.revision}
+        try:
+            there, here = etcd.range(**page), raftkv.range(**page)
+        except CallFailed as error:
+            if not error.is_compacted:
+                raise
+            follower.step(0.1)
+            continue
+        for ours, theirs in zip_longest(map(moved_key, here.kvs), map(moved_key, there.kvs)):
+            if ours != theirs:
+                key = min(each.key for each in (ours, theirs) if each)
+                raise RaftkvError(f"the stores differ at {quoted(key)}, at revision {page['revision']}. {_REMEDY}")
+        count += len(there.kvs)
+        if not there.more:
+            say(f"compared {count:,} keys: both stores agree")
+            return
+        start = there.kvs[-1].key + b"\0"
+        limit = max(1, min(2 * limit, _PAGE_KEYS_MAX, limit * _PAGE_BYTES // there.ByteSize()))
+
+
+def cut_over(etcd: Server, raftkv: Server, follower: Follower, sync_users: Callable[[], None]) -> None:
+    """Call this as soon as etcd's clients are cut off. Raises RaftkvError, and RaftKV then stays read-only."""
+    follower.catch_up(_find_last_write(etcd))
+    follower.close()
+    follower.sync_leases()
+    sync_users()
+    at = {**ALL_KEYS, "count_only": True, "revision": follower.revision}
+    if (there := etcd.range(**at).count) != (here := raftkv.range(**at).count):
+        raise RaftkvError(f"etcd has {there:,} keys at revision {follower.revision}, and RaftKV {here:,}. {_REMEDY}")
+    follower.propose([commands.move_end(follower.source, follower.revision)])
+
+
+def report_later_writes(etcd: Server, revision: int) -> None:
+    """Raise RaftkvError if a client has written to etcd after `revision`."""
+    writes = 0
+    for number, key in _client_writes(etcd, revision, etcd.header().revision):
+        if (writes := writes + 1) <= _WRITES_SHOWN:
+            say(f"only in etcd: revision {number} changes {quoted(key)}")
+    if writes:
+        raise RaftkvError(
+            f"{writes:,} writes have reached etcd after the cut at revision {revision}, and are not in RaftKV. Cut "
+            f"that client off; `etcdctl watch '' --prefix --rev {revision + 1}` shows them all"
+        )
+    say(f"no client has written to etcd after revision {revision}")
+
+
+def _find_last_write(etcd: Server) -> int:
+    """Return the revision of the cut. Later ones only end leases, which their holders could not renew."""
+    cut, deadline = etcd.header().revision, time.monotonic() + SETTLE_S
+    while True:
+        time.sleep(QUIET_S)
+        is_late = time.monotonic() > deadline
+        last = max((number for number, _key in _client_writes(etcd, cut, etcd.header().revision)), default=0)
+        if not last:
+            return cut
+        if is_late:
+            raise RaftkvError(
+                "clients still write to etcd, so RaftKV stays read-only. Cut their open connections too, and repeat "
+                "this command"
+            )
+        cut = last
+
+
+def _client_writes(etcd: Server, after: int, until: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the number and the first key of each revision that is not the end of a lease."""
+    deadline = time.monotonic() + PATIENCE_S
+    while after < until:
+        with closing(Revisions(etcd, after, with_previous=True)) as watch:
+            while watch.is_open and after < until:
+                if time.monotonic() > deadline:
+                    raise RaftkvError(f"etcd does not send revision {after + 1}; check its members")
+                for after, events in watch.take(0.1):  # noqa: PLR1704 - a new watch resumes there
+                    deadline = time.monotonic() + PATIENCE_S
+                    if not _ends_lease(etcd, events):
+                        yield after, events[0].kv.key
+
+
+def _ends_lease(etcd: Server, events: list[pb.Event]) -> bool:
+    lease, *others = {each.prev_kv.lease if each.type == pb.Event.DELETE else 0 for each in events}
+    if others or not lease:
+        return False
+    return (
+        etcd.call("Lease/LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=lease), pb.LeaseTimeToLiveResponse).TTL <= 0
+    )

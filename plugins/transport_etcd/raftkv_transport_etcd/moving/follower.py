@@ -1,0 +1,184 @@
+"""Keeps RaftKV at etcd's revisions: copies a snapshot, and then replays each revision."""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from itertools import groupby
+from pathlib import Path
+from typing import Final
+
+from raftkv_core import commands
+from raftkv_core.commands import MovedKey
+from raftkv_core.errors import InvalidRequest, RaftkvError
+from raftkv_core.limits import ENTRY_COMMANDS_MAX
+from raftkv_server.backups import scratch_folder
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving import MOVE
+from raftkv_transport_etcd.moving.check import find_obstacle, say
+from raftkv_transport_etcd.moving.parts import copy_commands, lease_commands
+from raftkv_transport_etcd.moving.revisions import Revision, Revisions
+from raftkv_transport_etcd.moving.server import CallFailed, Server
+from raftkv_transport_etcd.moving.snapshot import Snapshot, moved_key, open_snapshot
+from raftkv_transport_etcd.moving.users import quoted
+
+__all__ = ["Follower", "download"]
+
+REPORT_INTERVAL_S: Final = 5.0
+SILENCE_S: Final = 3.0
+"""A watch that brings nothing for this long, although etcd is ahead, is opened again at the next member."""
+_REQUEST_BYTES: Final = 1 << 20
+_PAGE_KEYS: Final = 5_000
+_LEASES_AT_ONCE: Final = 256
+
+
+@contextmanager
+def download(etcd: Server) -> Iterator[Snapshot]:
+    """Yield a snapshot with all that etcd has acknowledged. It lies in a temporary folder."""
+
+    def save(path: Path) -> None:
+        etcd.header()  # this member has then caught up
+        with path.open("wb") as file:
+            responses = etcd.stream("Maintenance/Snapshot", iter([pb.SnapshotRequest()]), pb.SnapshotResponse)
+            file.writelines(each.blob for each in responses)
+
+    with scratch_folder() as folder:
+        etcd.repeat(lambda: save(Path(folder, "snapshot")))
+        with open_snapshot(Path(folder, "snapshot")) as snapshot:
+            yield snapshot
+
+
+class Follower:
+    """Methods raise RaftkvError. All that it does may be repeated by another run."""
+
+    def __init__(self, etcd: Server, raftkv: Server, source: str, revision: int) -> None:
+        """`revision` is that of the last complete copy or replay; 0 if a copy is needed."""
+        self._etcd, self._raftkv, self.source, self.revision = etcd, raftkv, source, revision
+        self._watch: Revisions | None = None
+        self._known_leases: set[int] = set()
+        self._heard_at = self._reported_at = time.monotonic()
+
+    def close(self) -> None:
+        if self._watch is not None:
+            self._watch.close()
+
+    def propose(self, sent: Iterable[bytes]) -> None:
+        batch: list[bytes] = []
+        size_bytes = 0
+        for command in sent:
+            if len(batch) == ENTRY_COMMANDS_MAX or (batch and size_bytes + len(command) > _REQUEST_BYTES):
+                self._send(batch)
+                batch, size_bytes = [], 0
+            batch.append(command)
+            size_bytes += len(command)
+        if batch:
+            self._send(batch)
+
+    def copy(self, snapshot: Snapshot) -> None:
+        """Make RaftKV's keys those of the snapshot. It sends only those that differ."""
+        self.close()
+        self.propose([commands.move_copy(self.source, snapshot.revision, [], is_last=False)])
+        newest: list[MovedKey] = []
+        self.propose(copy_commands(self.source, snapshot.revision, self._differences(snapshot), newest))
+        self.propose([commands.move_copy(self.source, snapshot.revision, newest, is_last=True)])
+        self.revision = snapshot.revision
+        say(f"copied revision {self.revision}; earlier revisions count as compacted here")
+
+    def step(self, wait_s: float, until: int | None = None) -> None:
+        """Replay the revisions that have come, but none above `until`."""
+        if (revisions := self._take(wait_s)) and until is not None and revisions[-1][0] > until:
+            revisions = [each for each in revisions if each[0] <= until]
+            self.close()
+        if revisions:
+            try:
+                self.propose(map(self._replay_command, revisions))
+            except (InvalidRequest, CallFailed) as error:
+                self._copy_again(f"a revision cannot be replayed ({error})")
+            else:
+                self.revision = revisions[-1][0]
+        if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
+            self.sync_leases()
+            self._report(f"at revision {self.revision}, {self._etcd.header().revision - self.revision:,} behind etcd")
+
+    def catch_up(self, revision: int) -> None:
+        """Only a new copy can take RaftKV beyond `revision`."""
+        while self.revision < revision:
+            self.step(0.1, revision)
+
+    def sync_leases(self) -> None:
+        """Give RaftKV the leases that etcd has now. They make no events."""
+        there = self._etcd.lease_ids()
+        ttls_s = dict.fromkeys(self._raftkv.lease_ids() - there, 0)
+        new = [*there - self._known_leases]
+        for start in range(0, len(new), _LEASES_AT_ONCE):
+            requests = [pb.LeaseTimeToLiveRequest(ID=lease) for lease in new[start : start + _LEASES_AT_ONCE]]
+            answers = self._etcd.call_many("Lease/LeaseTimeToLive", requests, pb.LeaseTimeToLiveResponse)
+            ttls_s |= {request.ID: answer.grantedTTL for request, answer in zip(requests, answers, strict=True)}
+        self.propose(lease_commands(self.source, ttls_s.items()))
+        self._known_leases = there
+
+    def _send(self, batch: list[bytes]) -> None:
+        self._raftkv.call(MOVE, pb.MoveRequest(commands=batch), pb.MoveResponse)
+
+    def _report(self, line: str) -> None:
+        say(line)
+        self._reported_at = time.monotonic()
+
+    def _differences(self, snapshot: Snapshot) -> Iterator[tuple[MovedKey, bool]]:
+        """Yield each key that differs, and whether RaftKV has a record of it."""
+        both = heapq.merge(
+            ((key, False) for key in snapshot.keys()),  # noqa: SIM118 - no mapping
+            ((key, True) for key in self._stored_keys()),
+            key=lambda each: each[0].key,
+        )
+        for count, (name, found) in enumerate(groupby(both, lambda each: each[0].key)):
+            sides = {is_here: key for key, is_here in found}
+            there, here = sides.get(False, MovedKey(name)), sides.get(True)
+            if why := find_obstacle(there):
+                raise RaftkvError(
+                    f"the key {quoted(name)} cannot come along: {why}. Delete it in etcd, and repeat this"
+                )
+            if here is None or here[2:] != there[2:]:
+                yield there, here is not None
+            if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
+                self._report(f"copying: {count:,} keys so far")
+
+    def _stored_keys(self) -> Iterator[MovedKey]:
+        start = b"\0"
+        while page := self._raftkv.range(key=start, range_end=b"\0", limit=_PAGE_KEYS, keys_only=True).kvs:
+            yield from map(moved_key, page)
+            start = page[-1].key + b"\0"
+
+    def _take(self, wait_s: float) -> list[Revision]:
+        if self._watch is None or not self._watch.is_open:
+            self.close()
+            try:
+                self._watch, self._heard_at = Revisions(self._etcd, self.revision), time.monotonic()
+            except CallFailed as error:
+                if not error.is_compacted:
+                    raise
+                self._copy_again(f"etcd has compacted revision {self.revision}")
+                return []
+        if revisions := self._watch.take(wait_s):
+            self._heard_at = time.monotonic()
+        elif not self._watch.is_open:
+            self._etcd.turn()
+            time.sleep(wait_s)
+        elif time.monotonic() - self._heard_at > SILENCE_S:
+            self._heard_at = time.monotonic()
+            if self._etcd.header().revision > self.revision and not (revisions := self._watch.take(SILENCE_S)):
+                self._etcd.turn()
+                self.close()
+        return revisions
+
+    def _replay_command(self, revision: Revision) -> bytes:
+        number, events = revision
+        keys = [MovedKey(each.kv.key) if each.type == pb.Event.DELETE else moved_key(each.kv) for each in events]
+        return commands.move_replay(self.source, number, keys)
+
+    def _copy_again(self, why: str) -> None:
+        say(f"{why}; copying a new snapshot")
+        with download(self._etcd) as snapshot:
+            self.copy(snapshot)

@@ -1,0 +1,170 @@
+"""The steps of `raftkv etcd move`, in their order."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+
+import typer
+
+from raftkv_core import commands
+from raftkv_core.commands import MovedName
+from raftkv_core.errors import ConfigError, RaftkvError
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving import MOVE
+from raftkv_transport_etcd.moving.check import Findings, check_snapshot, say
+from raftkv_transport_etcd.moving.cut_over import compare, cut_over, report_later_writes
+from raftkv_transport_etcd.moving.follower import Follower, download
+from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
+from raftkv_transport_etcd.moving.snapshot import Snapshot
+from raftkv_transport_etcd.moving.users import plan_names
+
+__all__ = ["Move"]
+
+
+@dataclass
+class Move:
+    """The fields are the command's options."""
+
+    etcd: Server
+    raftkv: Server
+    only_checks: bool
+    accept: bool
+    with_subjects: bool
+    cut: str | None
+    switch: str | None
+    linger_s: float
+
+    def run(self) -> None:
+        """Raises RaftkvError or OSError."""
+        header, state = self.etcd.header(), self._read_state()
+        source = f"etcd {header.cluster_id:x}"
+        if state.source and state.source != source:
+            raise ConfigError(f"RaftKV has the keys of {state.source}, and this is {source}; use a new cluster")
+        if state.phase == "ended":
+            say(f"the move has ended at revision {state.revision}")
+            report_later_writes(self.etcd, state.revision)
+            return
+        if state.header.revision > self.etcd.header().revision or (not state.source and self._has_keys(state)):
+            raise ConfigError("RaftKV has keys of its own, or later revisions than etcd; use a new cluster")
+        follower = Follower(self.etcd, self.raftkv, source, state.header.revision * (state.phase == "following"))
+        with closing(follower):
+            with download(self.etcd) as snapshot:
+                findings = self._check(snapshot, state)
+                if self.only_checks:
+                    return
+                findings.confirm(accept=self.accept)
+                if not follower.revision:
+                    follower.copy(snapshot)
+                self._send_names(follower, findings.names)
+                sync_users = partial(self._sync_users, follower, findings, snapshot.has_auth, snapshot.auth_revision)
+            self._follow(follower)
+            began = time.monotonic()
+            cut_over(self.etcd, self.raftkv, follower, sync_users)
+        say(f"RaftKV takes writes since revision {follower.revision}, {time.monotonic() - began:.1f} s after the cut")
+        if self.switch:
+            _run("--switch", self.switch)
+        else:
+            say("Send the clients to RaftKV now.")
+        time.sleep(self.linger_s)
+        report_later_writes(self.etcd, follower.revision)
+
+    def _read_state(self) -> pb.MoveResponse:
+        try:
+            return self.raftkv.call(MOVE, pb.MoveRequest(), pb.MoveResponse)
+        except CallFailed as error:
+            if error.is_unknown_method:
+                raise ConfigError("--to must be etcd's port of RaftKV, in release 0.1.6 or later") from None
+            raise
+
+    def _has_keys(self, state: pb.MoveResponse) -> bool:
+        return bool(state.header.revision and self.raftkv.range(**ALL_KEYS, limit=1, keys_only=True).kvs)
+
+    def _check(self, snapshot: Snapshot, state: pb.MoveResponse) -> Findings:
+        findings = check_snapshot(snapshot, with_subjects=self.with_subjects)
+        asks_here = self.raftkv.call("Auth/AuthStatus", pb.AuthStatusRequest(), pb.AuthStatusResponse).enabled
+        if snapshot.has_auth and not asks_here:
+            findings.differences.append('etcd asks for a login, and RaftKV admits everybody; set access = "names"')
+        elif asks_here and not snapshot.has_auth:
+            findings.differences.append("etcd asks for no login, and RaftKV does; clients need a name and a token")
+        taken = sorted({*state.own_names} & {each.name for each in findings.names})
+        findings.obstacles += [f"the user {name}: RaftKV has a name like that; remove it there" for name in taken]
+        findings.show()
+        if findings.obstacles:
+            raise ConfigError("nothing was changed. Remove what cannot come along, and repeat this command")
+        if not findings.differences:
+            say("everything can come along")
+        return findings
+
+    def _send_names(self, follower: Follower, names: list[MovedName]) -> None:
+        if names:
+            follower.propose([commands.move_names(follower.source, names, int(time.time()))])
+
+    def _sync_users(self, follower: Follower, accepted: Findings, had_auth: bool, auth_revision: int) -> None:
+        """Only a snapshot has the passwords. A right that nobody has agreed to widen is left out."""
+        try:
+            now = self.etcd.call("Auth/AuthStatus", pb.AuthStatusRequest(), pb.AuthStatusResponse)
+            has_changed = (now.enabled, now.authRevision) != (had_auth, auth_revision) and (now.enabled or had_auth)
+        except CallFailed as error:
+            if not error.is_unknown_method:
+                raise
+            has_changed = had_auth  # etcd 3.4 cannot tell
+
+        def is_accepted(difference: str) -> bool:
+            if difference not in accepted.differences:
+                say(f"new since the check, and no right is widened for it: {difference}")
+            return difference in accepted.differences
+
+        if has_changed:
+            with download(self.etcd) as snapshot:
+                self._send_names(follower, plan_names(snapshot, is_accepted, with_subjects=self.with_subjects))
+
+    def _follow(self, follower: Follower) -> None:
+        """Return when etcd's clients are cut off."""
+        follower.catch_up(self.etcd.header().revision)
+        compare(self.etcd, self.raftkv, follower)
+        follower.sync_leases()
+        follower.catch_up(self.etcd.header().revision)
+        say(f"following at revision {follower.revision}; clients can read from RaftKV, but not write")
+        is_cut: Future[None] = Future()
+        if self.cut:
+            _in_background(partial(_run, "--cut", self.cut), is_cut)
+        elif sys.stdin.isatty():
+            _in_background(_ask_for_cut, is_cut)
+        else:
+            say("to cut over, run this command on a terminal, or with --cut")
+        while not is_cut.done():
+            follower.step(0.02)
+        is_cut.result()
+
+
+def _ask_for_cut() -> None:
+    typer.echo("Cut all clients off from etcd, open connections too. Then type `cut` at once, before leases expire.")
+    while (line := sys.stdin.readline()).strip() != "cut":
+        if not line:
+            raise RaftkvError("the input has ended; RaftKV stays read-only. Repeat this command to go on")
+
+
+def _run(option: str, command: str) -> None:
+    if status := subprocess.run(command, shell=True, check=False).returncode:  # noqa: S602 - the operator's own
+        state = "RaftKV stays read-only" if option == "--cut" else "RaftKV takes writes, so send the clients there"
+        raise RaftkvError(f"the command of {option} has failed with status {status}; {state}")
+
+
+def _in_background(action: Callable[[], None], done: Future[None]) -> None:
+    def run() -> None:
+        try:
+            action()
+        except Exception as error:  # noqa: BLE001 - the main thread raises it
+            done.set_exception(error)
+        else:
+            done.set_result(None)
+
+    threading.Thread(target=run, daemon=True).start()

@@ -1,0 +1,49 @@
+"""Packs keys and leases into the commands of a move."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from raftkv_core import commands
+from raftkv_core.commands import MovedKey
+from raftkv_core.limits import (
+    COMMAND_KEYS_MAX,
+    COMMAND_REPLACED_BYTES_MAX,
+    LARGE_ROW_BYTES_MAX,
+    LEASE_TTL_MS_MAX,
+)
+
+__all__ = ["copy_commands", "lease_commands"]
+
+_PART_BYTES: Final = 512 << 10
+_REPLACED_MAX: Final = COMMAND_REPLACED_BYTES_MAX // LARGE_ROW_BYTES_MAX
+"""The size of a replaced record is not known, so each counts as the largest."""
+
+
+def copy_commands(
+    source: str, revision: int, changes: Iterable[tuple[MovedKey, bool]], newest: list[MovedKey]
+) -> Iterator[bytes]:
+    """Yield all parts of a copy but the last, whose keys go into `newest`. Each change says whether it replaces a
+    record."""
+    part: list[MovedKey] = []
+    size_bytes = replaced = 0
+    for key, replaces in changes:
+        if key.mod_revision == revision:
+            newest.append(key)
+            continue
+        own_bytes = len(key.key) + len(key.value or b"")
+        if len(part) == COMMAND_KEYS_MAX or replaced == _REPLACED_MAX or size_bytes + own_bytes > _PART_BYTES:
+            yield commands.move_copy(source, revision, part, is_last=False)
+            part, size_bytes, replaced = [], 0, 0
+        part.append(key)
+        size_bytes, replaced = size_bytes + own_bytes, replaced + replaces
+    yield commands.move_copy(source, revision, part, is_last=False)
+
+
+def lease_commands(source: str, ttls_s: Iterable[tuple[int, int]]) -> Iterator[bytes]:
+    """Takes the id and the time to live of each lease; 0 for one that has ended."""
+    ttls_ms = ((lease, min(max(ttl_s, 0) * 1_000, LEASE_TTL_MS_MAX)) for lease, ttl_s in ttls_s if lease > 0)
+    while part := dict(islice(ttls_ms, COMMAND_KEYS_MAX)):
+        yield commands.move_leases(source, part)

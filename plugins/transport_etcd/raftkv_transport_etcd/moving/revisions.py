@@ -1,0 +1,75 @@
+"""etcd's revisions from one on, each with all its events."""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import groupby
+from typing import Final
+
+import grpc
+
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving.server import ALL_KEYS, Server
+
+__all__ = ["Revision", "Revisions"]
+
+Revision = tuple[int, list[pb.Event]]
+
+_WAITING_MAX: Final = 64
+"""Responses in memory. etcd keeps the rest."""
+
+
+class Revisions:
+    """A watch on all keys, which a thread reads. It does not resume: open another once `is_open` is False."""
+
+    def __init__(self, etcd: Server, after: int, *, with_previous: bool = False) -> None:
+        """Raises CallFailed, also if `after` is compacted. etcd may have dropped the deletes of the very revision
+        that it compacted at, so a watch must begin above it."""
+        etcd.range(key=b"\0", count_only=True, revision=after)
+        self._closed = threading.Event()
+        self._responses: queue.Queue[pb.WatchResponse | None] = queue.Queue(_WAITING_MAX)
+        self._events: list[pb.Event] = []
+        """Those of a revision that continues in the next fragment."""
+        self.is_open = True
+        create = pb.WatchCreateRequest(**ALL_KEYS, start_revision=after + 1, fragment=True, prev_kv=with_previous)
+        self._call = etcd.repeat(lambda: etcd.stream("Watch/Watch", self._requests(create), pb.WatchResponse))
+        threading.Thread(target=self._read, daemon=True).start()
+
+    def take(self, wait_s: float) -> list[Revision]:
+        """Return the next whole revisions; none if none has come in that time."""
+        taken: list[Revision] = []
+        with suppress(queue.Empty):
+            for count in range(_WAITING_MAX):
+                response = self._responses.get(not count, wait_s)
+                if response is None or response.canceled or response.compact_revision:
+                    self.is_open = False
+                    break
+                events = [*self._events, *response.events]
+                found = [(revision, [*some]) for revision, some in groupby(events, lambda each: each.kv.mod_revision)]
+                self._events = found.pop()[1] if response.fragment and found else []
+                taken += found
+        return taken
+
+    def close(self) -> None:
+        self.is_open = False
+        self._closed.set()
+        self._call.cancel()
+
+    def _requests(self, create: pb.WatchCreateRequest) -> Iterator[pb.WatchRequest]:
+        yield pb.WatchRequest(create_request=create)
+        self._closed.wait()
+
+    def _read(self) -> None:
+        with suppress(grpc.RpcError):  # the next watch reports a failure that lasts
+            for response in self._call:
+                self._put(response)
+        self._put(None)
+
+    def _put(self, response: pb.WatchResponse | None) -> None:
+        while not self._closed.is_set():
+            with suppress(queue.Full):
+                self._responses.put(response, timeout=0.1)
+                break

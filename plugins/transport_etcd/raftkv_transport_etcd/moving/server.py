@@ -1,0 +1,174 @@
+"""A blocking client of etcd's protocol, for both etcd and RaftKV. It moves on to the next member when one fails."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, TypeVar
+from urllib.parse import unquote, urlsplit
+
+import grpc
+from google.protobuf.message import Message
+
+from raftkv_core.errors import ConfigError, RaftkvError
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+
+__all__ = ["ALL_KEYS", "CallFailed", "Credentials", "Server"]
+
+T = TypeVar("T")
+MessageT = TypeVar("MessageT", bound=Message)
+
+ALL_KEYS: Final[dict[str, Any]] = {"key": b"\0", "range_end": b"\0"}
+ANSWER_S: Final = 30.0
+PATIENCE_S: Final = 120.0
+"""How long a call is repeated, once the server has answered any."""
+_RETRY_INTERVAL_S: Final = 0.1
+_PASSING: Final = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.CANCELLED,
+)
+_OLD_TOKEN: Final = ("invalid auth token", "revision of auth store is old")
+_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", -1),
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 10_000),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
+)
+
+
+class CallFailed(RaftkvError):
+    """The server has refused a call, or none has answered."""
+
+    is_compacted = is_unknown_method = False
+
+
+@dataclass(frozen=True)
+class Credentials:
+    ca_file: Path | None = None
+    cert_file: Path | None = None
+    key_file: Path | None = None
+    """None if `cert_file` has the key too."""
+    login: tuple[str, str] | None = None
+    token: str = ""
+
+    def for_tls(self) -> grpc.ChannelCredentials:
+        files = (self.ca_file, self.key_file or self.cert_file, self.cert_file)
+        return grpc.ssl_channel_credentials(*(file.read_bytes() if file else None for file in files))
+
+
+class Server:
+    """Methods raise CallFailed. All calls must be safe to repeat."""
+
+    def __init__(self, name: str, urls: str, credentials: Credentials) -> None:
+        """`name` is for messages. Raises ConfigError or OSError."""
+        self._name, self._credentials, self._token = name, credentials, credentials.token
+        self._urls = [url.strip() for url in urls.split(",")]
+        self._channels = [self._open(url) for url in self._urls]
+        self._current = 0
+        self._has_answered = False
+
+    def close(self) -> None:
+        for channel in self._channels:
+            channel.close()
+
+    def call(self, path: str, request: Message, kind: type[MessageT]) -> MessageT:
+        return self.call_many(path, [request], kind)[0]
+
+    def call_many(self, path: str, requests: Sequence[Message], kind: type[MessageT]) -> list[MessageT]:
+        """Send the requests at once."""
+
+        def send() -> list[MessageT]:
+            method, metadata = self._unary(path, kind), self._metadata()
+            return [each.result() for each in [method.future(request, ANSWER_S, metadata) for request in requests]]
+
+        return self.repeat(send)
+
+    def stream(self, path: str, requests: Iterator[Message], kind: type[MessageT]) -> Any:
+        """Return gRPC's iterator of responses, which can be cancelled. Use it within `repeat`."""
+        method = self._channels[self._current].stream_stream(_full(path), _serialize, kind.FromString)
+        return method(requests, metadata=self._metadata())
+
+    def range(self, **fields: Any) -> pb.RangeResponse:
+        return self.call("KV/Range", pb.RangeRequest(**fields), pb.RangeResponse)
+
+    def header(self) -> pb.ResponseHeader:
+        """Return a header with the newest acknowledged revision."""
+        return self.range(key=b"\0", count_only=True).header
+
+    def lease_ids(self) -> set[int]:
+        self.header()  # etcd lists the leases of its member, which has then caught up
+        listed = self.call("Lease/LeaseLeases", pb.LeaseLeasesRequest(), pb.LeaseLeasesResponse)
+        return {each.ID for each in listed.leases}
+
+    def repeat(self, attempt: Callable[[], T]) -> T:
+        """Call `attempt` until it does not fail for a reason that may pass."""
+        began, failures, logins = time.monotonic(), 0, 0
+        while True:
+            try:
+                result = attempt()
+            except grpc.RpcError as error:
+                if (
+                    self._credentials.login
+                    and logins < 3
+                    and any(each in str(error.details()) for each in _OLD_TOKEN)
+                ):
+                    self._token, logins = "", logins + 1
+                    continue
+                failures += 1
+                is_over = time.monotonic() - began > PATIENCE_S if self._has_answered else failures >= len(self._urls)
+                if is_over or not _may_pass(error):
+                    raise self._failure(error) from None
+                self.turn()
+                time.sleep(_RETRY_INTERVAL_S)
+            else:
+                self._has_answered = True
+                return result
+
+    def turn(self) -> None:
+        """Go on with the next member."""
+        self._current = (self._current + 1) % len(self._channels)
+
+    def _open(self, url: str) -> grpc.Channel:
+        parts = urlsplit(url if "://" in url else f"{'https' if self._credentials.ca_file else 'http'}://{url}")
+        if (
+            parts.scheme not in ("http", "https")
+            or "@" in parts.netloc
+            or not parts.netloc.rpartition(":")[2].isdigit()
+        ):
+            raise ConfigError(f"an address of {self._name} must read like https://HOST:2379, without a user")
+        if parts.scheme == "http":
+            return grpc.insecure_channel(parts.netloc, _OPTIONS)
+        return grpc.secure_channel(parts.netloc, self._credentials.for_tls(), _OPTIONS)
+
+    def _unary(self, path: str, kind: type[MessageT]) -> Any:
+        return self._channels[self._current].unary_unary(_full(path), _serialize, kind.FromString)
+
+    def _metadata(self) -> tuple[tuple[str, str], ...]:
+        if not self._token and (login := self._credentials.login):
+            request = pb.AuthenticateRequest(name=login[0], password=login[1])
+            self._token = self._unary("Auth/Authenticate", pb.AuthenticateResponse)(request, ANSWER_S).token
+        return (("hasleader", "true"), *([("token", self._token)] if self._token else []))
+
+    def _failure(self, error: Any) -> CallFailed:
+        why = unquote(dict(error.trailing_metadata() or ()).get("raftkv-detail", "")) or str(error.details())
+        failure = CallFailed(f"{self._name} at {self._urls[self._current]}: {why}")
+        failure.is_compacted = "has been compacted" in str(error.details())
+        failure.is_unknown_method = error.code() == grpc.StatusCode.UNIMPLEMENTED
+        return failure
+
+
+def _may_pass(error: Any) -> bool:
+    return error.code() in _PASSING or "too many requests" in str(error.details())
+
+
+def _full(path: str) -> str:
+    return f"/{path}" if "." in path else f"/etcdserverpb.{path}"
+
+
+def _serialize(message: Message) -> bytes:
+    return message.SerializeToString()

@@ -1,0 +1,100 @@
+"""The keys, leases and users in a snapshot of etcd 3.4 to 3.7.
+
+etcd stores each revision of a key. A temporary database notes where the newest one is, so memory stays flat.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import cached_property
+from pathlib import Path
+from typing import Final, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from raftkv_core.commands import MovedKey
+from raftkv_server.backups import scratch_folder
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving.bolt import Bolt
+
+__all__ = ["Snapshot", "moved_key", "open_snapshot"]
+
+MessageT = TypeVar("MessageT", bound=Message)
+
+_PLACE_BYTES: Final = 17
+"""A row's key has the revision, `_`, and its place in that revision. One more byte marks a delete."""
+
+
+def moved_key(record: pb.KeyValue) -> MovedKey:
+    return MovedKey(
+        record.key, record.value, record.lease, record.create_revision, record.mod_revision, record.version
+    )
+
+
+@contextmanager
+def open_snapshot(path: Path) -> Iterator[Snapshot]:
+    """Raises StreamInvalid or OSError, as the snapshot's methods do."""
+    with path.open("rb") as file, scratch_folder() as folder, closing(sqlite3.connect(Path(folder, "keys"))) as index:
+        try:
+            yield Snapshot(Bolt(file, str(path)), index)
+        except sqlite3.OperationalError as error:
+            raise OSError(0, f"{error}; make room there, or set TMPDIR", folder) from error
+
+
+class Snapshot:
+    def __init__(self, bolt: Bolt, index: sqlite3.Connection) -> None:
+        self._bolt, self._index = bolt, index
+        self.has_checksum = bolt.has_checksum
+        """False for a member's own file."""
+        auth = {row.key: row.value for row in bolt.rows(b"auth")}
+        self.has_auth = auth.get(b"authEnabled") == b"\1"
+        self.auth_revision = int.from_bytes(auth.get(b"authRevision", b""), "big")
+
+    @cached_property
+    def revision(self) -> int:
+        """Reading it the first time indexes the keys."""
+        marks = (row.value for row in self._bolt.rows(b"meta") if row.key.endswith(b"CompactRev"))
+        revision = max((int.from_bytes(mark[:8], "big") for mark in marks), default=1)
+
+        def places() -> Iterator[tuple[bytes, int, int]]:
+            nonlocal revision
+            for row in self._bolt.rows(b"key"):
+                record, changed_at = self._parse(pb.KeyValue, row.value), int.from_bytes(row.key[:8], "big")
+                is_put = len(row.key) == _PLACE_BYTES
+                if not record.key or (is_put and not 0 < record.create_revision <= record.mod_revision == changed_at):
+                    raise self._bolt.damaged(f"the key at byte {row.offset} has wrong revisions")
+                revision = max(revision, changed_at)
+                yield record.key, row.offset, len(row.value) * is_put
+
+        self._index.executescript(
+            "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32000;"
+            "CREATE TABLE places (key BLOB PRIMARY KEY, at INTEGER, length INTEGER) WITHOUT ROWID"
+        )
+        self._index.executemany("REPLACE INTO places VALUES (?, ?, ?)", places())
+        return max(revision, 1)
+
+    def keys(self) -> Iterator[MovedKey]:
+        """Yield the keys that exist at `revision`, in order."""
+        assert self.revision
+        for offset, length in self._index.execute("SELECT at, length FROM places WHERE length ORDER BY key"):
+            yield moved_key(self._parse(pb.KeyValue, self._bolt.read(offset, length)))
+
+    def leases(self) -> Iterator[pb.StoredLease]:
+        return self._read(b"lease", pb.StoredLease)
+
+    def users(self) -> Iterator[pb.StoredUser]:
+        return self._read(b"authUsers", pb.StoredUser)
+
+    def roles(self) -> Iterator[pb.StoredRole]:
+        return self._read(b"authRoles", pb.StoredRole)
+
+    def _read(self, bucket: bytes, kind: type[MessageT]) -> Iterator[MessageT]:
+        return (self._parse(kind, row.value) for row in self._bolt.rows(bucket))
+
+    def _parse(self, kind: type[MessageT], data: bytes) -> MessageT:
+        try:
+            return kind.FromString(data)
+        except DecodeError:
+            raise self._bolt.damaged("a row cannot be decoded") from None

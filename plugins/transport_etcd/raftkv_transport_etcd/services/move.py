@@ -1,0 +1,40 @@
+"""RaftKV's own method on etcd's port, through which `raftkv etcd move` proposes its commands."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.limits import ENTRY_COMMANDS_MAX
+from raftkv_core.values import Status, raise_for_status
+from raftkv_server.auth import Administration, LimitedStore
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving import MOVE, MOVE_OPERATIONS
+from raftkv_transport_etcd.services.node import FIRST_KEY, Node
+
+__all__ = ["MOVE", "move"]
+
+TIMEOUT_S: Final = 20.0
+
+
+async def move(node: Node, store: LimitedStore, request: pb.MoveRequest) -> pb.MoveResponse:
+    """Apply the commands in order, and raise the first refusal. Without commands, describe the move."""
+    store.require("admin")
+    commands = request.commands
+    if not commands:
+        return await _describe(node, store)
+    if len(commands) > ENTRY_COMMANDS_MAX or any(each[1:2] not in MOVE_OPERATIONS for each in commands):
+        raise InvalidRequest(f"this method takes up to {ENTRY_COMMANDS_MAX} commands of a move", code="malformed")
+    outcomes = await asyncio.gather(*(store.propose(each, timeout_s=TIMEOUT_S) for each in commands))
+    for command, outcome in zip(commands, outcomes, strict=True):
+        has_overtaken = outcome.status == Status.FUTURE_REVISION  # a write check has delayed the one before it
+        last = raise_for_status(await store.propose(command, timeout_s=TIMEOUT_S) if has_overtaken else outcome)
+    return pb.MoveResponse(header=node.header(last.revision))
+
+
+async def _describe(node: Node, store: LimitedStore) -> pb.MoveResponse:
+    _record, info = await store.get(FIRST_KEY)
+    names = (await Administration(store).list())["names"]
+    own = [each["name"] for each in names if not any("password" in token for token in each["tokens"])]
+    return pb.MoveResponse(header=node.header(info.revision), own_names=own, **(await store.status())["move"] or {})

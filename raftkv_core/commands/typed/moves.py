@@ -1,0 +1,221 @@
+"""The operations that move another store's keys, leases and users into this one, with that store's revisions.
+
+A move begins with the first `MoveCopy`. From then until `MoveEnd`, only these operations change keys and leases.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftkv_core.commands.arguments import check_flag, check_key, check_lease, check_number, check_ttl, check_value
+from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.safe_repr import safe_repr
+from raftkv_core.commands.typed.base import Growth, KeyOperation, describes
+from raftkv_core.commands.typed.cluster import AdminOperation
+from raftkv_core.commands.typed.keys import Delete, Put, PutLeased
+from raftkv_core.commands.typed.users import NameAdd, UserChange
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.limits import COMMAND_KEYS_MAX
+
+__all__ = ["Move", "MoveCopy", "MoveEnd", "MoveLeases", "MoveNames", "MoveReplay", "MovedKey", "MovedName"]
+
+_SOURCE: Final = re.compile(r"[ -~]{1,64}")
+_BCRYPT: Final = re.compile(r"(\$2[aby]\$(0[4-9]|1[0-6])\$[./A-Za-z0-9]{53})?")
+"""Beyond the cost 16, one check takes over five seconds."""
+_REVISION_MAX: Final = 1 << 52
+"""JSON keeps 2^53."""
+
+
+class MovedKey(NamedTuple):
+    """A key as the other store has it. Without a value it is deleted, and its numbers do not matter."""
+
+    key: bytes
+    value: bytes | None = None
+    lease: int = 0
+    create_revision: int = 0
+    mod_revision: int = 0
+    version: int = 0
+
+
+class MovedName(NamedTuple):
+    """A user of the other store."""
+
+    name: str
+    read: Sequence[str] = ()
+    write: Sequence[str] = ()
+    admin: bool = False
+    subject: str = ""
+    password_hash: str = ""
+    """By bcrypt. "" admits nobody."""
+
+
+class Move(AdminOperation, frozen=True):
+    source: str
+    """Names the other store, so that two moves cannot mix."""
+    audit_name = ""
+
+    def check(self) -> None:
+        if type(self.source) is not str or not _SOURCE.fullmatch(self.source):
+            raise InvalidRequest(f"a source has 1 to 64 letters, not {safe_repr(self.source)}", code="bad_type")
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"source": self.source}
+
+
+class _KeysMove(Move, frozen=True):
+    revision: int
+    keys: Sequence[Sequence[Any]]
+    """Each has the fields of `MovedKey`."""
+
+    def check(self) -> None:
+        super().check()
+        check_number("a revision", self.revision, "bad_revision", minimum=1, maximum=_REVISION_MAX)
+        for each in _rows(self.keys, MovedKey, COMMAND_KEYS_MAX):
+            check_key(each.key)
+            check_number("a lease", each.lease, "bad_lease")
+            if each.value is not None:
+                check_value(each.value)
+                check_number("a revision of a change", each.mod_revision, "bad_revision", maximum=self.newest_change)
+                check_number(
+                    "a revision of creation",
+                    each.create_revision,
+                    "bad_revision",
+                    minimum=1,
+                    maximum=each.mod_revision,
+                )
+                check_number("a version", each.version, "bad_revision", minimum=1, maximum=_REVISION_MAX)
+
+    @property
+    def newest_change(self) -> int:
+        """The store's revision afterwards."""
+        return self.revision
+
+    def moved_keys(self) -> list[MovedKey]:
+        return [MovedKey(*each) for each in self.keys]
+
+    def key_operations(self) -> Sequence[KeyOperation]:
+        return [
+            Delete(key, None, False)
+            if value is None
+            else PutLeased(key, value, lease, 0, None, False)
+            if lease
+            else Put(key, value, 0, None, False)
+            for key, value, lease, *_numbers in self.keys
+        ]
+
+    def named_leases(self) -> Sequence[int]:
+        return [each.lease for each in self.moved_keys() if each.lease]
+
+    def growth(self) -> Growth:
+        return Growth.DATA
+
+    def weight(self) -> int:
+        return min(COMMAND_WEIGHT_MAX, 1 + len(self.keys))
+
+    def count_parts(self) -> int:
+        return 1 + len(self.keys)
+
+
+@describes(Op.MOVE_COPY)
+class MoveCopy(_KeysMove, frozen=True):
+    """A part of the other store's keys at `revision`. It drops the history, and leaves none of its own."""
+
+    is_last: bool
+    """Only the last part may have keys that changed at `revision`."""
+
+    def check(self) -> None:
+        check_flag("is_last", self.is_last)
+        super().check()
+
+    @property
+    def newest_change(self) -> int:
+        return self.revision - (not self.is_last)
+
+
+@describes(Op.MOVE_REPLAY)
+class MoveReplay(_KeysMove, frozen=True):
+    """All changes of the other store's next revision, in order."""
+
+    def check(self) -> None:
+        super().check()
+        if not self.keys:
+            raise InvalidRequest("a revision has at least one change", code="bad_revision")
+
+
+@describes(Op.MOVE_LEASES)
+class MoveLeases(Move, frozen=True):
+    """Sets the time to live of leases, and creates those that are missing. 0 removes a lease that has no keys."""
+
+    leases: Sequence[int]
+    ttls_ms: Sequence[int]
+
+    def check(self) -> None:
+        super().check()
+        are_lists = {type(self.leases), type(self.ttls_ms)} <= {list, tuple}
+        if not (are_lists and len(self.leases) == len(self.ttls_ms) <= COMMAND_KEYS_MAX):
+            raise InvalidRequest(f"give up to {COMMAND_KEYS_MAX} leases, each with a time to live", code="bad_lease")
+        for lease, ttl_ms in zip(self.leases, self.ttls_ms, strict=True):
+            check_lease(lease)
+            check_ttl(ttl_ms, minimum=0)
+
+    def named_leases(self) -> Sequence[int]:
+        return self.leases
+
+    def growth(self) -> Growth:
+        return Growth.CLAIM
+
+    def count_parts(self) -> int:
+        return 1 + len(self.leases)
+
+
+@describes(Op.MOVE_NAMES)
+class MoveNames(Move, UserChange, frozen=True):
+    """Replaces all users that the move has brought so far."""
+
+    names: Sequence[Sequence[Any]]
+    """Each has the fields of `MovedName`."""
+    created_s: int
+    audit_name = "move_names"
+
+    def check(self) -> None:
+        super().check()
+        check_number("a date", self.created_s, "bad_token")
+        for each in _rows(self.names, MovedName, 8 * COMMAND_KEYS_MAX):
+            NameAdd(each.name, each.read, each.write, each.admin, False, each.subject, b"", 0).check()
+            if type(each.password_hash) is not str or not _BCRYPT.fullmatch(each.password_hash):
+                message = f"the password of {each.name} is no hash of bcrypt with a cost up to 16"
+                raise InvalidRequest(message, code="bad_token")
+
+    def moved_names(self) -> list[MovedName]:
+        return [MovedName(*each) for each in self.names]
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        names = {each.name: dict(zip(each._fields[1:-1], each[1:-1], strict=True)) for each in self.moved_names()}
+        return {"source": self.source, "names": names}
+
+
+@describes(Op.MOVE_END)
+class MoveEnd(Move, frozen=True):
+    """Lets clients write, if the store is at `revision`. Each lease gets its whole time from now on."""
+
+    revision: int
+    audit_name = "move_end"
+
+    def check(self) -> None:
+        super().check()
+        check_number("a revision", self.revision, "bad_revision")
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"source": self.source, "revision": self.revision}
+
+
+def _rows(rows: Any, kind: Any, count_max: int) -> list[Any]:
+    """Give the fields of each row their names. Raises InvalidRequest."""
+    if type(rows) not in (list, tuple) or len(rows) > count_max:
+        raise InvalidRequest(f"expected a list of up to {count_max} rows", code="txn_too_large")
+    if not all(isinstance(each, list | tuple) and len(each) == len(kind._fields) for each in rows):
+        raise InvalidRequest(f"each row has the fields {', '.join(kind._fields)}", code="bad_type")
+    return [kind(*each) for each in rows]
