@@ -69,6 +69,9 @@ class SharedMetrics:
         """Return the highest value that any worker has."""
         return max(self._rows.column(self._columns[name]))
 
+    def total(self, name: str) -> int:
+        return sum(self._rows.column(self._columns[name]))
+
     def totals(self) -> dict[str, int]:
         totals = zip(self._columns, self._rows.totals(), strict=True)
         return {name: total for name, total in totals if not name.startswith("_")}

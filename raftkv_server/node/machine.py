@@ -88,6 +88,7 @@ class NodeMachine:
         logged."""
         self._others = self._digest_index = 0
         self.role: tuple[Role, int, str | None] = ("starting", 0, None)
+        self.leader_changes = 0
         self._alone = False
         self.on_acknowledged: Callable[[int], None] = lambda _index: None
         """Called before outcomes are sent, while this node decides alone, with the index that they reach; called with
@@ -370,6 +371,7 @@ class NodeMachine:
         before, self.role = self.role, (role, term, leader)
         if before == self.role:
             return
+        self.leader_changes += leader not in (None, before[2])
         if role != "leader":
             self.on_alone(False)
         if before[1] != term:

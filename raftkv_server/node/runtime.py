@@ -478,7 +478,7 @@ class NodeRuntime:
             parts.writes.genesis.poll()
             parts.writes.advertiser.poll()
             parts.reads.users.poll()
-            parts.status.recent_syncs.poll()
+            parts.status.poll()
             parts.writes.token_expirer.poll()
             parts.writes.quota_monitor.poll()
             parts.state.audit.poll()

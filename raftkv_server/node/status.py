@@ -36,7 +36,7 @@ from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.incoming_copy import IncomingCopy
 from raftkv_server.node.storage.space import SpaceMonitor
-from raftkv_server.node.storage.sync_times import RecentSyncs
+from raftkv_server.node.storage.sync_times import Durations, RecentSyncs
 from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
 from raftkv_server.rates.ledger import Ledger
@@ -115,11 +115,13 @@ class NodeStatus:
     needs_named_admin: Callable[[], bool]
     now_s: Callable[[], float]
     """The time of day."""
+    leader_changes: Callable[[], int]
     why_not_joined: Callable[[], str] = lambda: ""
     """Returns why a member refuses to let this node join, or ""."""
 
     def __post_init__(self) -> None:
         self.recent_syncs = RecentSyncs(lambda: self.engine.status().figures)
+        self._commit_durations = Durations("commits")
         self.warnings = self.restart_check.origin.warnings or self.warnings  # the supervisor also saw the file
         self.told: dict[str, dict[str, Mapping[str, float]]] = {"transports": {}}
         """The metrics that each transport, and each service, reported."""
@@ -133,6 +135,12 @@ class NodeStatus:
         self._began = time.monotonic()
         self._commit = installed_commit()
         self._python = this_python()._asdict()
+
+    def poll(self) -> None:
+        """Call this about once a second."""
+        self.recent_syncs.poll()
+        storage = self.metrics["storage"]()
+        self._commit_durations.note(storage["commits"], storage["commit_s_total"])
 
     def reasons(self) -> list[str]:
         """Return why the node cannot serve all requests now; empty if it is ready."""
@@ -251,6 +259,7 @@ class NodeStatus:
             "role": status.role,
             "leader": status.leader,
             "term": status.term,
+            "leader_changes": self.leader_changes(),
             "leader_priority": config.node.leader_priority,
             "leader_held_s": self.preferred_leader.held_s(),
             "zone": config.node.zone,
@@ -306,6 +315,7 @@ class NodeStatus:
             "exposed_listeners": list(self.exposed_listeners),
             "tls": self.tls.status(),
             "uptime_s": round(time.monotonic() - self._began, 3),
+            "durations": [self.recent_syncs.durations.status(), self._commit_durations.status()],
             "figures": {
                 "consensus": status.figures,
                 "tls": self.tls.metrics(),

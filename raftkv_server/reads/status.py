@@ -76,6 +76,7 @@ class NodeFacts(TypedDict):
     role: Annotated[str, _USERS]
     leader: Annotated[str | None, _USERS]
     term: Annotated[int, _USERS]
+    leader_changes: Annotated[int, _USERS]
     leader_priority: Annotated[int, _USERS]
     leader_held_s: Annotated[int, _USERS]
     zone: Annotated[str, _USERS]
@@ -124,6 +125,7 @@ class NodeFacts(TypedDict):
     exposed_listeners: Annotated[list[_Object], _ADMINS]
     tls: Annotated[_Object, _USERS]
     uptime_s: Annotated[float, _USERS]
+    durations: Annotated[list[_Object], _MONITORS]
     figures: Annotated[_Object, _MONITORS]
 
 

@@ -23,7 +23,7 @@ NOT_ROOT = ("unshare", "--user", "--map-user=65534", "--map-group=65534")
 class Postgres:
     """One Patroni with its PostgreSQL."""
 
-    def __init__(self, folder: Path, clients: Path, hosts: list[str]) -> None:
+    def __init__(self, folder: Path, clients: Path, hosts: list[str], **options: object) -> None:
         folder.mkdir()
         self._folder, self._clients = folder, clients
         self._api_port, self._port = free_ports(2)
@@ -33,7 +33,7 @@ class Postgres:
             "scope": "demo",
             "name": folder.name,
             "restapi": {"listen": api, "connect_address": api},
-            "etcd3": {"hosts": hosts},
+            "etcd3": {"hosts": hosts, **options},
             "bootstrap": {
                 "dcs": {"ttl": 20, "loop_wait": 1, "retry_timeout": 9, "postgresql": {"use_pg_rewind": True}},
                 "initdb": [{"auth": "trust"}, {"encoding": "UTF8"}, "no-sync"],
@@ -56,18 +56,6 @@ class Postgres:
         with (self._folder / "output.log").open("ab") as log:
             command = [*NOT_ROOT, self._clients / "bin" / "patroni", "patroni.yml"]
             self._process = subprocess.Popen(command, cwd=self._folder, env=environ, stdout=log, stderr=log)
-
-    def control(self, *words: str) -> None:
-        command = [self._clients / "bin" / "patronictl", "-c", "patroni.yml", *words]
-        subprocess.run(command, cwd=self._folder, check=True)
-
-    def restart_with(self, hosts: list[str]) -> None:
-        assert self._process is not None
-        self._process.terminate()
-        self._process.wait()
-        file = self._folder / "patroni.yml"
-        file.write_text(json.dumps({**json.loads(file.read_text()), "etcd3": {"hosts": hosts}}))
-        self.start()
 
     def kill(self) -> None:
         """End Patroni and PostgreSQL at once, as a power cut would."""
@@ -104,10 +92,10 @@ class Postgres:
 
 
 @contextmanager
-def pair_at(folder: Path, clients: Path, hosts: list[str]) -> Iterator[tuple[Postgres, Postgres]]:
+def pair_at(folder: Path, clients: Path, hosts: list[str], **options: object) -> Iterator[tuple[Postgres, Postgres]]:
     """A primary and its replica, with a table that holds 1."""
     with ExitStack() as stack:
-        first, second = (Postgres(folder / name, clients, hosts) for name in ("first", "second"))
+        first, second = (Postgres(folder / name, clients, hosts, **options) for name in ("first", "second"))
         for each, role in ((first, "primary"), (second, "replica")):
             stack.callback(each.kill)
             each.start()

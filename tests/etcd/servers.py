@@ -37,15 +37,15 @@ class EtcdNode(Deployment):
 
 
 @contextmanager
-def three_nodes(folder: Path, engine: str = "pysyncobj") -> Iterator[list[EtcdNode]]:
-    """Run a cluster. The block begins when each node knows the client URLs of all."""
+def three_nodes(folder: Path, engine: str = "pysyncobj", options: str = "") -> Iterator[list[EtcdNode]]:
+    """Run a cluster, with `options` for etcd's port. The block begins when each node knows the client URLs of all."""
     peers = {f"node{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
     members = "[cluster.members]\n" + "".join(f'{name} = "{peer}"\n' for name, peer in peers.items())
     with ExitStack() as stack:
         nodes = []
         for name, peer in peers.items():
             node = EtcdNode(
-                folder / name, node_id=name, consensus=engine, raft=peer, bootstrap=not nodes, extra=members
+                folder / name, node_id=name, consensus=engine, raft=peer, bootstrap=not nodes, extra=options + members
             )
             stack.callback(node.clean_up)
             node.start(wait=False)

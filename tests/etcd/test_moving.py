@@ -1,4 +1,4 @@
-"""The manual's recipes for the move from a real etcd, and for the way back."""
+"""The manual's recipes for an import from a real etcd, and for the way back."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import wait_for
-from tests.etcd.patroni import check_replication, pair_at
 from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import ETCDCTL
 from tests.support.apiserver import real_etcd
@@ -23,8 +22,11 @@ pytestmark = [
     *(pytest.mark.needs("etcd", "go"), pytest.mark.timeout(900)),
 ]
 
-PAGE = (Path(__file__).parents[2] / "docs/use/import-export.md").read_text("utf-8").partition("## Move from etcd")[2]
-EXPORT, IMPORT, MIRROR = re.findall(r"(?m)^\$ (.*)", PAGE)
+DOCS = Path(__file__).parents[2] / "docs/use"
+EXPORT, IMPORT = re.findall(
+    r"(?m)^\$ (.*)", (DOCS / "import-export.md").read_text("utf-8").partition("## Keys from")[2]
+)
+(MIRROR,) = re.findall(r"(?m)^\$ (.*make-mirror.*)", (DOCS / "from-etcd.md").read_text("utf-8"))
 
 
 class Shell:
@@ -37,7 +39,8 @@ class Shell:
         self.environ |= {"RAFTKV": node.url, "RAFTKV_URL": f"http://127.0.0.1:{node.port}"}
 
     def __call__(self, line: str, server: str = "$ETCD") -> str:
-        script = f"exec 2>&1; export ETCDCTL_ENDPOINTS={server} ETCDCTL_COMMAND_TIMEOUT=60s; {line}"
+        patient = "" if line.startswith(EXPORT) else "ETCDCTL_COMMAND_TIMEOUT=60s"
+        script = f"exec 2>&1; export ETCDCTL_ENDPOINTS={server} {patient}; {line}"
         return subprocess.check_output(["sh", "-ec", script], cwd=self.folder, env=self.environ, text=True)
 
 
@@ -64,25 +67,8 @@ def test_tokens_rise_watches_are_told_and_there_is_a_way_back(shell: Shell, clus
     assert "compacted" in shell(f"etcdctl watch a --rev {before + 2} || true", "$RAFTKV")
 
     shell("raftkv delete a; raftkv put b 2")
-    with subprocess.Popen(["sh", "-c", f"exec {MIRROR}"], env=shell.environ | {"IMPORTED": imported}) as mirror:
+    with subprocess.Popen(["sh", "-c", f"exec {MIRROR}"], env=shell.environ | {"MOVED": imported}) as mirror:
         try:
             wait_for(lambda: shell("etcdctl get '' --prefix").split() == ["b", "2"], "the mirror")
         finally:
             mirror.kill()
-
-
-@pytest.mark.needs("postgresql", "user_namespaces", "safe_path")
-def test_patroni_moves_without_a_restart_of_postgresql(shell: Shell, clients: Path, cluster: list[EtcdNode]) -> None:
-    """The primary stays the same."""
-    pause, resume = map(str.split, re.findall("`patronictl (.*?)`", PAGE))
-    with pair_at(shell.folder, clients, [shell.etcd.removeprefix("http://")]) as (first, second):
-        started = first.sql("select pg_postmaster_start_time()")
-        first.control(*pause)
-        assert "'/service/demo/leader' is left out" in shell(f"{EXPORT}; {IMPORT}")
-        for each, role in ((first, "primary"), (second, "replica")):
-            each.restart_with([node.address for node in cluster])
-            wait_for(lambda each=each, role=role: each.is_(role), f"the return of the {role}")
-        first.control(*resume)
-        assert shell("raftkv get /service/demo/leader").strip() == "first"
-        assert first.sql("select pg_postmaster_start_time()") == started
-        check_replication(first, second)

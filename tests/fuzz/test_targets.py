@@ -28,6 +28,8 @@ PARSERS = [
     ("backup", "raftkv_server.fsm.snapshots.snapshot.decode_change"),
     ("etcd", "raftkv_transport_etcd.connections.http1.Http1._parse"),
     ("etcd", "raftkv_transport_etcd.connections.http2.Http2._continue"),
+    ("etcd_snapshot", "raftkv_transport_etcd.moving.bolt.Bolt._descend"),
+    ("etcd_snapshot", "raftkv_transport_etcd.moving.users._cover"),
     ("gateway", "raftkv_transport_etcd.calls.gateway.Gateway.requests"),
     ("gateway", "raftkv_transport_etcd.calls.grpc._message"),
     ("http", "raftkv_transport_http_falcon.api.keyspace.bulk_import._put"),

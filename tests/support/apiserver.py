@@ -105,12 +105,12 @@ class Apiserver:
 
 
 @contextmanager
-def real_etcd(folder: Path) -> Iterator[str]:
+def real_etcd(folder: Path, *options: str, program: str = "etcd") -> Iterator[str]:
     """Run etcd itself, for tests with `needs("etcd")`, and yield its URL."""
     folder.mkdir(parents=True)
     clients, peers = (f"http://127.0.0.1:{port}" for port in free_ports(2))
     command = [
-        *("etcd", f"--data-dir={folder / 'data'}", f"--initial-cluster=default={peers}"),
+        *(program, *options, f"--data-dir={folder / 'data'}", f"--initial-cluster=default={peers}"),
         *(f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"),
         *(f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"),
     ]

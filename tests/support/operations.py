@@ -43,9 +43,19 @@ _BY_NAME = {
     "urls": ["http://n:1"],
     "digests": [1, 2],
     "interval_ms": 1_000,
+    "ttls_ms": [60_000],
+    "names": [["bob", ["a*"], [], False, "", ""]],
 }
 _BY_TYPE = {bytes: SECOND_KEY, int: 1, bool: False, str: "ann", bytes | None: SECOND_KEY, int | None: 1}
-_EXCEPTIONS = {"Put": {"lease": 0}, "PutLeased": {"ttl_ms": 0}, "LeaseGrant": {"lease": LEASE + 1}}
+_CHANGE = {"revision": 4, "keys": [[KEY, b"22", 0, 1, 4, 2]]}
+_EXCEPTIONS = {
+    "MoveCopy": {**_CHANGE, "is_last": True},
+    "MoveReplay": _CHANGE,
+    "MoveEnd": {"revision": 3},
+    "Put": {"lease": 0},
+    "PutLeased": {"ttl_ms": 0},
+    "LeaseGrant": {"lease": LEASE + 1},
+}
 
 
 def example_of(kind: type[TypedOperation], **arguments: Any) -> Any:

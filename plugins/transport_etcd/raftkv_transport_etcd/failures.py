@@ -40,6 +40,8 @@ _TOO_MANY: Final = GrpcStatus.RESOURCE_EXHAUSTED, "etcdserver: too many requests
 _NEVER_SENT: Final = GrpcStatus.UNAVAILABLE, "there is no connection available"
 """After this error, and after none of etcd's own, Go's client sends a write to the next member."""
 
+_IN_PARTS: Final = "; take smaller ranges. To delete many keys, run `raftkv delete --prefix PREFIX`, and repeat this"
+
 _BY_CODE: Final = {
     "empty_key": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: key is not provided"),
     "key_not_found": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: key not found"),
@@ -104,6 +106,8 @@ def failure_of(error: Exception, *, is_write: bool = False) -> Failure:
         _logger.error("a request failed", exc_info=error)
     request_error = to_request_error(error)
     detail = str(request_error)[:TEXT_CHARACTERS_MAX]
+    if request_error.code == "too_large" and "touches more than" in detail:
+        detail += _IN_PARTS
     otherwise = GrpcStatus.UNAVAILABLE if request_error.retryable else GrpcStatus.FAILED_PRECONDITION, ""
     status, text = _BY_CODE.get(request_error.code) or _BY_KIND.get(type(request_error), otherwise)
     if is_write and request_error.code == "node_away":

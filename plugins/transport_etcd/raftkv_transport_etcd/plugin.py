@@ -19,14 +19,17 @@ from raftkv_core.hookspecs import CommandPlugin, Listener, Register, hookimpl
 from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_server.frontend import Seconds, ServingSettings, in_workers
 
-__all__ = ["ETCD", "EtcdSettings", "raftkv_register_commands", "raftkv_register_transport"]
+__all__ = ["ETCD", "GRPC_COUNTS", "EtcdSettings", "raftkv_register_commands", "raftkv_register_transport"]
+
+GRPC_COUNTS: Final = {status: f"_grpc_{status}" for status in range(17)}
+"""The counter of the calls that ended with each status of gRPC."""
 
 
 class EtcdSettings(ServingSettings, kw_only=True):
     """The settings in `[transport.etcd]`."""
 
     transport = "etcd"
-    counts = ("connections_dropped_total", "failures_total", "watches", "_revision")
+    counts = ("connections_dropped_total", "failures_total", "watches", "_revision", *GRPC_COUNTS.values())
 
     bind: Annotated[str, Meta(description="address for etcd's clients, host:port")] = "127.0.0.1:2379"
     advertise: Annotated[str, Meta(description="address in the list of members, host:port; empty: bind")] = ""

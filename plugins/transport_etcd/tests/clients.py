@@ -18,8 +18,8 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_testing.transport import open_socket
 from raftkv_testing.transport_client import ANSWER_S
 
-PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb", "Health": "grpc.health.v1"}
-MESSAGES = {"Compact": "Compaction", "Observe": "Leader"}
+PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb", "Health": "grpc.health.v1", "Move": "raftkv.etcd"}
+MESSAGES = {"Compact": "Compaction", "Observe": "Leader", "Propose": "Move"}
 ONE_REQUEST = {"KV/RangeStream", "Maintenance/Snapshot", "Health/Watch"}
 """Streams that begin when the client has closed its side."""
 

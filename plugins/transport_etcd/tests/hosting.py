@@ -22,6 +22,9 @@ FACTS = {
     "alarms": [],
     "digest": "00000000000000ff",
     "compacted_revision": 0,
+    "leader_changes": 2,
+    "durations": [{"of": "log_syncs", "buckets": [("0.001", 1), ("+Inf", 3)], "sum_s": 20.0}],
+    "move": None,
     "space": {"used_bytes": 1, "file_bytes": 4, "free_bytes": 9, "low": False},
 }
 """What a node's status has beyond that of the kit's store."""

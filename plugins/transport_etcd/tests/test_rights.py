@@ -47,6 +47,7 @@ def txn(**parts):
 
 ROWS = [
     Row("KV/Range", READER, {"key": b"app/a"}),
+    Row("Move/Propose", ADMIN, {}),
     Row("KV/Range", READER, {**MINE, "count_only": True}),
     Row("KV/Range", ADMIN, {"key": b"app"}),
     Row("KV/Range", ADMIN, {**BEYOND, "limit": 1}),

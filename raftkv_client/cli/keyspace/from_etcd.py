@@ -22,6 +22,10 @@ __all__ = ["import_etcd", "skip_revisions"]
 
 REVISIONS_SKIPPED: Final = 1_000_000
 """etcd goes on after the export, if only because leases end."""
+_LOSSES: Final = (
+    "note: an import resets versions and the order of creation, and brings no leases or users; `raftkv etcd move` "
+    "keeps them"
+)
 
 
 def skip_revisions(db: CliClient, etcds_revision: int) -> None:
@@ -43,6 +47,7 @@ def import_etcd(db: CliClient, parts: Iterable[bytes], *, continue_revisions: bo
             for row in place(rows).values():
                 if row.is_leased:
                     typer.echo(printable(etcd_file.leased_note(row)), err=True)
+        typer.echo(_LOSSES, err=True)
         if continue_revisions:
             skip_revisions(db, revision)
         with progress("importing") as report:

@@ -125,6 +125,7 @@ class MoveCopy(_KeysMove, frozen=True):
 
     is_last: bool
     """Only the last part may have keys that changed at `revision`."""
+    audit_name = "move_copy"
 
     def check(self) -> None:
         check_flag("is_last", self.is_last)
@@ -133,6 +134,9 @@ class MoveCopy(_KeysMove, frozen=True):
     @property
     def newest_change(self) -> int:
         return self.revision - (not self.is_last)
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"source": self.source, "revision": self.revision, "keys": len(self.keys)}
 
 
 @describes(Op.MOVE_REPLAY)

@@ -86,7 +86,15 @@ class Assembly:
             self.damage = damage = RepairParts(
                 state, consensus, node_machine, reads, writes, spawn=spawn, on_hiding=self._on_visible
             )
-            self.status = make_status(state, consensus, proposer, reads, writes, repair=damage.repair)
+            self.status = make_status(
+                state,
+                consensus,
+                proposer,
+                reads,
+                writes,
+                repair=damage.repair,
+                leader_changes=lambda: node_machine.leader_changes,
+            )
             self.pause_detector = PauseDetector(env.clock.boottime)
             self.store: LocalStore = self._make_store()
             self.server: NodeServer = self._make_server()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from raftkv_core.config.checks import config_warnings, insecure_listeners
@@ -31,6 +32,7 @@ def make_status(
     writes: WriteParts,
     *,
     repair: Repair,
+    leader_changes: Callable[[], int],
 ) -> NodeStatus:
     env, machine = state.env, state.machine
     config, logger = env.config, env.logger
@@ -92,4 +94,5 @@ def make_status(
         ),
         needs_named_admin=partial(needs_named_admin, config, env.registry),
         now_s=env.now_s,
+        leader_changes=leader_changes,
     )

@@ -36,6 +36,7 @@ Progress = Callable[[int, int], None]
 """Called with the bytes done and the total."""
 
 CONNECT_WITHIN_S: Final = 5.0
+_BBOLT_MAGIC: Final = b"\xed\xda\x0c\xed"
 
 
 class Backup(NamedTuple):
@@ -85,6 +86,8 @@ def read_backup(source: Path) -> Backup:
     """Return the header and label of a backup. Raises OSError, or StreamInvalid if the file is no complete backup."""
     with source.open("rb") as file:
         begin = file.read(LABEL_BYTES_MAX)
+        if begin[16:20] == _BBOLT_MAGIC:
+            raise StreamInvalid(f"{source} is a snapshot of etcd; make a backup of it with `raftkv etcd convert`")
         header = read_header(begin)
         size = file.seek(0, os.SEEK_END)
     if size not in (header.length_bytes, _size_from_etcdctl(header.length_bytes)):

@@ -1,14 +1,40 @@
-"""Measures the log's recent syncs. An average since the start would hide a disk that has become slow."""
+"""Measures the log's recent syncs, and how long syncs and commits take. An average since the start would hide a disk
+that has become slow."""
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Final
+from itertools import accumulate
+from typing import Any, Final
 
-__all__ = ["RecentSyncs"]
+__all__ = ["Durations", "RecentSyncs"]
 
 POLLS_KEPT: Final = 300
+_BOUNDS_S: Final = [0.001 * 2**power for power in range(14)]
+
+
+class Durations:
+    """A histogram from totals that are read once a second, as the sidecar reports nothing else. So each sync or
+    commit counts at the average of its second."""
+
+    def __init__(self, of: str) -> None:
+        self._of = of
+        self._counts, self._sum_s = [0] * (len(_BOUNDS_S) + 1), 0.0
+        self._seen: tuple[float, float] = 0, 0.0
+
+    def note(self, total_count: float, total_s: float) -> None:
+        before_count, before_s = self._seen if total_count >= self._seen[0] else (0, 0.0)
+        if count := int(total_count - before_count):
+            self._counts[bisect_left(_BOUNDS_S, (total_s - before_s) / count)] += count
+            self._sum_s += total_s - before_s
+        self._seen = total_count, total_s
+
+    def status(self) -> dict[str, Any]:
+        """Return each upper bound, as Prometheus writes it, with the count up to there."""
+        buckets = [*zip([*map(str, _BOUNDS_S), "+Inf"], accumulate(self._counts), strict=True)]
+        return {"of": self._of, "buckets": buckets, "sum_s": self._sum_s}
 
 
 class RecentSyncs:
@@ -19,6 +45,7 @@ class RecentSyncs:
         `log_sync_seconds`."""
         self._figures = figures
         self._totals: deque[tuple[float, float]] = deque([(0, 0.0)], POLLS_KEPT)
+        self.durations = Durations("log_syncs")
 
     def poll(self) -> None:
         figures = self._figures()
@@ -26,6 +53,7 @@ class RecentSyncs:
         if syncs < self._totals[-1][0]:  # a new sidecar counts from 0
             self._totals = deque([(0, 0.0)], POLLS_KEPT)
         self._totals.append((syncs, figures.get("log_sync_seconds", figures.get("sync_s_total", 0.0))))
+        self.durations.note(*self._totals[-1])
 
     def metrics(self) -> dict[str, float]:
         (syncs_before, seconds_before), (syncs, seconds) = self._totals[0], self._totals[-1]

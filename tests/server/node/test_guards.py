@@ -10,12 +10,13 @@ from dataclasses import replace
 import pytest
 
 from raftkv_core import commands
-from raftkv_core.commands import Status
+from raftkv_core.commands import MovedKey, Status
 from raftkv_core.commands.records import user_key
 from raftkv_core.commands.typed import TYPES
 from raftkv_core.commands.typed.base import Growth, Sender
 from raftkv_core.commands.typed.cluster import AdminOperation
 from raftkv_core.commands.typed.keys import Add, KeyWrite
+from raftkv_core.commands.typed.moves import Move, MoveCopy
 from raftkv_core.config import LimitSettings, SecuritySettings
 from raftkv_core.errors import InvalidRequest, NoSpace, RequestError
 from raftkv_core.interfaces.extensions import WriteCheck
@@ -42,6 +43,9 @@ WRITING = [kind for kind in ON_KEYS if any(each.writes for each in example_of(ki
 SETTING = [kind for kind in WRITING if any(isinstance(each, KeyWrite) for each in example_of(kind).key_operations())]
 KEYS = (commands.put(KEY, b"1"), commands.put(SECOND_KEY, b"22"))
 BEFORE = (commands.format_8(), *KEYS, commands.lease_grant(LEASE, 60_000))
+MOVED = [MovedKey(KEY, b"1", 0, 1, 1, 1), MovedKey(SECOND_KEY, b"22", 0, 2, 2, 1)]
+BEFORE_A_MOVE = (commands.format_8(), commands.move_copy("ann", 3, MOVED, is_last=True))
+"""The operations of a move need a store that follows another, and that refuses all others."""
 
 
 @pytest.fixture
@@ -49,18 +53,18 @@ def prepared(start_node):
     """`async with prepared() as node`: a node that has the examples' keys and lease."""
 
     @asynccontextmanager
-    async def prepare(**sections):
+    async def prepare(before=BEFORE, **sections):
         async with start_node(**sections) as node:
-            for command in BEFORE:
+            for command in before:
                 assert (await node.store.propose(command)).status == Status.OK
             yield node
 
     return prepare
 
 
-def prepared_store():
+def prepared_store(kind):
     store = MachineStore()
-    for command in BEFORE:
+    for command in BEFORE_A_MOVE if issubclass(kind, Move) else BEFORE:
         store.apply(command)
     return store
 
@@ -94,13 +98,13 @@ def events_of_keys(kind):
     return sorted("put" if isinstance(each, KeyWrite) else "delete" for each in writes)
 
 
-@pytest.mark.parametrize("kind", TYPES.values())
+@pytest.mark.parametrize("kind", [kind for kind in TYPES.values() if kind is not MoveCopy])  # it leaves no history
 def test_apply_does_what_the_description_says(run, kind):
     """It changes only the keys that are named as written, to the stated values, and grows only if it says so."""
 
     async def scenario():
-        store, operation = prepared_store(), example_of(kind)
-        store.put(b"other", b"1")
+        store, operation = prepared_store(kind), example_of(kind)
+        store.apply(commands.put(b"other", b"1"))
         revision = store.revision
         outcome = store.apply(encode(operation))
         writes = {each.key: each for each in operation.key_operations() if each.writes}
@@ -131,7 +135,7 @@ def test_apply_reads_only_the_described_keys(run, kind, monkeypatch):
         return scan(buffer, start, end)
 
     async def scenario():
-        store, operation = prepared_store(), example_of(kind)
+        store, operation = prepared_store(kind), example_of(kind)
         monkeypatch.setattr(WriteBuffer, "get", recording_get)
         monkeypatch.setattr(WriteBuffer, "_scan_keys", recording_scan)
         store.apply(encode(operation))
@@ -189,7 +193,7 @@ def test_write_checks_see_every_write(run, kind):
     """A check that refuses all values and deletes keeps its keys as they are."""
 
     async def scenario():
-        store = prepared_store()
+        store = prepared_store(kind)
         checks = WriteChecks(store, store.propose, {"frozen": Frozen(store, None)}, store.recall, timeout_s=60.0)
         assert (await refusal_of(checks, example_of(kind))).code == "check_refused"
         assert not store.commands
@@ -202,7 +206,7 @@ def test_write_checks_get_no_argument_of_the_wrong_type(run, kind):
     """The sender of such a command, or of its preview, hears that it is malformed."""
 
     async def scenario():
-        store = prepared_store()
+        store = prepared_store(kind)
         store.checks = WriteChecks(
             store, store.propose, {"frozen": Frozen(store, None)}, store.recall, timeout_s=60.0
         )
@@ -222,8 +226,8 @@ def test_quotas_count_every_write(run, kind):
     """A value cannot grow under a full quota."""
 
     async def scenario():
-        store = prepared_store()
-        store.put(KEY, b"9")
+        store = prepared_store(kind)
+        store.apply(commands.put(KEY, b"9"))
         store.apply(commands.quota_set(KEY, bytes_max=len(KEY) + 1))
         assert store.apply(encode(example_of(kind))).status == Status.QUOTA_EXCEEDED
 
@@ -366,14 +370,19 @@ def test_a_long_key_needs_raised_limits(run, kind, name):
     run(scenario())
 
 
-def test_the_audit_log_has_a_line_for_each_change(run, prepared, tmp_path):
+@pytest.mark.parametrize("is_move", [False, True])
+def test_the_audit_log_has_a_line_for_each_change(run, prepared, tmp_path, is_move):
     """Changes of chosen keys are logged whatever made them, and the commands of admins under their own names."""
     file = tmp_path / "audit.log"
     logged = [kind for kind in OF_CLIENTS if issubclass(kind, AdminOperation) and kind.audit_name]
 
     async def scenario():
-        async with prepared(security=SecuritySettings(audit_file=str(file), audit_prefixes=["app/"])) as node:
-            for kind in (*WRITING, *logged):
+        security = SecuritySettings(audit_file=str(file), audit_prefixes=["app/"])
+        async with prepared(BEFORE_A_MOVE if is_move else BEFORE, security=security) as node:
+            # The example of a copy would take the revision that the one of a replay needs.
+            for kind in sorted(dict.fromkeys((*WRITING, *logged)), key=lambda kind: kind is MoveCopy):
+                if issubclass(kind, Move) != is_move:
+                    continue
                 for command in (*KEYS, commands.name_add("ann", ["a*"], backup=True)):
                     await node.store.propose(command)
                 known = file.read_text().count("\n")

@@ -12,6 +12,7 @@ from raftkv_core.limits import COMMAND_BYTES_MAX
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Fields
 from raftkv_transport_etcd.failures import Failure, printable
+from raftkv_transport_etcd.plugin import GRPC_COUNTS
 from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT
 
 __all__ = ["Grpc"]
@@ -21,6 +22,7 @@ _PREFIX: Final = Struct(">BL")
 _TYPE: Final = b"content-type", b"application/grpc"
 _BEGIN: Final = Fields(200, _TYPE)
 _OK: Final = Fields(None, (b"grpc-status", b"0"))
+_OK_COUNT: Final = GRPC_COUNTS[0]
 _NOTHING: Final = Fields(200, _TYPE, (b"grpc-status", b"0"))
 
 
@@ -51,6 +53,7 @@ class Grpc:
 
     def answer(self, exchange: Exchange, response: Message) -> None:
         serialized = response.SerializeToString()
+        exchange.worker.metrics[_OK_COUNT] += 1
         exchange.answer(_BEGIN, _PREFIX.pack(0, len(serialized)) + serialized, _OK)
 
     async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
@@ -61,7 +64,7 @@ class Grpc:
             exchange.send(part)
             await exchange.drained()
         exchange.send(summary)
-        exchange.end(_OK)
+        self.end(exchange)
 
     def send(self, exchange: Exchange, response: bytes, _kind: type[Message]) -> None:
         if not exchange.has_begun:
@@ -69,12 +72,14 @@ class Grpc:
         exchange.send(_PREFIX.pack(0, len(response)) + response)
 
     def end(self, exchange: Exchange) -> None:
+        exchange.worker.metrics[_OK_COUNT] += 1
         if exchange.has_begun:
             exchange.end(_OK)
         else:
             exchange.answer(_NOTHING, b"")
 
     def refuse(self, exchange: Exchange, failure: Failure) -> None:
+        exchange.worker.metrics[GRPC_COUNTS[failure.status]] += 1
         status = (
             (b"grpc-status", b"%d" % failure.status),
             (b"grpc-message", printable(failure.text)),

@@ -10,10 +10,13 @@ from urllib.parse import parse_qs
 from raftkv_core.errors import RequestError
 from raftkv_server.auth import Authenticator
 from raftkv_server.frontend.prometheus import encode_metrics, node_metrics, quota_metrics
+from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.calls.gateway import Gateway, answer_document
 from raftkv_transport_etcd.calls.routes import BaseRoute
 from raftkv_transport_etcd.connections.exchange import Exchange, Route
 from raftkv_transport_etcd.connections.heads import Fields
+from raftkv_transport_etcd.failures import GrpcStatus
+from raftkv_transport_etcd.plugin import GRPC_COUNTS
 from raftkv_transport_etcd.services.cluster import CLUSTER_VERSION, VERSION, quota_of
 from raftkv_transport_etcd.services.health import LIVE_CHECKS, READY_CHECKS, Health
 from raftkv_transport_etcd.services.node import Node
@@ -21,6 +24,10 @@ from raftkv_transport_etcd.services.node import Node
 __all__ = ["monitoring_routes"]
 
 _TEXT: Final = "text/plain; charset=utf-8"
+_HISTOGRAMS: Final = {
+    "log_syncs": "etcd_disk_wal_fsync_duration_seconds",
+    "commits": "etcd_disk_backend_commit_duration_seconds",
+}
 
 
 def monitoring_routes(node: Node, authenticator: Authenticator) -> dict[str, Route]:
@@ -83,7 +90,11 @@ class _Metrics(BaseRoute):
                 status = await store.status()
             except RequestError:  # `raftkv_node_up` says so
                 status = None
-            families = [*node_metrics(status), *(_etcd_metrics(status) if status else ())]
+            families = [
+                *node_metrics(status),
+                *(_etcd_metrics(status) if status else ()),
+                _calls(exchange.worker.metrics),
+            ]
             families += await quota_metrics(store) if status else []
             _answer(exchange, 200, *encode_metrics(families))
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
@@ -92,14 +103,19 @@ class _Metrics(BaseRoute):
 
 def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
     """Yield those of etcd's metrics that mean the same here."""
-    from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415 - most workers never show metrics
+    from prometheus_client.metrics_core import GaugeMetricFamily, HistogramMetricFamily  # noqa: PLC0415 - see `_calls`
 
+    proposer = status["figures"].get("proposer", {})
+    failed = proposer.get("refused", 0) + proposer.get("unknown", 0)
     for name, help_text, value in (
         ("server_has_leader", "Whether this node knows a leader", bool(status["leader"])),
         ("server_is_leader", "Whether this node leads", status["role"] == "leader"),
         ("server_is_learner", "Whether this node is a learner", status["role"] == "learner"),
         ("server_proposals_committed_total", "Index of the last committed entry", status["commit_index"]),
         ("server_proposals_applied_total", "Index of the last applied entry", status["applied_index"]),
+        ("server_proposals_failed_total", "Commands that were refused at once, or whose outcome is unknown", failed),
+        ("server_proposals_pending", "Commands under way", proposer.get("waiting", 0)),
+        ("server_leader_changes_seen_total", "Leaders that this node has seen", status["leader_changes"]),
         ("server_quota_backend_bytes", "Used and free space of the store", quota_of(status)),
         ("mvcc_db_total_size_in_bytes", "Size of the store's file", status["space"]["file_bytes"]),
         ("mvcc_db_total_size_in_use_in_bytes", "Used space of the store", status["space"]["used_bytes"]),
@@ -110,6 +126,19 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
     version = GaugeMetricFamily("etcd_server_version", "The version that clients are told", labels=["server_version"])
     version.add_metric([VERSION], 1)
     yield version
+    for each in status["durations"]:
+        name = _HISTOGRAMS[each["of"]]
+        yield HistogramMetricFamily(name, "Each counts at the average of its second", each["buckets"], each["sum_s"])
+
+
+def _calls(metrics: SharedMetrics) -> Any:
+    from prometheus_client.metrics_core import CounterMetricFamily  # noqa: PLC0415 - most workers never show metrics
+
+    family = CounterMetricFamily("grpc_server_handled", "Calls that have ended, of all methods", labels=["grpc_code"])
+    family.add_metric(["OK"], metrics.total(GRPC_COUNTS[0]))
+    for status in GrpcStatus:
+        family.add_metric([status.name.title().replace("_", "")], metrics.total(GRPC_COUNTS[status]))
+    return family
 
 
 def _query_of(exchange: Exchange) -> dict[str, list[str]]:

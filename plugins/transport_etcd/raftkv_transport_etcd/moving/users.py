@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Final
 
 from raftkv_core import commands
@@ -60,17 +61,26 @@ def _plan_rules(
         start, end = _bounds(each)
         if end is not None and end <= start:
             continue
-        rule = rule_for(start, end) or rule_for(start, start + b"\0\0")
-        verb = "read" if each.permType == _Permission.READ else "write"
-        if Rules([rule]).bounds != ([start] if end is None else [start, end]):
+        rules = _cover(start, end)
+        shown, verb = " and ".join(map(repr, rules)), "read" if each.permType == _Permission.READ else "write"
+        if Rules(rules).bounds != ([start] if end is None else [start, end]):
             keys = f"from {quoted(start)} {'on' if end is None else f'to {quoted(end)}'}"
             keys = quoted(start) if end == start + b"\0" else f"the keys {keys}"
-            if not accept(f"the user {user} may {verb} {keys}, and here all of {rule!r}"):
+            if not accept(f"the user {user} may {verb} {keys}, and here all of {shown}"):
                 continue
         is_blind = each.permType == _Permission.WRITE and not Rules(read | write).cover(start, end)
-        if not is_blind or accept(f"the user {user} may only write {rule!r}, and here read it too"):
-            (read if verb == "read" else write).add(rule)
+        if not is_blind or accept(f"the user {user} may only write {shown}, and here read it too"):
+            (read if verb == "read" else write).update(rules)
     return sorted(read - write), sorted(write)
+
+
+def _cover(start: bytes, end: bytes | None) -> list[str]:
+    """Return rules that allow a range. One from `a` to `c` is `a*` and `b*`; most others get a wider prefix."""
+    if end is not None and start and start[:-1] == end[:-1] and len(start) == len(end):
+        steps = [start[:-1] + bytes([last]) for last in range(start[-1], end[-1] + 1)]
+        if Rules(rules := [rule_for(*each) for each in pairwise(steps)]).bounds == [start, end]:
+            return rules
+    return [rule_for(start, end) or rule_for(start, start + b"\0\0")]
 
 
 def _bounds(permission: pb.StoredRole.Permission) -> tuple[bytes, bytes | None]:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftkv_core.errors import InvalidRequest
+from raftkv_core.errors import InvalidRequest, NotApplied, OutcomeUnknown
 from raftkv_core.interfaces.transport import Store
 from raftkv_transport_etcd.connections.heads import varint
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
@@ -30,6 +31,8 @@ MERGED_BYTES: Final = 32 << 10
 """Rows up to this size are sent in one step. For more, parsing them again would cost more than that saves."""
 RANGE_BYTES_MAX: Final = (2 << 30) - (1 << 10)
 """protobuf's limit on a message, less room for the other fields."""
+FIRST_REVISION_S: Final = 1.0
+"""How long a serializable read waits for the first revision of an empty store."""
 
 
 class Ranges:
@@ -42,7 +45,7 @@ class Ranges:
     async def range(self, store: Store, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
         check_range(request)
         if not self._node.newest_sent:
-            await self._make_first_revision()
+            await self._make_first_revision(request)
         if not is_one_key(request.key, request.range_end):
             selection = self._select(store, request)
             if (short := await selection.read_if_short()) is None:
@@ -65,7 +68,7 @@ class Ranges:
         """Yield a response for each page. As in etcd, only the last one has the header, `count` and `more`."""
         check_range(request)
         if not self._node.newest_sent:
-            await self._make_first_revision()
+            await self._make_first_revision(request)
         selection, part = self._select(store, request), b""
         async for rows in selection:
             if part:
@@ -73,8 +76,13 @@ class Ranges:
             part = encode_rows(rows, keys_only=request.keys_only)
         yield _wrapped(part + self._summary(selection).SerializeToString())
 
-    async def _make_first_revision(self) -> None:
-        self._node.header(await self._node.local_revision())
+    async def _make_first_revision(self, request: pb.RangeRequest) -> None:
+        """That needs a majority. Without one, a serializable read is answered at revision 0."""
+        if not request.serializable:
+            self._node.header(await self._node.local_revision())
+            return
+        with suppress(NotApplied, OutcomeUnknown, asyncio.TimeoutError):
+            self._node.header(await asyncio.wait_for(self._node.local_revision(), FIRST_REVISION_S))
 
     def _select(self, store: Store, request: pb.RangeRequest) -> Selection:
         return Selection(store, request, self._node.newest_sent, self._sort_memory)

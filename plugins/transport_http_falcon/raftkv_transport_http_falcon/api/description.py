@@ -176,6 +176,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         (409,),
         "`sealed`: the store refuses writes until its [engine is changed](../run/clustering.md#change-the-engine); "
         "retries of writes applied before, with their idempotency key, still get their answer. "
+        "`moving`: the store [follows etcd](../use/from-etcd.md), and takes no writes yet. "
         "`held`: another client holds "
         "it; `not_a_number`; `lease_exists`; `foreign_key`: a key stored among the claims is not a claim; "
         "`quota_exceeded`: a [quota](../run/limits.md#quotas) is full; "

@@ -1,0 +1,112 @@
+"""Users that came from etcd log in with their passwords."""
+
+import asyncio
+
+import bcrypt
+import pytest
+
+from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core import commands
+from raftkv_core.commands import MovedName
+from raftkv_server.auth import Administration, passwords
+from raftkv_testing.transport.kit import eventually
+
+HASH = bcrypt.hashpw(b"correct", bcrypt.gensalt(4)).decode()
+
+
+@pytest.fixture
+def server(serve, monkeypatch):
+    monkeypatch.setattr(passwords, "GUESS_INTERVAL_S", 0)
+    server = serve(access="names")
+    for command in (commands.format_8(), commands.move_copy("etcd", 5, [], is_last=True)):
+        server.apply(command)
+    move_names(server, HASH)
+    return server
+
+
+def move_names(server, password_hash):
+    names = [MovedName("ann", ["app/*"], password_hash=password_hash), MovedName("svc", ["*"])]
+    number = server.apply(commands.move_names("etcd", names, 1)).payload
+    eventually(lambda: server.host._transport._access._users.number >= number, "the new names")
+
+
+def log_in(server, password="correct", name="ann"):
+    return server.grpc()("Auth/Authenticate", name=name, password=password).token
+
+
+def works(server, token):
+    try:
+        server.grpc(token=token)("KV/Range", key=b"app/a")
+    except Failed:
+        return False
+    return True
+
+
+def tokens(server):
+    return server.host.loop.run(Administration(server.store).list())["names"][0]["tokens"]
+
+
+def test_a_password_is_exchanged_for_one_token(server):
+    """Neither the password nor its hash is a token, and further logins store nothing."""
+    token = log_in(server)
+    assert [works(server, each) for each in (token, "correct", HASH, f"ann {HASH}")] == [True, False, False, False]
+    assert log_in(server) == token
+    assert len(tokens(server)) == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "password"),
+    [
+        ("ann", "wrong"),
+        ("ann", ""),
+        ("ann", HASH),
+        ("ann", "x" * 99),
+        ("svc", ""),
+        ("svc", "correct"),
+        ("bob", "correct"),
+    ],
+)
+def test_a_wrong_password_admits_nobody(server, name, password):
+    """Not even after the right one was accepted, nor for a user without a password."""
+    log_in(server)
+    with pytest.raises(Failed, match="authentication failed"):
+        log_in(server, password, name)
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+def test_tokens_end_with_their_password(server, is_removed):
+    """The same password again leaves them valid."""
+    token = log_in(server)
+    move_names(server, HASH)
+    assert works(server, token)
+    if is_removed:
+        server.apply(commands.name_remove("ann", token_id=bytes.fromhex(tokens(server)[0]["id"])))
+    else:
+        move_names(server, bcrypt.hashpw(b"new", bcrypt.gensalt(4)).decode())
+    eventually(lambda: not works(server, token), "the end of the token")
+    with pytest.raises(Failed, match="authentication failed"):
+        log_in(server)
+
+
+def test_the_oldest_login_makes_room(server, monkeypatch):
+    """Each new process of the transport stores a token of its own."""
+    monkeypatch.setattr(passwords, "LOGINS_MAX", 2)
+    made = []
+    for _ in range(3):
+        server.host._transport._access._passwords._tokens.clear()
+        made.append(log_in(server))
+    assert [works(server, each) for each in made] == [False, True, True]
+
+
+def test_a_guess_delays_the_next_one_from_that_address(server, monkeypatch):
+    """Even the right password waits there, while another address gets in."""
+    monkeypatch.setattr(passwords, "GUESS_INTERVAL_S", 3600)
+    door = server.host._transport._access._passwords
+
+    async def scenario():
+        assert await door.log_in("ann", b"wrong", "here") is None
+        waiting = asyncio.ensure_future(door.log_in("ann", b"correct", "here"))
+        assert await door.log_in("ann", b"correct", "there")
+        assert waiting.cancel()
+
+    server.host.loop.run(scenario())

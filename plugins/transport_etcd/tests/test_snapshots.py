@@ -1,0 +1,111 @@
+"""Real snapshots of each release of etcd, which tests/etcd/make_snapshots.py has made."""
+
+import fcntl
+import lzma
+import random
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from raftkv_transport_etcd.moving.convert import convert
+from raftkv_transport_etcd.moving.snapshot import open_snapshot
+from raftkv_transport_etcd.moving.users import plan_names
+
+from raftkv_core.errors import ConfigError, StreamInvalid
+from raftkv_server.backups import read_records, verify_backup
+
+RELEASES = ["3.4", "3.5", "3.6", "3.7"]
+REVISION = 130
+KEYS = [
+    b"app/a",
+    b"app/empty",
+    b"app/large",
+    b"app/leased",
+    b"binary\xff",
+    *(b"many/%d" % n for n in range(100, 200)),
+]
+
+
+def unpack(folder, release="3.7", end=None):
+    data = lzma.decompress((Path(__file__).parent / f"snapshots/etcd-{release}.db.xz").read_bytes())
+    (path := folder / "snapshot.db").write_bytes(data[:end])
+    return path
+
+
+def read_all(path):
+    with open_snapshot(path) as snapshot:
+        return [*snapshot.keys()], [*snapshot.leases()], plan_names(snapshot, bool, with_subjects=False)
+
+
+@pytest.mark.lmdb
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_backup_has_the_keys_with_their_numbers(tmp_path, release):
+    """Deleted keys and older values are gone, and the backup restores."""
+    convert(unpack(tmp_path, release), backup := tmp_path / "backup", remedy="", accept=True)
+    records = dict(read_records([backup.read_bytes()], b""))
+    assert [*records] == KEYS
+    assert records[b"app/a"][:5] == (3, 4, 2, 0, b"2")
+    assert (records[b"app/empty"].value, records[b"app/large"].value) == (b"", bytes(20_000))
+    assert records[b"app/leased"].lease
+    (tmp_path / "store").mkdir()
+    assert verify_backup(backup, tmp_path / "store").revision == REVISION
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("widens", [True, False])
+def test_a_right_is_widened_only_with_consent(tmp_path, release, widens):
+    """Each difference is listed. A range of whole prefixes is none."""
+    said = []
+    with open_snapshot(unpack(tmp_path, release)) as snapshot:
+        names = plan_names(snapshot, lambda line: said.append(line) or widens, with_subjects=False)
+        assert sorted(each.TTL for each in snapshot.leases()) == [1800, 3600]
+    odd = (["logs/*"], ["drop/*"]) if widens else ([], [])
+    assert [each[:4] for each in names] == [
+        ("ann", ["a*", "b*"], ["app/*"], False),
+        ("root", [], [], True),
+        ("svc", *odd, False),
+    ]
+    assert [bool(each.password_hash) for each in names] == [True, True, False]
+    for line, part in zip(
+        said, ("'no name' is left out", "all of 'logs/*'", "read it too", "no password"), strict=True
+    ):
+        assert part in line
+
+
+def test_differences_need_consent(tmp_path):
+    """Without it, no file is written."""
+    with pytest.raises(ConfigError, match=r"nothing was changed\. Say so"):
+        convert(unpack(tmp_path), tmp_path / "backup", remedy="Say so")
+    assert not (tmp_path / "backup").exists()
+
+
+@pytest.mark.lmdb
+def test_a_members_file_is_read_with_a_warning_once_etcd_has_stopped(tmp_path, capsys):
+    """It has no checksum, and etcd holds a lock on it."""
+    with (path := unpack(tmp_path, end=-32)).open("rb") as running:
+        fcntl.flock(running, fcntl.LOCK_EX)
+        with pytest.raises(ConfigError, match="stop that etcd"):
+            convert(path, tmp_path / "backup", remedy="", accept=True)
+    convert(path, tmp_path / "backup", remedy="", accept=True)
+    assert "may lack acknowledged writes" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("end", [0, 20, 100, 4096, 8192, 20_000, 8192 + 32, -33, -1])
+def test_a_cut_file_is_refused(tmp_path, end):
+    """The error says what to do."""
+    with pytest.raises(StreamInvalid, match="save"):
+        read_all(unpack(tmp_path, end=end))
+
+
+def test_each_flipped_bit_of_a_snapshot_is_found(tmp_path):
+    """In a member's file it may pass, but it causes no other error."""
+    whole, draw = (path := unpack(tmp_path)).read_bytes(), random.Random(1)
+    used = [at for at, byte in enumerate(whole[:-32]) if byte]
+    for at in draw.sample(used, 20):
+        damaged = whole[:at] + bytes([whole[at] ^ 1 << draw.randrange(8)]) + whole[at + 1 :]
+        path.write_bytes(damaged)
+        with pytest.raises(StreamInvalid):
+            read_all(path)
+        path.write_bytes(damaged[:-32])
+        with suppress(StreamInvalid):
+            read_all(path)

@@ -1,0 +1,231 @@
+"""`raftkv etcd move` between a real etcd and a real cluster. ETCD names another program than the installed one."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Credentials, Server
+
+from raftkv_testing.deployment import free_ports, wait_for
+from tests.etcd.patroni import check_replication, pair_at
+from tests.etcd.proxy import CUT, switching_proxy
+from tests.etcd.servers import three_nodes
+from tests.etcd.third_party import GO
+from tests.support.apiserver import real_etcd
+from tests.support.certificates import Authority
+from tools.go.programs import GoProgram, build
+
+pytestmark = [
+    *(pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj),
+    *(pytest.mark.needs("etcd", "etcdctl", "go"), pytest.mark.timeout(900)),
+]
+
+ETCD = os.environ.get("ETCD", "etcd")
+TOKEN = "the-token-of-the-admin"
+USERS = """etcdctl user add root:secret; etcdctl user add ann:correct; etcdctl role add app
+etcdctl role grant-permission app readwrite app/ --prefix; etcdctl user grant-role ann app; etcdctl auth enable"""
+
+
+class Site:
+    """etcd, and three nodes of RaftKV."""
+
+    def __init__(self, folder: Path, stack: ExitStack, *, has_users: bool, options: tuple[str, ...] = ()) -> None:
+        self.folder, self._stack = folder, stack
+        (folder / "token").write_text(TOKEN)
+        names = f'access = "names"\ntoken_file = "{folder}/token"\n' * has_users
+        self.nodes = stack.enter_context(three_nodes(folder, options=names))
+        self.url = stack.enter_context(real_etcd(folder / "old", *options, program=ETCD))
+        self.environ = {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            **{f"ETCDCTL_{name}_TIMEOUT": "60s" for name in ("DIAL", "COMMAND")},
+            "ETCDCTL_ENDPOINTS": self.url,
+            "RAFTKV_TOKEN_FILE": "token",
+        }
+        self.shell(USERS if has_users else "etcdctl get a")
+        self.environ |= {"ETCDCTL_USER": "root:secret"} if has_users else {}
+        login = ("root", "secret") if has_users else None
+        self.etcd = stack.enter_context(closing(Server("etcd", self.url, Credentials(login=login))))
+        self.raftkv = stack.enter_context(closing(Server("RaftKV", self.nodes[0].url, Credentials(token=TOKEN))))
+
+    def shell(self, script: str) -> str:
+        return subprocess.check_output(["sh", "-ec", script], cwd=self.folder, env=self.environ, text=True)
+
+    def start(self, *options: str) -> subprocess.Popen[str]:
+        command = [
+            "raftkv",
+            "etcd",
+            "move",
+            "--to",
+            ",".join(node.url for node in self.nodes),
+            "--linger=0",
+            *options,
+        ]
+        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        process = self._stack.enter_context(
+            subprocess.Popen(command, cwd=self.folder, env=self.environ, text=True, **pipes)
+        )
+        self._stack.callback(process.kill)
+        return process
+
+    def move(self, *options: str, status: int = 0) -> str:
+        output = (process := self.start(*options)).communicate()[0]
+        assert process.returncode == status, output
+        return output
+
+    def follow(self) -> subprocess.Popen[str]:
+        process, lines = self.start(), []
+        assert any(lines.append(line) or line.startswith("following") for line in process.stdout), lines
+        return process
+
+    def fill(self, prefix: bytes, count: int, value_bytes: int) -> None:
+        for first in range(0, count, 100):
+            numbers = range(first, min(count, first + 100))
+            puts = [
+                {"request_put": {"key": b"%b%d" % (prefix, n), "value": os.urandom(value_bytes)}} for n in numbers
+            ]
+            self.etcd.call("KV/Txn", pb.TxnRequest(success=puts), pb.TxnResponse)
+
+    def wait_equal(self) -> None:
+        wait_for(lambda: self.raftkv.header().revision == self.etcd.header().revision, "the last revision")
+        assert [*self.raftkv.range(**ALL_KEYS).kvs] == [*self.etcd.range(**ALL_KEYS).kvs]
+
+    def switch_by_proxy(self) -> tuple[str, list[str]]:
+        """Return the proxy's address, and the options that switch it."""
+        address = self._stack.enter_context(switching_proxy(self.folder, int(self.url.rpartition(":")[2])))
+        return address, [f"--cut={CUT}", f"--switch=echo {self.nodes[1].etcd_port} >next; mv next target"]
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def test_a_go_program_keeps_its_mutex_and_its_watch(tmp_path: Path, stack: ExitStack) -> None:
+    """With 200 MB and a login. The program fails if it misses an event or loses a write, and prints its pause."""
+    site = Site(tmp_path, stack, has_users=True)
+    site.fill(b"data/", 100_000, 2_000)
+    address, switching = site.switch_by_proxy()
+    command = [build(GoProgram("holder", GO, "./holder")), address, "ann", "correct"]
+    holder = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
+    stack.callback(holder.kill)
+    assert holder.stdout.readline() == "holding\n"
+    print(site.move(*switching, "--linger=30"))  # longer than the session's time to live
+    assert site.raftkv.header().revision > site.etcd.header().revision
+    print(holder.communicate()[0])
+    assert holder.returncode == 0
+
+
+@pytest.mark.needs("postgresql", "user_namespaces", "safe_path")
+def test_patroni_keeps_its_primary(tmp_path: Path, stack: ExitStack, clients: Path) -> None:
+    """Nobody pauses or restarts it, and its key keeps its lease and its creation."""
+    site = Site(tmp_path, stack, has_users=True)
+    site.shell("etcdctl role grant-permission app readwrite /service/ --prefix")
+    address, switching = site.switch_by_proxy()
+    with pair_at(tmp_path, clients, [address], username="ann", password="correct", use_proxies=True) as (
+        first,
+        second,
+    ):
+        started = first.sql("select pg_postmaster_start_time()")
+        (before,) = site.etcd.range(key=b"/service/demo/leader").kvs
+        site.move(*switching)
+        wait_for(lambda: not site.etcd.range(key=before.key).kvs, "the end of the lease in etcd")
+        (after,) = site.raftkv.range(key=before.key).kvs
+        assert (after.value, after.lease, after.create_revision) == (b"first", before.lease, before.create_revision)
+        assert first.sql("select pg_postmaster_start_time()") == started
+        check_replication(first, second)
+        assert "no client has written" in site.move()
+
+
+def test_a_move_goes_on_after_any_interruption(tmp_path: Path, stack: ExitStack) -> None:
+    """A kill of the command, a compaction, a delete that no command can hold, and the loss of a node."""
+    site = Site(tmp_path, stack, has_users=False)
+    site.fill(b"a/", 3_000, 100)
+    assert "everything can come along" in site.move("--check")
+    assert site.nodes[0].status()["move"] is None
+    site.follow().kill()
+    with pytest.raises(CallFailed, match="takes no writes"):
+        site.raftkv.call("KV/Put", pb.PutRequest(key=b"x"), pb.PutResponse)
+    site.shell(f"etcdctl del a/1 --prefix; etcdctl put a/2 new; etcdctl put {'k' * 600} long; etcdctl put b 1")
+    site.shell(f"etcdctl compact {site.etcd.header().revision}")
+    mover = site.follow()
+    site.wait_equal()
+    site.nodes[2].kill_all()
+    site.shell("etcdctl del a/ --prefix; etcdctl put b 2; head -c 1400000 /dev/zero | etcdctl put large")
+    site.wait_equal()
+    mover.send_signal(signal.SIGINT)
+    assert mover.wait() == 130
+    assert "RaftKV takes writes" in site.move("--cut=true")
+    put = site.raftkv.call("KV/Put", pb.PutRequest(key=b"x"), pb.PutResponse)
+    assert put.header.revision == site.etcd.header().revision + 1
+
+
+def test_only_one_store_takes_writes(tmp_path: Path, stack: ExitStack) -> None:
+    """A failed cut, and a writer that goes on, leave RaftKV read-only. A later write is reported."""
+    site = Site(tmp_path, stack, has_users=False)
+    assert "stays read-only" in site.move("--cut=false", status=1)
+    writer = f'until [ -e stop ]; do curl -s {site.url}/v3/kv/put -d \'{{"key": "YQ=="}}\' >/dev/null; done'
+    with subprocess.Popen(["sh", "-c", writer], cwd=tmp_path):
+        try:
+            assert "clients still write" in site.move("--cut=true", status=1)
+        finally:
+            (tmp_path / "stop").touch()
+    assert site.nodes[0].status()["move"]["phase"] == "following"
+    assert "changes 'late'" in site.move("--cut=true", "--switch=etcdctl put late 1", status=1)
+    assert not site.raftkv.range(key=b"late").kvs
+
+
+def test_the_cut_reads_leases_and_users_again(tmp_path: Path, stack: ExitStack) -> None:
+    """A right that the check has not listed is not widened."""
+    site = Site(tmp_path, stack, has_users=True)
+    late = """etcdctl lease grant 500 >lease; etcdctl user add bob:late; etcdctl user grant-role bob app
+    etcdctl role grant-permission app read x/1 x/25; etcdctl user delete ann"""
+    assert "no right is widened for it" in site.move(f"--cut={late}")
+    bob = f"unset ETCDCTL_USER; export ETCDCTL_ENDPOINTS={site.nodes[2].url}; exec 2>&1; etcdctl --user bob:late"
+    assert "TTL(500)" in site.shell(f"{bob} lease keep-alive --once $(cut -d' ' -f2 lease)")
+    assert "permission denied" in site.shell(f"{bob} get x/3 || true")
+    assert "authentication failed" in site.shell(f"{bob} --user ann:correct get app/a || true")
+
+
+def test_the_check_refuses_what_cannot_come_along(tmp_path: Path, stack: ExitStack) -> None:
+    """It names the key, and RaftKV stays as it was."""
+    site = Site(tmp_path, stack, has_users=False, options=("--max-request-bytes=2000000",))
+    site.shell("head -c 1600000 /dev/zero | etcdctl put huge")
+    assert "cannot come along: the key 'huge'" in site.move("--accept", "--cut=true", status=2)
+    assert site.nodes[0].status()["move"] is None
+
+
+def test_a_move_outlasts_etcds_leader_over_tls(tmp_path: Path, stack: ExitStack) -> None:
+    """etcd has three members, and asks for a client certificate."""
+    site, ports = Site(tmp_path, stack, has_users=False), free_ports(6)
+    Authority().issue(tmp_path)
+    peers = {f"m{n}": f"http://127.0.0.1:{ports[n]}" for n in range(3)}
+    urls, members = [f"https://127.0.0.1:{port}" for port in ports[3:]], []
+    for (name, peer), url in zip(peers.items(), urls, strict=True):
+        options = f"""--name={name} --initial-cluster={",".join(map("=".join, peers.items()))}
+        --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}
+        --listen-client-urls={url} --advertise-client-urls={url}
+        --cert-file=certificate.pem --key-file=key.pem --client-cert-auth --trusted-ca-file=authority.pem"""
+        members.append(
+            stack.enter_context(subprocess.Popen([ETCD, *options.split()], cwd=tmp_path, stderr=subprocess.DEVNULL))
+        )
+        stack.callback(members[-1].kill)
+    files = {"ETCDCTL_CACERT": "authority.pem", "ETCDCTL_CERT": "certificate.pem", "ETCDCTL_KEY": "key.pem"}
+    site.environ |= {"ETCDCTL_ENDPOINTS": ",".join(urls), **files}
+    site.shell("etcdctl put a 1")
+    leader = [", true, false" in line for line in site.shell("etcdctl endpoint status").splitlines()].index(True)
+    site.environ["ETCDCTL_ENDPOINTS"] = ",".join(sorted(urls, key=lambda url: url != urls[leader]))
+    mover = site.follow()
+    members[leader].kill()
+    site.shell("until etcdctl put b 2; do :; done")
+    wait_for(lambda: site.raftkv.range(key=b"b").kvs, "the write after the election")
+    mover.kill()
+    assert "RaftKV takes writes" in site.move("--cut=true")
