@@ -17,11 +17,12 @@ from raftkv_testing.ports import free_ports
 class EtcdNode(Deployment):
     """A node that also serves etcd's clients, at `etcd_port`."""
 
-    def __init__(self, folder: Path, *, etcd_port: int = 0, extra: str = "", **options: Any) -> None:
+    def __init__(self, folder: Path, *, etcd_port: int = 0, extra: str = "", both: str = "", **options: Any) -> None:
+        """`extra` has options for etcd's port, and `both` those for the HTTP API too."""
         self.etcd_port = etcd_port or free_ports(1)[0]
         self.address = f"127.0.0.1:{self.etcd_port}"
         self.url = f"http://{self.address}"
-        extra = f'workers = 1\n[transport.etcd]\nbind = "{self.address}"\nworkers = 1\n{extra}'
+        extra = f'workers = 1\n{both}[transport.etcd]\nbind = "{self.address}"\nworkers = 1\n{both}{extra}'
         super().__init__(folder, storage="lmdb", extra=extra, **options)
         self.config.write_text(self.config.read_text().replace('use = ["http"]', 'use = ["http", "etcd"]'))
 
@@ -37,7 +38,9 @@ class EtcdNode(Deployment):
 
 
 @contextmanager
-def three_nodes(folder: Path, engine: str = "pysyncobj", options: str = "") -> Iterator[list[EtcdNode]]:
+def three_nodes(
+    folder: Path, engine: str = "pysyncobj", options: str = "", both: str = "", headers: dict[str, str] | None = None
+) -> Iterator[list[EtcdNode]]:
     """Run a cluster, with `options` for etcd's port. The block begins when each node knows the client URLs of all."""
     peers = {f"node{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
     members = "[cluster.members]\n" + "".join(f'{name} = "{peer}"\n' for name, peer in peers.items())
@@ -45,14 +48,22 @@ def three_nodes(folder: Path, engine: str = "pysyncobj", options: str = "") -> I
         nodes = []
         for name, peer in peers.items():
             node = EtcdNode(
-                folder / name, node_id=name, consensus=engine, raft=peer, bootstrap=not nodes, extra=options + members
+                folder / name,
+                node_id=name,
+                consensus=engine,
+                raft=peer,
+                bootstrap=not nodes,
+                extra=options + members,
+                both=both,
             )
             stack.callback(node.clean_up)
             node.start(wait=False)
             nodes.append(node)
 
         def all_know_all() -> bool:
-            lists = [node.request("POST", "/v3/cluster/member/list", b"{}", port=node.etcd_port) for node in nodes]
+            lists = [
+                node.request("POST", "/v3/cluster/member/list", b"{}", headers, port=node.etcd_port) for node in nodes
+            ]
             return all(node.url.encode() in each.body for each in lists for node in nodes)
 
         for node in nodes:

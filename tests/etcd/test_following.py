@@ -41,7 +41,7 @@ class Site:
         self.folder, self._stack = folder, stack
         (folder / "token").write_text(TOKEN)
         names = f'access = "names"\ntoken_file = "{folder}/token"\n' * has_users
-        self.nodes = stack.enter_context(three_nodes(folder, options=names))
+        self.nodes = stack.enter_context(three_nodes(folder, both=names, headers={"Authorization": TOKEN}))
         self.url = stack.enter_context(real_etcd(folder / "old", *options, program=ETCD))
         self.environ = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",

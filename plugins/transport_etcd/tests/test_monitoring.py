@@ -120,3 +120,23 @@ def test_metrics_need_their_right(server):
     found = {each.name: each.value for family in text_string_to_metric_families(text) for each in family.samples}
     assert (status, found["raftkv_node_figures_log_syncs"], found["etcd_server_has_leader"]) == (200, 7, 1)
     assert found["etcd_debugging_mvcc_current_revision"] == found["raftkv_node_revision"] == server.store.revision
+
+
+def test_etcds_usual_alerts_have_their_series(serve):
+    """Each call counts once, by its code."""
+    etcd = (server := serve()).grpc()
+    etcd("KV/Put", key=b"a")
+    for _ in range(2):
+        with pytest.raises(Failed):
+            etcd("KV/Put", key=b"")
+    samples = [
+        each for family in text_string_to_metric_families(get(server, "/metrics")[1]) for each in family.samples
+    ]
+    found = {(each.name, *each.labels.values()): each.value for each in samples}
+    assert [found["grpc_server_handled_total", code] for code in ("OK", "InvalidArgument", "Unavailable")] == [
+        1,
+        2,
+        0,
+    ]
+    assert found["etcd_server_leader_changes_seen_total",] == 2
+    assert found["etcd_disk_wal_fsync_duration_seconds_bucket", "+Inf"] == 3

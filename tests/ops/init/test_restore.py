@@ -4,13 +4,16 @@ machines are in tests/hosts/test_recovery_page.py."""
 from __future__ import annotations
 
 import hashlib
+import lzma
 from base64 import b64decode
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from raftkv_core import commands
 from raftkv_ops.init.options import parse
+from raftkv_server.backups import read_records
 from raftkv_testing.ports import free_http_port
 from tests.ops.init.folders import BACKUP, configuration, contents, init, objects
 from tests.server.fsm.harness import Node, Storages
@@ -74,6 +77,18 @@ def test_a_folder_that_was_not_restored_stays_marked(tmp_path: Path) -> None:
     (tmp_path / "damaged").write_bytes(BACKUP.read_bytes()[:-1] + b"?")
     assert said_here("restore", tmp_path / "damaged", "--config", tmp_path / "c/node1/raftkv.toml").returncode
     assert (tmp_path / "c/node1/data/unrestored").exists()
+
+
+@pytest.mark.etcd
+def test_a_snapshot_of_etcd_is_converted_on_the_way(tmp_path: Path) -> None:
+    """Where that cannot be done, the error names the command."""
+    packed = Path(__file__).parents[3] / "plugins/transport_etcd/tests/snapshots/etcd-3.7.db.xz"
+    (snapshot := tmp_path / "snapshot.db").write_bytes(lzma.decompress(packed.read_bytes()))
+    assert "raftkv etcd convert" in said_here("init", tmp_path / "c", "--hosts", HOSTS, "--restore", snapshot).stderr
+    with mock.patch("raftkv_transport_etcd.moving.check.Findings.confirm"):
+        init(tmp_path / "c", "--restore", snapshot, "--hosts", HOSTS)
+    assert b"app/large" in dict(read_records([(tmp_path / "c/restore.backup").read_bytes()], b""))
+    assert "raftkv etcd convert" in said_here("restore", snapshot, "-c", tmp_path / "c/node1/raftkv.toml").stderr
 
 
 @pytest.mark.long

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from raftkv_core import commands as c
@@ -156,7 +158,7 @@ def test_a_restart_keeps_the_move_and_a_restore_ends_it(node):
         assert read_meta(txn).identity.move is None
 
 
-def test_a_watch_from_the_copied_revision_is_told_compacted(run):
+def test_a_watch_from_the_copied_revision_is_told_compacted():
     """etcd had a change there, which the copy cannot show."""
 
     async def scenario():
@@ -166,4 +168,4 @@ def test_a_watch_from_the_copied_revision_is_told_compacted(run):
         with pytest.raises(Compacted):
             await store.changes(39, from_compacted=True)
 
-    run(scenario())
+    asyncio.run(scenario())

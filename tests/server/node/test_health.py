@@ -257,6 +257,8 @@ def test_recent_syncs_forget_a_fast_past_and_an_earlier_sidecar() -> None:
     figures.update(log_syncs=3, log_sync_seconds=0.5)
     recent.poll()
     assert recent.metrics() == {"syncs": 3, "sync_s": 0.5}
+    buckets = dict(recent.durations.status()["buckets"])
+    assert [buckets[bound] - 1_000_000 for bound in ("0.001", "0.256", "0.512", "+Inf")] == [0, 3, 23, 23]
 
 
 def test_a_failing_status_does_not_reach_the_engine(logger: Any) -> None:

@@ -128,9 +128,10 @@ class Follower:
 
     def _differences(self, snapshot: Snapshot) -> Iterator[tuple[MovedKey, bool]]:
         """Yield each key that differs, and whether RaftKV has a record of it."""
+        stored = self._stored_keys() if snapshot.revision > 1 else ()  # a read would have to write revision 1
         both = heapq.merge(
             ((key, False) for key in snapshot.keys()),  # noqa: SIM118 - no mapping
-            ((key, True) for key in self._stored_keys()),
+            ((key, True) for key in stored),
             key=lambda each: each[0].key,
         )
         for count, (name, found) in enumerate(groupby(both, lambda each: each[0].key)):
