@@ -8,20 +8,23 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+import typer
 from raftkv_backup import api
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.init.cluster import BACKUP_KEY, CONFIGURATION, CREDENTIALS, Cluster, Files
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.options import edit
+from raftkv_ops.init.steps import warn
 
 __all__ = [
     "RECIPIENTS",
     "RETIRED_KEYS",
     "check_key",
+    "check_recipients",
     "credential_steps",
-    "key_advice",
     "needs_new_key",
+    "print_key_advice",
     "replace_key",
     "set_target",
 ]
@@ -31,10 +34,11 @@ RETIRED_KEYS: Final = "hosts/retired-backup-keys"
 """The former public keys, so that a stale key file brings none back."""
 
 
-def needs_new_key(draft: Draft) -> bool:
-    """Return whether the folder's key file lacks the present key, unless it is that of another recipient."""
-    own_key, present = draft.cluster.folder / BACKUP_KEY, draft.cluster.choices.backup_recipient
-    if not own_key.exists() or present in (held := api.public_keys(own_key)):
+def needs_new_key(draft: Draft, key_file: Path | None) -> bool:
+    """Return whether the folder's key file and `key_file` lack the present key, unless the folder's is that of
+    another recipient."""
+    held, present = _keys_in(draft.cluster.folder / BACKUP_KEY), draft.cluster.choices.backup_recipient
+    if not held or present in (*held, *_keys_in(key_file)):
         return False
     listed = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
     return not (present in listed and held[-1] in listed)
@@ -47,9 +51,9 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     `key_file`, else a new one."""
     cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
     address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, Files()
-    if needs_new_key(draft):
+    if needs_new_key(draft, key_file):
         held = api.public_keys(own_key)
-        if held[-1].encode() in (draft.get(RETIRED_KEYS) or b""):
+        if held[-1] in _retired_keys(draft):
             raise ConfigError(
                 f"{own_key} is from before a rotation; nothing was changed. Get its newest copy. If that is lost for "
                 "good, append a key from `age-keygen`"
@@ -74,13 +78,23 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
 
 
 def replace_key(draft: Draft, new: str, retired: Collection[str]) -> Files:
-    """Return the files that record the present key as a former one, and that list the `new` public key in place of
-    the `retired` ones. Other recipients stay."""
-    files = {RETIRED_KEYS: (draft.get(RETIRED_KEYS) or b"") + f"{draft.cluster.choices.backup_recipient}\n".encode()}
+    """Return the files that record the `retired` public keys, and that list the `new` one in their place. Other
+    recipients stay."""
+    files = {RETIRED_KEYS: "".join(f"{each}\n" for each in dict.fromkeys([*_retired_keys(draft), *retired])).encode()}
     if listed := draft.options(CONFIGURATION).get(RECIPIENTS):
         recipients = [new, *(each for each in listed if each not in (new, *retired))]
         files[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", {RECIPIENTS: recipients})
     return files
+
+
+def check_recipients(draft: Draft) -> None:
+    """Raise ConfigError if a node of the updated draft would miss a change of the key."""
+    for node_id, options in draft.nodes.items():
+        if draft.cluster.choices.backup_recipient not in (options.get(RECIPIENTS) or ()):
+            raise ConfigError(
+                f"{node_id} has recipients of its own, so it would keep the former key; nothing was changed. Move "
+                f"them to {draft.cluster.folder / CONFIGURATION}, and give {node_id} the same list"
+            )
 
 
 def check_key(cluster: Cluster, key_file: Path | None) -> None:
@@ -91,11 +105,26 @@ def check_key(cluster: Cluster, key_file: Path | None) -> None:
         )
 
 
-def key_advice(cluster: Cluster) -> str:
-    return (
-        f"Backups go to {cluster.choices.backup}. Only {cluster.folder / BACKUP_KEY} can read them, and no host gets "
-        "it: keep a copy where it outlives this machine and the cluster, such as in a password manager."
-    )
+def print_key_advice(draft: Draft, former: str, key_file: Path | None) -> None:
+    """Say which file reads the backups of a saved draft, and how to keep it. `former` was the key before."""
+    cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
+    reader = next((file for file in (own_key, key_file) if _reads_uploads(file, draft)), None)
+    if reader is None:
+        warn(
+            f"{own_key} is missing or cannot read what the nodes will upload; replace no other copy with it. Make "
+            "sure that somebody has the key of their `recipients`. If that is lost, append one from `age-keygen` to "
+            f"that file, and run `{_again(cluster)}`; any list of `recipients` that you wrote needs it too"
+        )
+    elif former not in ("", cluster.choices.backup_recipient):
+        warn(
+            f"{own_key} lacked the key {former}, so later backups get its last key instead. The kept backups need "
+            "the former key: append this file to every other copy, and replace none"
+        )
+    else:
+        typer.echo(
+            f"Backups go to {cluster.choices.backup}. Only {reader} can read them, and no host gets it: keep a copy "
+            "where it outlives this machine and the cluster, such as in a password manager."
+        )
 
 
 def credential_steps(cluster: Cluster) -> list[str]:
@@ -103,7 +132,25 @@ def credential_steps(cluster: Cluster) -> list[str]:
     lines = [line.strip() for line in cluster.shared.get(CREDENTIALS, b"").splitlines()]
     if CREDENTIALS not in cluster.shared or any(line and not line.startswith(b"#") for line in lines):
         return []
-    again = f"raftkv init {cluster.argument('')} --backup {shlex.quote(cluster.choices.backup)}"
-    return [
-        f"# unless the nodes' own identity gives access, fill in {cluster.argument(CREDENTIALS)} and run: {again}"
-    ]
+    file = cluster.argument(CREDENTIALS)
+    return [f"# unless the nodes' own identity gives access, fill in {file} and run: {_again(cluster)}"]
+
+
+def _again(cluster: Cluster) -> str:
+    return f"raftkv init {cluster.argument('')} --backup {shlex.quote(cluster.choices.backup)}"
+
+
+def _keys_in(file: Path | None) -> list[str]:
+    return api.public_keys(file) if file and file.exists() else []
+
+
+def _reads_uploads(file: Path | None, draft: Draft) -> bool:
+    try:
+        held = {*_keys_in(file)}
+    except ConfigError:  # it may be locked away on purpose
+        return False
+    return all(held.intersection(options.get(RECIPIENTS) or ()) for options in draft.nodes.values())
+
+
+def _retired_keys(draft: Draft) -> list[str]:
+    return (draft.get(RETIRED_KEYS) or b"").decode(errors="replace").split()

@@ -14,7 +14,7 @@ import typer
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import BackupSource
-from raftkv_ops.init.backups import check_key, credential_steps, key_advice, set_target
+from raftkv_ops.init.backups import check_key, credential_steps, print_key_advice, set_target
 from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_ops.init.cluster import (
     BACKUP_KEY,
@@ -124,11 +124,12 @@ def begin_cluster(
     cluster.remove(former := list(cluster.hosts))
     for host in hosts:
         cluster.add(host)
+    former_key = cluster.choices.backup_recipient
     if options.backup is not None:
         written |= set_target(Draft(cluster, written), options.backup, options.key_file, options.credentials_file)
     if options.restore is None:
         check_key(cluster, options.key_file)
-        return _write(cluster, authority, written, image, None)
+        return _write(cluster, authority, written, image, None, former_key=former_key, key_file=options.key_file)
 
     key_file = _or_own(options.key_file, cluster.folder / BACKUP_KEY)
     credentials_file = _or_own(options.credentials_file, cluster.folder / CREDENTIALS)
@@ -142,7 +143,9 @@ def begin_cluster(
         warn(f"the backup is of another cluster than the one in {cluster.folder}")
     if former:
         warn(f"the new cluster begins without {', '.join(former)}; stop any of them that still runs")
-    return _write(cluster, authority, written, image, restore)
+    return _write(
+        cluster, authority, written, image, restore, former_key=former_key, key_file=source.key_file or key_file
+    )
 
 
 def _check_drill(cluster: Cluster, options: BackupOptions) -> None:
@@ -158,9 +161,18 @@ def _or_own(given: Path | None, own: Path) -> Path | None:
     return given or (own if own.exists() else None)
 
 
-def _write(cluster: Cluster, authority: Authority, written: Files, image: str, restore: Restore | None) -> None:
+def _write(
+    cluster: Cluster,
+    authority: Authority,
+    written: Files,
+    image: str,
+    restore: Restore | None,
+    *,
+    former_key: str,
+    key_file: Path | None,
+) -> None:
     target, count = target_of(cluster, image), len(cluster.hosts)
-    save(cluster, written | target.create(authority, restore) | cluster.own_files(), [*cluster.hosts], image)
+    draft = save(cluster, written | target.create(authority, restore) | cluster.own_files(), [*cluster.hosts], image)
     cluster.folder.chmod(0o700)
     if restore is not None and isinstance(target, Machines):
         target.fill(restore)
@@ -173,7 +185,7 @@ def _write(cluster: Cluster, authority: Authority, written: Files, image: str, r
     typer.echo(f"Wrote {cluster.folder}: {nodes}.")
     typer.echo(f"Keep it safe: it gives full access to the cluster. {validity(authority)}")
     if cluster.choices.backup:
-        typer.echo(key_advice(cluster))
+        print_key_advice(draft, former_key, key_file)
     steps = [*credential_steps(cluster), *target.create_steps(restore), become_admin(cluster), "raftkv doctor"]
     remove = f"rm {cluster.argument(BACKUP)}    # once all is well: it is not encrypted"
     print_steps(steps if restore is None else [*steps, remove])

@@ -8,7 +8,14 @@ from pathlib import Path
 import typer
 
 from raftkv_core.errors import ConfigError
-from raftkv_ops.init.backups import check_key, credential_steps, key_advice, needs_new_key, set_target
+from raftkv_ops.init.backups import (
+    check_key,
+    check_recipients,
+    credential_steps,
+    needs_new_key,
+    print_key_advice,
+    set_target,
+)
 from raftkv_ops.init.cluster import CHOICES, CREDENTIALS, ROOT, Cluster
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.hosts import parse_host
@@ -77,22 +84,24 @@ def update_nodes(cluster: Cluster, image: str) -> None:
 
 
 def set_backups(cluster: Cluster, address: str, key_file: Path | None, credentials_file: Path | None) -> None:
-    before, draft = cluster.choices.backup, Draft(cluster)
-    if before and needs_new_key(draft):
-        target_of(cluster).update(draft)  # recipients that all nodes have go into the shared file
-        draft.print_notes()
-    written = {name: each for name, each in draft.changes.items() if each is not None}
-    written |= set_target(draft, address, key_file, credentials_file)
+    before, former = cluster.choices.backup, cluster.choices.backup_recipient
+    draft, target = Draft(cluster), target_of(cluster)
+    if is_replaced := bool(before) and needs_new_key(draft, key_file):
+        target.update(draft)  # recipients that all nodes have go into the shared file
+    written = set_target(draft, address, key_file, credentials_file)
     if before and before != cluster.choices.backup:
         raise ConfigError(
             f"the cluster backs up to {before} already; to change that, edit the target in {CHOICES} and "
             "admin.env, and deploy"
         )
     check_key(cluster, key_file)
-    target = target_of(cluster)
     if CREDENTIALS in written:  # also in place of a node's own
         copies = (f"{node_id}/{CREDENTIALS}" for node_id in cluster.hosts)
         written |= {name: written[CREDENTIALS] for name in copies if (cluster.folder / name).exists()}
-    save(cluster, written | cluster.record_choices("BACKUP"))
-    typer.echo(key_advice(cluster))
+    draft.changes.update(written | cluster.record_choices("BACKUP"))
+    target.update(draft)
+    if is_replaced:
+        check_recipients(draft)
+    draft.save()
+    print_key_advice(draft, former, key_file)
     print_steps([*credential_steps(cluster), *target.update_steps(), become_admin(cluster), "raftkv doctor"])

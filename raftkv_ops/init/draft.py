@@ -20,6 +20,8 @@ class Draft:
         self.cluster = cluster
         self.changes: dict[str, bytes | None] = {**(changes or {})}
         """None deletes a file."""
+        self.nodes: dict[str, Options] = {}
+        """The options of each node, once the shared ones are merged into them."""
         self.notes: list[str] = []
         """What the operator must know of, such as edits that were kept."""
 

@@ -12,10 +12,10 @@ from raftkv_backup import api
 from raftkv_backup.settings import KEEP, parse_rules
 
 from raftkv_core.errors import ConfigError
-from raftkv_ops.init.backups import RECIPIENTS, replace_key
+from raftkv_ops.init.backups import RECIPIENTS, check_recipients, replace_key
 from raftkv_ops.init.cluster import BACKUP_KEY, CONFIGURATION, Cluster
 from raftkv_ops.init.draft import Draft
-from raftkv_ops.init.steps import become_admin, print_steps, target_of
+from raftkv_ops.init.steps import become_admin, print_steps, target_of, warn
 
 __all__ = ["rotate_key"]
 
@@ -37,21 +37,24 @@ def rotate_key(cluster: Cluster) -> None:
     keys = key_file.read_bytes().rstrip() + b"\n\n" + private_key.encode()
     draft = Draft(cluster, {BACKUP_KEY: keys})  # saved before any file that names it
     target.update(draft)  # edits that all nodes have go into the shared file
+    listed = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
+    others = [each for each in listed if each in retired and each != cluster.choices.backup_recipient]
     draft.changes.update(replace_key(draft, recipient, retired))
     cluster.choices = msgspec.structs.replace(cluster.choices, backup_recipient=recipient)
     draft.changes.update(cluster.record_choices("BACKUP"))
     target.update(draft)
+    check_recipients(draft)
     ages_s = []
-    for name in (CONFIGURATION, *(f"{node_id}/{CONFIGURATION}" for node_id in cluster.current)):
-        if recipient not in (options := draft.options(name)).get(RECIPIENTS, [recipient]):
-            raise ConfigError(f"{cluster.folder / name} has recipients of its own; move them to the shared file")
+    for name, options in {str(cluster.folder / CONFIGURATION): draft.options(CONFIGURATION), **draft.nodes}.items():
         try:
-            ages_s += [rule.age_s for rule in parse_rules(str(options.get(_KEEP, KEEP)))]
+            ages_s += [rule.age_s for rule in parse_rules(str(options.get(_KEEP) or KEEP))]
         except ValueError as error:
-            raise ConfigError(f"{cluster.folder / name}: {error}") from None
+            raise ConfigError(f"{name}: {error}") from None
     until = datetime.now(timezone.utc) + timedelta(days=min(max(ages_s) / 86_400 + 1, 1_000_000))
     draft.save()
     typer.echo(f"Added a new key to the end of {key_file}; append it to every copy of that file.")
+    for each in others:
+        warn(f"{each} is no recipient any more, as its key was in that file too; its owner needs a new one")
     typer.echo(
         f"If the nodes get it today, the old key is needed until {until:%Y-%m-%d}, and for as long as "
         "`raftkv backups list` shows backups from before the change."

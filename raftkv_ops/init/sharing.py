@@ -94,7 +94,7 @@ def merge_options(
             if value and holds_secret(key, value)
         ]
         merged[node_id] = reorder(edit(text, differing(present[node_id], options)), shared)
-        draft.changes[record_of(node_id)] = dump(wanted)
+        draft.changes[record_of(node_id)], draft.nodes[node_id] = dump(wanted), options
     return merged
 
 

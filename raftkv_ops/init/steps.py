@@ -19,12 +19,13 @@ def target_of(cluster: Cluster, image: str = "") -> Machines | Kubernetes:
     return Kubernetes(cluster, image) if cluster.choices.namespace else Machines(cluster)
 
 
-def save(cluster: Cluster, written: Files, new: Sequence[str] = (), image: str = "") -> None:
+def save(cluster: Cluster, written: Files, new: Sequence[str] = (), image: str = "") -> Draft:
     """Write these files, and give each node what the cluster shares. `new` has the nodes that were just made."""
     draft = Draft(cluster, written)
     target_of(cluster, image).update(draft, new)
     draft.save()
     (cluster.folder / "plugins").mkdir(mode=0o700, exist_ok=True)
+    return draft
 
 
 def validity(authority: Authority) -> str:

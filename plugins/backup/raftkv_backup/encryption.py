@@ -35,14 +35,18 @@ def parse_recipients(public_keys: Sequence[str]) -> list[Any]:
 def read_identities(key_file: Path) -> list[Any]:
     """Return the private keys in a file, at least one. Raises ConfigError."""
     try:
-        lines = [line.strip() for line in key_file.read_text("utf-8", "replace").splitlines()]
-        found = [pyrage.x25519.Identity.from_str(line) for line in lines if line and not line.startswith("#")]
+        # A copy from a password manager may lack its last newline, so the comment of an appended key follows at once.
+        lines = [line.partition("#")[0].strip() for line in key_file.read_text("utf-8-sig", "replace").splitlines()]
+        found = [pyrage.x25519.Identity.from_str(line) for line in lines if line]
     except OSError as error:
         raise ConfigError(f"cannot read the key file {key_file}: {error.strerror}") from None
     except pyrage.IdentityError:
         found = []
     if not found:
-        raise ConfigError(f"{key_file} is no private key of age; it needs a line that begins with AGE-SECRET-KEY-1")
+        raise ConfigError(
+            f"{key_file} is no private key of age; each line must be a comment, or one key that begins with "
+            "AGE-SECRET-KEY-1"
+        )
     return found
 
 

@@ -50,14 +50,66 @@ def test_pods_get_the_new_key(tmp_path: Path) -> None:
     assert naming == {"backup.key", "hosts/retired-backup-keys"}
 
 
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("place", [("--hosts", "kv1,kv2"), ("--kubernetes",)], ids=["machines", "kubernetes"])
 @pytest.mark.long
-def test_a_node_with_its_own_recipients_stops_the_rotation(tmp_path: Path) -> None:
+def test_a_node_with_its_own_recipients_stops_a_change_of_the_key(
+    tmp_path: Path, place: tuple[str, ...], is_lost: bool
+) -> None:
     """It would go on with another key. Nothing is changed."""
-    init(folder := tmp_path / "c", "--hosts", "kv1,kv2", "--backup", "/mnt/backups")
-    file = folder / "node2/raftkv.toml"
-    file.write_text(file.read_text().replace(recipients(file.parent)[0], api.make_key()[1]))
-    before, done = contents(folder), said_here("init", folder, "--rotate-backup-key")
-    assert (done.returncode, "recipients" in done.stderr, contents(folder)) == (2, True, before)
+    init(folder := tmp_path / "c", *place, "--backup", "/mnt/backups")
+    [key] = api.public_keys(folder / "backup.key")
+    file = folder / ("node2/raftkv.toml" if "--hosts" in place else "kubernetes/nodes.yaml")
+    file.write_text(file.read_text().replace(key, api.make_key()[1], 1))
+    if is_lost:
+        (folder / "backup.key").write_text(api.make_key()[0])
+    before = contents(folder)
+    done = said_here("init", folder, *(["--backup", "/mnt/backups"] if is_lost else ["--rotate-backup-key"]))
+    assert (done.returncode, "recipients of its own" in done.stderr, contents(folder)) == (2, True, before)
+
+
+@pytest.mark.parametrize("lack", ["the present key", "the file", "all recipients"])
+@pytest.mark.long
+def test_nobody_is_told_to_keep_a_key_file_that_lacks_the_key(tmp_path: Path, lack: str) -> None:
+    """That copy could replace the only good one, so `init` warns instead."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
+    if lack == "the present key":
+        (folder / "backup.key").write_text(api.make_key()[0])
+    elif lack == "the file":
+        (folder / "backup.key").unlink()
+    else:
+        (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[api.make_key()[1]]}\n")
+    done = init(folder, "--backup", "/mnt/backups")
+    assert ("keep a copy" in done.stdout, "replace no" in done.stderr) == (False, True)
+
+
+@pytest.mark.long
+def test_a_restore_keeps_the_key_that_only_the_given_file_has(tmp_path: Path) -> None:
+    """The folder's stale key file retires no key, and is not named as the one to keep."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
+    (folder / "backup.key").rename(vault := tmp_path / "vault.key")
+    (folder / "backup.key").write_text(api.make_key()[0])
+    done = init(folder, "--restore", BACKUP, "--hosts", "kv2", "--backup", "/mnt/backups", "--key-file", vault)
+    assert (recipients(folder / "node2"), f"Only {vault} can" in done.stdout) == (api.public_keys(vault), True)
+
+
+@pytest.mark.long
+def test_a_rotation_names_and_retires_a_second_recipient_in_the_file(tmp_path: Path) -> None:
+    """Its owner cannot bring it back in place of the new key."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
+    [first], (private_key, other), file = recipients(folder / "node1"), api.make_key(), folder / "backup.key"
+    (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[first, other]}\n")
+    file.write_text(file.read_text() + private_key)
+    assert f"{other} is no recipient any more" in init(folder, "--rotate-backup-key").stderr
+    file.write_text(private_key)
+    assert "before a rotation" in said_here("init", folder, "--backup", "/mnt/backups").stderr
+
+
+def test_a_key_can_be_appended_to_a_file_without_a_last_newline(tmp_path: Path) -> None:
+    """Both keys are read, as after a copy from a password manager and `age-keygen >>`."""
+    (old, first), (new, second) = api.make_key(), api.make_key()
+    (tmp_path / "key").write_text(old.rstrip() + new)
+    assert api.public_keys(tmp_path / "key") == [first, second]
 
 
 def test_the_manuals_drill_has_no_backups(tmp_path: Path, monkeypatch: Any) -> None:
@@ -98,6 +150,18 @@ def test_a_lost_key_is_replaced_in_recipients_that_all_nodes_list(tmp_path: Path
     (folder / "backup.key").write_text(private_key)
     init(folder, "--backup", "/mnt/backups")
     assert recipients(folder / "node1") == [new, other]
+
+
+@pytest.mark.long
+def test_a_plugin_that_is_removed_while_a_lost_key_is_replaced_leaves_the_nodes(tmp_path: Path) -> None:
+    """The nodes' folders lose their copies of it."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
+    (folder / "plugins/old.py").write_text("# a plugin")
+    init(folder, "--update")
+    (folder / "plugins/old.py").unlink()
+    (folder / "backup.key").write_text(api.make_key()[0])
+    init(folder, "--backup", "/mnt/backups")
+    assert "node1/plugins/old.py" not in contents(folder)
 
 
 @pytest.mark.long
