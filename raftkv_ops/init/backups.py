@@ -12,6 +12,7 @@ import typer
 from raftkv_backup import api
 
 from raftkv_core.errors import ConfigError
+from raftkv_ops.backup_source import BackupSource
 from raftkv_ops.init.cluster import BACKUP_KEY, CONFIGURATION, CREDENTIALS, Cluster, Files
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.options import edit
@@ -25,6 +26,7 @@ __all__ = [
     "credential_steps",
     "needs_new_key",
     "print_key_advice",
+    "recover_retired_keys",
     "replace_key",
     "set_target",
 ]
@@ -48,23 +50,24 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     """Let the cluster back up to `address`, and return the files to write for that.
 
     A cluster keeps its key, unless its key file has lost it. It then takes the last one there, else the last in
-    `key_file`, else a new one."""
+    `key_file`, else a new one. A first key is none of the retired ones."""
     cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
     address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, Files()
-    if needs_new_key(draft, key_file):
+    if not recipient and (file := own_key if own_key.exists() else key_file):
+        held, written[BACKUP_KEY] = api.public_keys(file), file.read_bytes()
+        recipient = ([each for each in held if each not in _retired_keys(draft)] or held)[-1]
+    elif not recipient:
+        private_key, recipient = api.make_key()
+        written[BACKUP_KEY] = private_key.encode()
+    elif needs_new_key(draft, key_file):
         held = api.public_keys(own_key)
         if held[-1] in _retired_keys(draft):
             raise ConfigError(
                 f"{own_key} is from before a rotation; nothing was changed. Get its newest copy. If that is lost for "
                 "good, append a key from `age-keygen`"
             )
-        written |= replace_key(draft, held[-1], [recipient]) if recipient else {}
+        written |= replace_key(draft, held[-1], [recipient])
         recipient = held[-1]
-    elif not recipient and key_file:
-        recipient, written[BACKUP_KEY] = api.public_keys(key_file)[-1], key_file.read_bytes()
-    elif not recipient:
-        private_key, recipient = api.make_key()
-        written[BACKUP_KEY] = private_key.encode()
     cluster.choices = msgspec.structs.replace(cluster.choices, backup=address, backup_recipient=recipient)
     cluster.shared.pop(CREDENTIALS, None)
     if not cluster.choices.backup_folder:
@@ -75,6 +78,15 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
             raise ConfigError(f"{source} holds a private key, which must go to no host; that belongs to --key-file")
         written[CREDENTIALS] = cluster.shared[CREDENTIALS] = content
     return written
+
+
+def recover_retired_keys(source: BackupSource) -> Files:
+    """Return the record of former keys for a folder that begins with these backups. The order of a key file does not
+    tell, as a former key may have been appended to read older backups."""
+    if not (source.address and source.key_file):
+        return {}
+    keys = api.find_replaced_keys(source.address, source.key_file, source.credentials_file)
+    return {RETIRED_KEYS: "".join(f"{each}\n" for each in keys).encode()} if keys else {}
 
 
 def replace_key(draft: Draft, new: str, retired: Collection[str]) -> Files:

@@ -14,7 +14,7 @@ import typer
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import BackupSource
-from raftkv_ops.init.backups import check_key, credential_steps, print_key_advice, set_target
+from raftkv_ops.init.backups import check_key, credential_steps, print_key_advice, recover_retired_keys, set_target
 from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_ops.init.cluster import (
     BACKUP_KEY,
@@ -124,16 +124,18 @@ def begin_cluster(
     cluster.remove(former := list(cluster.hosts))
     for host in hosts:
         cluster.add(host)
-    former_key = cluster.choices.backup_recipient
+    former_key, key_file, source = cluster.choices.backup_recipient, options.key_file, None
+    if options.restore is not None:
+        key_file = _or_own(key_file, cluster.folder / BACKUP_KEY)
+        credentials_file = _or_own(options.credentials_file, cluster.folder / CREDENTIALS)
+        source = BackupSource.parse(options.restore, options.at, options.epoch, key_file, credentials_file)
+        written |= {} if former_key or options.is_drill else recover_retired_keys(source)
     if options.backup is not None:
         written |= set_target(Draft(cluster, written), options.backup, options.key_file, options.credentials_file)
-    if options.restore is None:
-        check_key(cluster, options.key_file)
-        return _write(cluster, authority, written, image, None, former_key=former_key, key_file=options.key_file)
+    if source is None:
+        check_key(cluster, key_file)
+        return _write(cluster, authority, written, image, None, former_key=former_key, key_file=key_file)
 
-    key_file = _or_own(options.key_file, cluster.folder / BACKUP_KEY)
-    credentials_file = _or_own(options.credentials_file, cluster.folder / CREDENTIALS)
-    source = BackupSource.parse(options.restore, options.at, options.epoch, key_file, credentials_file)
     goes_on = source.address and options.backup is None and not options.is_drill
     if goes_on and cluster.choices.backup in ("", source.address):
         written |= set_target(Draft(cluster, written), source.address, source.key_file, source.credentials_file)

@@ -30,6 +30,7 @@ __all__ = [
     "check_address",
     "credentials_template",
     "fetch",
+    "find_replaced_keys",
     "find_unreadable",
     "list_epochs",
     "make_key",
@@ -77,6 +78,15 @@ def find_unreadable(
     from raftkv_backup.unreadable import describe_unreadable
 
     return describe_unreadable(Target(address, credentials_file, silence_s=silence_s), cluster, key_file)
+
+
+def find_replaced_keys(address: str, key_file: Path, credentials_file: Path | None) -> list[str]:
+    """Return the public keys of the file that the backups had before they got another of its keys."""
+    keys = public_keys(key_file)
+    from raftkv_backup.target import Target
+    from raftkv_backup.unreadable import replaced_keys
+
+    return replaced_keys(Target(address, credentials_file), keys) if len(keys) > 1 else []
 
 
 def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:

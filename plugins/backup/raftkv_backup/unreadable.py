@@ -18,7 +18,7 @@ from raftkv_backup.target import Target
 from raftkv_client.cli.plugins import format_time
 from raftkv_core.errors import ConfigError
 
-__all__ = ["describe_unreadable"]
+__all__ = ["describe_unreadable", "replaced_keys"]
 
 
 def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[str, str]:
@@ -36,6 +36,17 @@ def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[st
                     f"({span}), nor the changes that build on them"
                 )
     return found
+
+
+def replaced_keys(target: Target, public_keys: Sequence[str]) -> list[str]:
+    """Return those of these keys that a cluster's backups had, and have given up for another of them."""
+    cuts = sorted((cut for epoch in epoch_ids(target) for cut in full_cuts(target, epoch)), key=time_of)
+    with ThreadPoolExecutor(READERS) as pool:
+        manifests = [*filter(None, pool.map(partial(find_manifest, target), cuts))]
+    held = {*map(fingerprint, public_keys)}
+    newest = {each.cluster: each.recipients & held for each in manifests}
+    used = {key for each in manifests if newest[each.cluster] for key in each.recipients}
+    return [key for key in public_keys if fingerprint(key) in used.difference(*newest.values())]
 
 
 def _lacks_key(target: Target, cluster: str, identities: Sequence[Any], cut: Cut) -> bool:

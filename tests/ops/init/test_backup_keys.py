@@ -129,6 +129,26 @@ def test_the_manuals_drill_has_no_backups(tmp_path: Path, monkeypatch: Any) -> N
     assert "needs a new folder" in rig.command(*words)[1]
 
 
+@pytest.mark.parametrize("order", ["old new", "new old", "expired new", "new old unused"])
+@pytest.mark.long
+def test_a_restore_without_the_folder_takes_no_former_key(tmp_path: Path, order: str) -> None:
+    """The new nodes get the file's last key that the backups have not given up."""
+    keys = {name: api.make_key() for name in ("old", "new", "expired", "unused")}
+
+    async def back_up() -> Rig:
+        rig = Rig(tmp_path)
+        for name in ("old", "new"):
+            async with rig.service(recipients=(keys[name][1],)):
+                await rig.put(name)
+                await rig.full()
+        return rig
+
+    rig = asyncio.run(back_up())
+    rig.key_file.write_text("".join(keys[name][0] for name in order.split()))
+    init(tmp_path / "c", "--restore", rig.target, "--key-file", rig.key_file, "--hosts", "kv1")
+    assert recipients(tmp_path / "c/node1") == [keys["unused" if "unused" in order else "new"][1]]
+
+
 @pytest.mark.long
 def test_a_lost_key_is_replaced_beside_a_colleagues_key(tmp_path: Path) -> None:
     """After the manual's steps for a lost key, the nodes encrypt for the new key and the colleague's."""
