@@ -6,6 +6,7 @@ continues from the recorded times, and a former leader can send nothing that its
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import datetime, timezone
 from time import monotonic
 from typing import Any, Final
@@ -40,11 +41,18 @@ class _Entry(beat.ScheduleEntry):  # type: ignore[misc]  # Celery has no types
     def is_due(self) -> Any:
         self.has_failed = False
         try:
-            return super().is_due()
+            is_due, wait_s = super().is_due()
+            return is_due, None if wait_s is None else float(wait_s)
         except Exception:  # noqa: BLE001 - a project's own schedule may raise anything, and the other tasks must go on
             log.exception("the schedule of the task %.200r fails, so it is not sent", self.name)
             self.has_failed = True
             return True, _RETRY_INTERVAL_S
+
+    def default_now(self) -> Any:
+        try:
+            return super().default_now()
+        except Exception:  # noqa: BLE001 - from the schedule's `nowfun`; `is_due` reports it
+            return self.app.now()
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
@@ -80,6 +88,22 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     @property
     def info(self) -> str:
         return f"    . db -> {self._client!r}, {self._prefix}"
+
+    def merge_inplace(self, b: Mapping[Any, Any]) -> None:
+        """Take the app's `beat_schedule`, without the entries that would end beat."""
+        super().merge_inplace({name: fields for name, fields in b.items() if self._is_usable(name, fields)})
+
+    def _is_usable(self, name: object, fields: Any) -> bool:
+        try:
+            if not isinstance(name, str):
+                raise TypeError("its name must be text")
+            entry = self.Entry(**dict(fields, name=name, app=self.app))
+            for each in (entry, next(entry)):
+                self._describe(each)
+        except Exception:  # noqa: BLE001 - Celery checks no field, so a wrong one may raise anything
+            log.exception("the task %.200r is never sent; correct its entry in `beat_schedule`", name)
+            return False
+        return True
 
     def tick(self, *arguments: Any, **options: Any) -> float:
         """Send one task that is due, if this process leads. Returns the seconds until the next call."""
@@ -181,7 +205,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         return [str(self.app.conf.timezone or "UTC"), bool(self.app.conf.enable_utc)]
 
     def _record(self, entry: Any) -> bool:
-        record = {
+        return self._write(entry.name, self._describe(entry))
+
+    def _describe(self, entry: Any) -> dict[str, Any]:
+        return {
             "last_run_at": entry.last_run_at.isoformat(),
             "total_run_count": entry.total_run_count,
             "next_run_at": _next_run(entry),
@@ -189,7 +216,6 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             "schedule": repr(entry.schedule),
             "zone": self._zone(),
         }
-        return self._write(entry.name, record)
 
     def _write(self, name: str, record: dict[str, Any]) -> bool:
         """Return False if this one record is refused. Raises ClientError if the cause concerns all tasks."""

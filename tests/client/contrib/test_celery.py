@@ -233,3 +233,25 @@ def test_a_schedule_that_raises_fails_alone(hosts: Hosts, caplog: pytest.LogCapt
     assert "the schedule of the task 'bad' fails" in caplog.text
     hosts.tick(63, beat)
     assert hosts.sent == [beat, beat]
+
+
+def test_wrong_entries_fail_alone(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+    """Beat starts, names each of them, and sends the good task."""
+    wordy = crontab()
+    wordy.is_due = lambda _last: (False, "soon")
+    wrong: dict[Any, dict[str, Any]] = {
+        7: {},
+        "text": {"schedule": "0 * * * *"},
+        "misspelt": {"arg": [1]},
+        "last run": {"last_run_at": "yesterday"},
+        "count": {"total_run_count": "1"},
+        "clock": {"schedule": crontab(nowfun=MagicMock(side_effect=RuntimeError))},
+        "answer": {"schedule": wordy},
+    }
+    beat = hosts.start()
+    beat.app.conf.beat_schedule |= {name: {"task": "bad", "schedule": 60, **each} for name, each in wrong.items()}
+    beat.setup_schedule()
+    for minutes in (0, 61):
+        hosts.tick(minutes, beat, beat)
+    assert (hosts.sent, hosts.db.get(RECORD).json()["total_run_count"]) == ([beat], 1)
+    assert [name for name in wrong if f"the task {name!r}" not in caplog.text] == []
