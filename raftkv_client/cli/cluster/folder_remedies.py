@@ -30,7 +30,9 @@ def use_folder(report: dict[str, Any]) -> None:
     deploy = f"raftkv deploy {name}"
     install = deploy if "\nnamespace = " in choices else f"{deploy} --wheel dist/"
     for finding in report["findings"]:
-        command, then = finding["command"].replace("raftkv init FOLDER", f"raftkv init {name}"), deploy
+        for field in ("remedy", "command"):
+            finding[field] = finding[field].replace("raftkv init FOLDER", f"raftkv init {name}")
+        command, then = finding["command"], deploy
         if change := re.match(r"raftkv members (?:add|replace) (\S+)", command):
             command, then = f"raftkv init {name} --add {shlex.quote(hosts.get(change[1]) or 'HOST')}", install
         if command.startswith("raftkv init ") and not is_trial:  # for a trial, `init` prints the next steps

@@ -75,3 +75,11 @@ def test_the_doctor_gives_the_folders_remedy(folder, monkeypatch):
     assert command(own, "write_checks", "") == "raftkv deploy c"
     assert command(own, "spare_members", "") == ""
     assert command(32 * "0", "member_away", replace) == replace
+
+
+def test_the_doctor_names_the_folder_in_a_remedys_text(folder, monkeypatch):
+    """Not only in its command."""
+    monkeypatch.setenv("RAFTKV_CA_FILE", str(folder / "ca.pem"))
+    finding = {"check": "urls", "remedy": "Run `raftkv init FOLDER --remove HOST`", "command": ""}
+    use_folder({"cluster_id": Cluster.read(folder).choices.id, "findings": [finding]})
+    assert finding["remedy"] == f"Run `raftkv init {folder} --remove HOST`"
