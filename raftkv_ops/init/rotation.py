@@ -11,6 +11,7 @@ import typer
 from raftkv_backup import api
 from raftkv_backup.settings import KEEP, parse_rules
 
+from raftkv_core._util.files import write_file
 from raftkv_core.errors import ConfigError
 from raftkv_ops.init.backups import RECIPIENTS, check_recipients, replace_key
 from raftkv_ops.init.cluster import BACKUP_KEY, CONFIGURATION, Cluster
@@ -35,7 +36,7 @@ def rotate_key(cluster: Cluster) -> None:
             f"`raftkv init {cluster.argument('')} --backup {shlex.quote(cluster.choices.backup)}`"
         )
     keys = key_file.read_bytes().rstrip() + b"\n\n" + private_key.encode()
-    draft = Draft(cluster, {BACKUP_KEY: keys})  # saved before any file that names it
+    draft = Draft(cluster)
     target.update(draft)  # edits that all nodes have go into the shared file
     listed = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
     others = [each for each in listed if each in retired and each != cluster.choices.backup_recipient]
@@ -51,6 +52,7 @@ def rotate_key(cluster: Cluster) -> None:
         except ValueError as error:
             raise ConfigError(f"{name}: {error}") from None
     until = datetime.now(timezone.utc) + timedelta(days=min(max(ages_s) / 86_400 + 1, 1_000_000))
+    write_file(key_file.resolve(), keys)  # before any file names it, and through a link, as into a vault
     draft.save()
     typer.echo(f"Added a new key to the end of {key_file}; append it to every copy of that file.")
     for each in others:

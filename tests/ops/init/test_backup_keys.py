@@ -105,6 +105,15 @@ def test_a_rotation_names_and_retires_a_second_recipient_in_the_file(tmp_path: P
     assert "before a rotation" in said_here("init", folder, "--backup", "/mnt/backups").stderr
 
 
+@pytest.mark.long
+def test_a_rotation_reaches_a_linked_key_file(tmp_path: Path) -> None:
+    """The vault gets the new key, and the link stays."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
+    (folder / "backup.key").symlink_to((folder / "backup.key").rename(vault := tmp_path / "vault.key"))
+    init(folder, "--rotate-backup-key")
+    assert (api.public_keys(vault)[1:], (folder / "backup.key").is_symlink()) == (recipients(folder / "node1"), True)
+
+
 def test_a_key_can_be_appended_to_a_file_without_a_last_newline(tmp_path: Path) -> None:
     """Both keys are read, as after a copy from a password manager and `age-keygen >>`."""
     (old, first), (new, second) = api.make_key(), api.make_key()
