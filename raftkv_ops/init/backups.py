@@ -54,7 +54,7 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
     address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, Files()
     if not recipient and (file := own_key if own_key.exists() else key_file):
-        held, written[BACKUP_KEY] = api.public_keys(file), file.read_bytes()
+        held, written[BACKUP_KEY] = api.public_keys(file), api.read_secret(file)
         recipient = ([each for each in held if each not in _retired_keys(draft)] or held)[-1]
     elif not recipient:
         private_key, recipient = api.make_key()
@@ -73,7 +73,7 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     if not cluster.choices.backup_folder:
         source = credentials_file or cluster.folder / CREDENTIALS
         is_new = not (credentials_file or source.exists())
-        content = api.credentials_template(address).encode() if is_new else source.read_bytes()
+        content = api.credentials_template(address).encode() if is_new else api.read_secret(source)
         if b"AGE-SECRET-KEY" in content:
             raise ConfigError(f"{source} holds a private key, which must go to no host; that belongs to --key-file")
         written[CREDENTIALS] = cluster.shared[CREDENTIALS] = content

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import re
+from functools import cache
 from io import StringIO
 from pathlib import Path
 from typing import Final
 
 from raftkv_core.errors import ConfigError
 
-__all__ = ["check_address", "credentials_template", "is_folder", "read_credentials", "variable_prefix"]
+__all__ = ["check_address", "credentials_template", "is_folder", "read_credentials", "read_secret", "variable_prefix"]
 
 _VARIABLES: Final = {
     "s3": (
@@ -63,6 +64,17 @@ def variable_prefix(address: str) -> str:
     return _VARIABLES[address[:2]][0].partition("_")[0] + "_"
 
 
+def read_secret(file: Path) -> bytes:
+    """Return the content of a file with keys or credentials. Raises OSError."""
+    return file.read_bytes() if file.is_file() else _read_pipe(file, file.stat().st_ino)
+
+
+@cache
+def _read_pipe(file: Path, _inode: int) -> bytes:
+    """A command may need a secret twice, but a pipe, as from a password manager, gives it only once."""
+    return file.read_bytes()
+
+
 def read_credentials(address: str, file: Path | None) -> dict[str, str]:
     """Return the file's variables for this kind of store. Raises ConfigError."""
     from dotenv.parser import parse_stream  # noqa: PLC0415 - every command imports this module
@@ -70,11 +82,11 @@ def read_credentials(address: str, file: Path | None) -> dict[str, str]:
     if file is None or is_folder(address):
         return {}
     try:
-        text = file.read_text("utf-8-sig", "replace")
+        text = read_secret(file).decode("utf-8-sig", "replace")
     except OSError as error:
         raise ConfigError(f"cannot read the credentials file {file}: {error.strerror}") from None
     prefix, values = variable_prefix(address), {}
-    for name, value, (source, line), is_bad in parse_stream(StringIO(text)):
+    for name, value, (source, line), is_bad in parse_stream(StringIO(text, newline=None)):
         swallows_next = re.search(rf"\n\s*(export +)?{prefix}\w+ *=", value or "")  # two quotes are missing
         if is_bad or swallows_next or (name and (value is None or not re.fullmatch(f"{prefix}[A-Z0-9_]+", name))):
             number = line + source.removesuffix(source.lstrip()).count("\n")

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import typer
 
-from raftkv_backup.address import check_address, credentials_template
+from raftkv_backup.address import check_address, credentials_template, read_secret
 from raftkv_backup.plugin import BACKUP
 from raftkv_client import InvalidRequest
 from raftkv_client.cli.plugins import parse_time, printable, progress_bar
@@ -35,6 +35,7 @@ __all__ = [
     "list_epochs",
     "make_key",
     "public_keys",
+    "read_secret",
     "require_libraries",
 ]
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 import pyrage
 import zstandard
 
+from raftkv_backup.address import read_secret
 from raftkv_backup.errors import Damaged
 from raftkv_core.errors import ConfigError
 
@@ -35,8 +36,9 @@ def parse_recipients(public_keys: Sequence[str]) -> list[Any]:
 def read_identities(key_file: Path) -> list[Any]:
     """Return the private keys in a file, at least one. Raises ConfigError."""
     try:
+        text = read_secret(key_file).decode("utf-8-sig", "replace")
         # A copy from a password manager may lack its last newline, so the comment of an appended key follows at once.
-        lines = [line.partition("#")[0].strip() for line in key_file.read_text("utf-8-sig", "replace").splitlines()]
+        lines = [line.partition("#")[0].strip() for line in text.splitlines()]
         found = [pyrage.x25519.Identity.from_str(line) for line in lines if line]
     except OSError as error:
         raise ConfigError(f"cannot read the key file {key_file}: {error.strerror}") from None

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 import pytest
 from raftkv_backup.address import read_credentials
 
@@ -17,3 +20,13 @@ def test_a_bad_line_is_refused_by_its_number(tmp_path, line):
     with pytest.raises(ConfigError, match="line 4 of") as raised:
         read_credentials("s3://bucket", file)
     assert "hush" not in str(raised.value)
+
+
+def test_credentials_from_a_pipe_can_be_read_twice() -> None:
+    """`verify` opens the target twice, and must reach the same server."""
+    reading, writing = os.pipe()
+    with os.fdopen(reading, "rb"):
+        with os.fdopen(writing, "wb") as pipe:
+            pipe.write(b"AWS_REGION=here\r\n")
+        found = [read_credentials("s3://bucket", Path(f"/dev/fd/{reading}")) for _ in range(2)]
+    assert found == [{"AWS_REGION": "here"}] * 2

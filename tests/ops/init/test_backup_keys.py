@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import shlex
 from datetime import date
@@ -136,6 +137,26 @@ def test_the_manuals_drill_has_no_backups(tmp_path: Path, monkeypatch: Any) -> N
     assert "1 keys" in rig.command(*words)[1]
     assert not configuration(tmp_path / "drill/node1").extensions.get("service")
     assert "needs a new folder" in rig.command(*words)[1]
+
+
+@pytest.mark.parametrize("command", ["verify", pytest.param("restore", marks=pytest.mark.long)])
+def test_the_key_may_come_through_a_pipe(tmp_path: Path, command: str) -> None:
+    """As with `--key-file <(pass show backups)`, `verify` succeeds, and a restore's folder gets the key."""
+
+    async def back_up() -> Rig:
+        async with (rig := Rig(tmp_path)).service():
+            await rig.put("a")
+        return rig
+
+    rig, (reading, writing) = asyncio.run(back_up()), os.pipe()
+    with os.fdopen(reading, "rb"):
+        with os.fdopen(writing, "wb") as pipe:
+            pipe.write(key := rig.key_file.read_bytes())
+        if command == "verify":
+            assert rig.command("backups", "verify", "--key-file", f"/dev/fd/{reading}")[0] == 0
+        else:
+            init(tmp_path / "c", "--restore", rig.target, "--hosts", "kv1", "--key-file", f"/dev/fd/{reading}")
+            assert (tmp_path / "c/backup.key").read_bytes() == key
 
 
 @pytest.mark.parametrize("order", ["old new", "new old", "expired new", "new old unused"])
