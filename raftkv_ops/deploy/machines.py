@@ -24,6 +24,7 @@ from raftkv_ops.deploy.host import PLACES, Host
 from raftkv_ops.deploy.rollout import CommandFailed, Rollout, on_all, say
 from raftkv_ops.deploy.secret_history import SecretHistory
 from raftkv_ops.deploy.ssh import Ssh
+from raftkv_ops.init.backups import refuse_retired_keys
 from raftkv_ops.init.cluster import CERTIFICATES, CHAIN, CONFIGURATION, KEY, ROOT, Cluster, Files, template
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.machines import BEGUN, Machines
@@ -70,6 +71,7 @@ def deploy_machines(
             if host.installed == host.id:
                 adopt_edits(draft, host, machines.generated(host.id))
         machines.update(draft, [host.id for host in reached if host.installed != host.id])
+        refuse_retired_keys(draft)
         if any(host.has_data and not (host.deployment or _has_begun(draft, host.id)) for host in reached):
             _record_founders(draft)  # `install.sh` alone has begun the cluster
         rollout = Rollout(cluster, hosts)

@@ -13,7 +13,7 @@ from raftkv_backup import api
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import BackupSource
-from raftkv_ops.init.cluster import BACKUP_KEY, CONFIGURATION, CREDENTIALS, Cluster, Files
+from raftkv_ops.init.cluster import BACKUP_KEY, CHOICES, CONFIGURATION, CREDENTIALS, Cluster, Files
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.options import edit
 from raftkv_ops.init.steps import warn
@@ -27,6 +27,7 @@ __all__ = [
     "needs_new_key",
     "print_key_advice",
     "recover_retired_keys",
+    "refuse_retired_keys",
     "replace_key",
     "set_target",
 ]
@@ -106,6 +107,17 @@ def check_recipients(draft: Draft) -> None:
             raise ConfigError(
                 f"{node_id} has recipients of its own, so it would keep the former key; nothing was changed. Move "
                 f"them to {draft.cluster.folder / CONFIGURATION}, and give {node_id} the same list"
+            )
+
+
+def refuse_retired_keys(draft: Draft) -> None:
+    """Raise ConfigError if a node of the updated draft would encrypt for a former key."""
+    for node_id, options in draft.nodes.items():
+        if back := [each for each in _retired_keys(draft) if each in (options.get(RECIPIENTS) or ())]:
+            raise ConfigError(
+                f"{node_id} would encrypt backups for {back[0]}, which was replaced; nothing was changed. After a "
+                f"conflict in git, keep the newer key in {CHOICES} and in `recipients`. To go back on purpose, "
+                f"delete that key from {draft.cluster.folder / RETIRED_KEYS}"
             )
 
 

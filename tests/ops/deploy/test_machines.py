@@ -101,3 +101,17 @@ def test_fingerprints_stay_as_they_are_while_no_host_is_reached(
     with pytest.raises(RaftkvError, match="Permission denied"):
         deploy_machines(Cluster.read(tmp_path), [], "", [], dry_run=False, yes=True)
     assert contents(tmp_path / "hosts").get("fingerprints") == record
+
+
+@pytest.mark.backup
+@pytest.mark.long
+def test_a_replaced_backup_key_is_not_deployed_again(plan: Plan, tmp_path: Path) -> None:
+    """An older cluster.toml, as after a conflict in git, is refused until the key's record is deleted."""
+    init(tmp_path, "--backup", "/mnt/backups")
+    older = (tmp_path / "cluster.toml").read_bytes()
+    init(tmp_path, "--rotate-backup-key")
+    (tmp_path / "cluster.toml").write_bytes(older)
+    with pytest.raises(ConfigError, match="which was replaced"):
+        plan(3, DEPLOYED)
+    (tmp_path / "hosts/retired-backup-keys").unlink()
+    assert "service.backup.recipients" in plan(3, DEPLOYED)
