@@ -14,7 +14,7 @@ import typer
 
 from raftkv_client.cli.asking import CliClient, Connect, document
 from raftkv_client.connections.wire import NotSent, Response
-from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, RequestError, Unavailable
+from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, RequestError, Unauthorized, Unavailable
 from raftkv_client.health import Finding, Survey
 
 __all__ = ["ask_every_url", "ask_locally", "ask_node", "suggesting_config"]
@@ -148,13 +148,17 @@ def _failed(url: str, error: ClientError, reason: str = "") -> Finding:
         "Wait if that node is starting; otherwise start it, or repair its listener. If it is no member any more, "
         "take its URL out of RAFTKV_URL; `raftkv init FOLDER --remove HOST` does that in admin.env"
     )
+    summary = str(error) if url in str(error) else f"{url}: {error}"
     if _has_no_leader(error):
         summary = f"the node at {url} has no contact with a leader, so it refuses tokens{reason and f' ({reason})'}"
         remedy = "It serves again once it reaches a leader"
+    elif isinstance(error, Unauthorized):
+        remedy = (
+            "If the token was replaced, that node may still accept the old one: give all members the same token "
+            "file, as `raftkv deploy` does. Otherwise check that the URL belongs to this cluster"
+        )
     elif isinstance(error, Unavailable) and isinstance(error.__cause__, NotSent):
         summary = f"nothing answers at {url} ({error.__cause__})"
-    else:
-        summary = str(error) if url in str(error) else f"{url}: {error}"
     return Finding("url", "warning", None, summary, remedy)
 
 

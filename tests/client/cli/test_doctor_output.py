@@ -215,3 +215,13 @@ def test_doctor_does_not_advise_to_replace_a_member_that_has_repaired_itself(ser
     assert cluster.findings() == [("digests", "critical", "node2")]
     cluster.statuses["node2"]["scrub"]["damage"] = "a bad row"
     assert cluster.findings() == []
+
+
+def test_a_node_with_another_token_file_is_not_called_broken(serve: Any, tmp_path: Any) -> None:
+    """The remedy says that it may still accept a token that was replaced."""
+    urls = []
+    for name in ("old", "new"):
+        (tmp_path / name).write_text(name)
+        urls.append(Cluster(serve(token_file=str(tmp_path / name))).url)
+    ended = run_here("doctor", environ={"RAFTKV_URL": ",".join(urls), "RAFTKV_TOKEN_FILE": str(tmp_path / "new")})
+    assert (b"may still accept the old one" in ended.stdout, b"repair its listener" in ended.stdout) == (True, False)
