@@ -57,7 +57,8 @@ def test_each_recipe_works(lab: Lab, engine: str) -> None:
         assert ("--epoch" in refusal, epoch[:8] in refusal) == (True, True)
         names = [(f"new{number}.", f"kv{number + 4}.") for number in (1, 2, 3)]
         follow("Everything lost", *names, ("--hosts ", f"--epoch {epoch} --hosts "))  # in place of a terminal
-    assert [*recipes] == ["A machine put back to a snapshot", "A cloned machine"]  # they link to the recipes
+    # The first two link to the recipes, and tests/integration/test_copied_cluster.py runs the third.
+    assert [*recipes] == ["A machine put back to a snapshot", "A cloned machine", "A refusal that a copy caused"]
     assert lab.run("raftkv get app/last --token-file red.token --ca-file red.pem").strip() == "word"
     assert lab.wait_saved() != epoch
     assert not any(b"AGE-SECRET" in path.read_bytes() for path in lab.home.glob("mycluster/node*/*.*"))
@@ -71,7 +72,7 @@ def test_install_restores_once_and_starts_no_empty_cluster(lab: Lab) -> None:
     lab.run("raftkv init mycluster --hosts kv1.example.org")
     lab.copy(1, "mycluster/node1")
     lab.on(1, f"{INSTALL.format('node1')}; echo '# edited' >>/etc/raftkv/raftkv.toml")
-    assert "raftkv init FOLDER --backup ADDRESS" in lab.run("raftkv doctor")
+    assert f"raftkv init {lab.home.resolve()}/mycluster --backup ADDRESS" in lab.run("raftkv doctor")
     lab.run("raftkv token add red --read '*' >red.token; raftkv put key old")
     lab.run(f"raftkv init mycluster --backup {TARGET}")
     lab.copy(1, "mycluster/node1")
