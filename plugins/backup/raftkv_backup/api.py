@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import typer
 
-from raftkv_backup.address import check_address, credentials_template
+from raftkv_backup.address import check_address, credentials_template, read_secret
 from raftkv_backup.plugin import BACKUP
 from raftkv_client import InvalidRequest
 from raftkv_client.cli.plugins import parse_time, printable, progress_bar
@@ -30,11 +30,13 @@ __all__ = [
     "check_address",
     "credentials_template",
     "fetch",
+    "find_replaced_keys",
     "find_unreadable",
     "list_epoch_ids",
     "list_epochs",
     "make_key",
     "public_keys",
+    "read_secret",
     "require_libraries",
 ]
 
@@ -87,6 +89,15 @@ def find_unreadable(
     from raftkv_backup.unreadable import describe_unreadable
 
     return describe_unreadable(Target(address, credentials_file, silence_s=silence_s), cluster, key_file)
+
+
+def find_replaced_keys(address: str, key_file: Path, credentials_file: Path | None) -> list[str]:
+    """Return the public keys of the file that the backups had before they got another of its keys."""
+    keys = public_keys(key_file)
+    from raftkv_backup.target import Target
+    from raftkv_backup.unreadable import replaced_keys
+
+    return replaced_keys(Target(address, credentials_file), keys) if len(keys) > 1 else []
 
 
 def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:
