@@ -164,9 +164,10 @@ def test_users_need_the_described_rights(kind):
 
 @pytest.mark.parametrize("kind", OF_CLIENTS)
 def test_every_command_counts_for_a_rate(kind):
-    """`top` lists it under its key."""
-    cost = cost_of(Command(encode(example_of(kind))))
-    assert (cost.writes, cost.key) == (len(events_of_keys(kind)) or 1, KEY if kind in ON_KEYS else b"")
+    """`top` lists it under its first key."""
+    operation = example_of(kind)
+    cost, keys = cost_of(Command(encode(operation))), [each.key for each in operation.key_operations()]
+    assert (cost.writes, cost.key) == (len(events_of_keys(kind)) or 1, keys[0] if keys else b"")
 
 
 def test_the_short_cut_to_the_key_serves_only_puts():
