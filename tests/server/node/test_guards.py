@@ -170,6 +170,13 @@ def test_every_command_counts_for_a_rate(kind):
     assert (cost.writes, cost.key) == (len(events_of_keys(kind)) or 1, keys[0] if keys else b"")
 
 
+@pytest.mark.parametrize("kind", TYPES.values())
+def test_every_record_counts_for_the_size_of_an_entry(kind):
+    """A command weighs at least one for each key that it names."""
+    operation = example_of(kind)
+    assert operation.weight() >= max(1, len(operation.key_operations()))
+
+
 def test_the_short_cut_to_the_key_serves_only_puts():
     """All other commands are parsed for rights and write checks."""
     assert [kind.__name__ for kind in TYPES.values() if key_of_put(encode(example_of(kind)))] == ["Put"]
