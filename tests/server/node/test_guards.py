@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import runpy
+from collections import defaultdict
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -26,6 +27,7 @@ from raftkv_server.auth.required_rights import check_command, key_of_put
 from raftkv_server.frontend.worker import SocketStore
 from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_server.fsm import apply
+from raftkv_server.fsm.leases import lease_key
 from raftkv_server.fsm.parts import Command
 from raftkv_server.fsm.sizes import LONG_KEYS
 from raftkv_server.fsm.storage.buffer import WriteBuffer
@@ -119,15 +121,16 @@ def test_apply_does_what_the_description_says(run, kind):
 
 @pytest.mark.parametrize("kind", OF_CLIENTS)
 def test_apply_reads_only_the_described_keys(run, kind, monkeypatch):
-    """Its sender could otherwise learn or copy a value that it has no right to read."""
-    read, get, scan = [], WriteBuffer.get, WriteBuffer._scan_keys
+    """Its sender could otherwise learn or copy a value that it has no right to read. The same holds for leases, whose
+    rows a damaged member checks first."""
+    read, get, scan = defaultdict(list), WriteBuffer.get, WriteBuffer._scan_keys
 
     def recording_get(buffer, table, key):
-        read.extend([key] if table == "kv" else [])
+        read[table].append(key)
         return get(buffer, table, key)
 
     def recording_scan(buffer, start, end):
-        read.append(start)
+        read["kv"].append(start)
         return scan(buffer, start, end)
 
     async def scenario():
@@ -135,8 +138,9 @@ def test_apply_reads_only_the_described_keys(run, kind, monkeypatch):
         monkeypatch.setattr(WriteBuffer, "get", recording_get)
         monkeypatch.setattr(WriteBuffer, "_scan_keys", recording_scan)
         store.apply(encode(operation))
-        for key in map(user_key, read):
+        for key in map(user_key, read["kv"]):
             assert any(start <= key < (end or b"\xff") for start, end in operation.ranges()), key
+        assert {*read["lease"]} <= {*map(lease_key, operation.named_leases())}
 
     run(scenario())
 
