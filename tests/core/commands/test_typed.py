@@ -8,7 +8,8 @@ import pytest
 
 from raftkv_core.commands import Op, typed
 from raftkv_core.commands.decode import BadCommand, decode_command
-from raftkv_core.commands.plain_puts import columns_of_plain_puts, decode_put
+from raftkv_core.commands.plain_puts import columns_of_plain_puts, decode_put, decode_sequenced_put
+from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.commands.typed import TYPES
 from raftkv_core.commands.typed.base import TypedOperation, describes
 from raftkv_core.commands.typed.keys import KeyWrite, Put
@@ -76,8 +77,10 @@ def test_the_short_cuts_for_puts_agree_with_the_description(arguments, is_plain)
         (1, put.key, put.value, put.lease, put.attributes, put.want_previous)
     ]
     columns = columns_of_plain_puts(branch)
+    sequenced = decode_sequenced_put(SEQUENCED_HEAD + encode(put, b"turn"))
     if is_plain:
+        assert sequenced == (b"turn", put.key, put.new_value())
         assert decode_command(encode(put)).operation == put
         assert decode_put(encode(put)) == (columns[0][-1], columns[1][-1]) == (put.key, put.new_value())
     else:
-        assert decode_put(encode(put)) is columns is None
+        assert decode_put(encode(put)) is columns is sequenced is None
