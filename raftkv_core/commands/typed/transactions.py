@@ -131,7 +131,10 @@ class WideTxn(Transaction, frozen=True):
 
     def key_operations(self) -> Sequence[KeyOperation]:
         return [
-            part for each in _nest(self) for part in (*each.then, *each.otherwise) if isinstance(part, KeyOperation)
+            part
+            for each in _nest(self)
+            for part in (*each.then, *each.otherwise)
+            if not isinstance(part, Transaction)
         ]
 
     def all_compares(self) -> Sequence[TypedCompare]:
@@ -155,7 +158,7 @@ def _nest(transaction: Transaction) -> list[Transaction]:
     """Return a transaction, and each one inside it."""
     found = [transaction]
     for part in (*transaction.then, *transaction.otherwise):
-        if type(part) is WideTxn:  # the only kind that is ever nested
+        if isinstance(part, Transaction):
             found += _nest(part)
     return found
 
