@@ -391,6 +391,6 @@ def test_the_audit_log_has_a_line_for_each_change(run, prepared, tmp_path):
                 known = file.read_text().count("\n")
                 if (await node.store.propose(encode(example_of(kind)))).status == Status.OK or kind in WRITING:
                     events = [json.loads(line)["event"] for line in file.read_text().splitlines()[known:]]
-                    assert sorted(events) == ([kind.audit_name] if kind in logged else events_of_keys(kind)), kind
+                    assert sorted(events) == sorted(filter(None, [kind.audit_name, *events_of_keys(kind)])), kind
 
     run(scenario())
