@@ -134,8 +134,9 @@ class WriteChecks:
         for name, prefix in self._rule_prefixes.items():
             if found := [each for each in writes if _writes_below(prefix, each)]:
                 rule_writes[name] = found
-        seen = writes if self._seeing_deletes else [each for each in writes if isinstance(each, KeyWrite)]
-        return seen, rule_writes
+        if not self._seeing_deletes:
+            writes = [each for each in writes if isinstance(each, KeyWrite)]
+        return writes, rule_writes
 
     async def _is_empty(self) -> bool:
         return not (await self._store.get_many([]))[1].revision
