@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import runpy
+from collections import defaultdict
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -27,6 +28,7 @@ from raftkv_server.auth.required_rights import check_command, key_of_put
 from raftkv_server.frontend.worker import SocketStore
 from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_server.fsm import apply
+from raftkv_server.fsm.leases import lease_key
 from raftkv_server.fsm.parts import Command
 from raftkv_server.fsm.sizes import LONG_KEYS
 from raftkv_server.fsm.storage.buffer import WriteBuffer
@@ -123,15 +125,16 @@ def test_apply_does_what_the_description_says(run, kind):
 
 @pytest.mark.parametrize("kind", OF_CLIENTS)
 def test_apply_reads_only_the_described_keys(run, kind, monkeypatch):
-    """Its sender could otherwise learn or copy a value that it has no right to read."""
-    read, get, scan = [], WriteBuffer.get, WriteBuffer._scan_keys
+    """Its sender could otherwise learn or copy a value that it has no right to read. The same holds for leases, whose
+    rows a damaged member checks first."""
+    read, get, scan = defaultdict(list), WriteBuffer.get, WriteBuffer._scan_keys
 
     def recording_get(buffer, table, key):
-        read.extend([key] if table == "kv" else [])
+        read[table].append(key)
         return get(buffer, table, key)
 
     def recording_scan(buffer, start, end):
-        read.append(start)
+        read["kv"].append(start)
         return scan(buffer, start, end)
 
     async def scenario():
@@ -139,8 +142,9 @@ def test_apply_reads_only_the_described_keys(run, kind, monkeypatch):
         monkeypatch.setattr(WriteBuffer, "get", recording_get)
         monkeypatch.setattr(WriteBuffer, "_scan_keys", recording_scan)
         store.apply(encode(operation))
-        for key in map(user_key, read):
+        for key in map(user_key, read["kv"]):
             assert any(start <= key < (end or b"\xff") for start, end in operation.ranges()), key
+        assert {*read["lease"]} <= {*map(lease_key, operation.named_leases())}
 
     run(scenario())
 
@@ -168,9 +172,17 @@ def test_users_need_the_described_rights(kind):
 
 @pytest.mark.parametrize("kind", OF_CLIENTS)
 def test_every_command_counts_for_a_rate(kind):
-    """`top` lists it under its key."""
-    cost = cost_of(Command(encode(example_of(kind))))
-    assert (cost.writes, cost.key) == (len(events_of_keys(kind)) or 1, KEY if kind in ON_KEYS else b"")
+    """`top` lists it under its first key."""
+    operation = example_of(kind)
+    cost, keys = cost_of(Command(encode(operation))), [each.key for each in operation.key_operations()]
+    assert (cost.writes, cost.key) == (len(events_of_keys(kind)) or 1, keys[0] if keys else b"")
+
+
+@pytest.mark.parametrize("kind", TYPES.values())
+def test_every_record_counts_for_the_size_of_an_entry(kind):
+    """A command weighs at least one for each key that it names."""
+    operation = example_of(kind)
+    assert operation.weight() >= max(1, len(operation.key_operations()))
 
 
 def test_the_short_cut_to_the_key_serves_only_puts():
@@ -388,6 +400,6 @@ def test_the_audit_log_has_a_line_for_each_change(run, prepared, tmp_path, is_mo
                 known = file.read_text().count("\n")
                 if (await node.store.propose(encode(example_of(kind)))).status == Status.OK or kind in WRITING:
                     events = [json.loads(line)["event"] for line in file.read_text().splitlines()[known:]]
-                    assert sorted(events) == ([kind.audit_name] if kind in logged else events_of_keys(kind)), kind
+                    assert sorted(events) == sorted(filter(None, [kind.audit_name, *events_of_keys(kind)])), kind
 
     run(scenario())
