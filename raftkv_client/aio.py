@@ -9,7 +9,7 @@ from typing import Any, Literal, ParamSpec, TypeVar, overload
 
 from raftkv_client.async_handles import AsyncFlag, AsyncLease, AsyncLock, AsyncStream
 from raftkv_client.async_view import AsyncView
-from raftkv_client.connections.async_pool import AsyncPool
+from raftkv_client.connections.async_pool import AsyncPool, in_own_thread
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.steps import batches, bulk, history, quotas
 from raftkv_client.steps.history import RevertPlan, Time, Version
@@ -84,7 +84,7 @@ class AsyncClient:
             pool.close()
         await asyncio.sleep(0)  # the loop closes them in its next iteration
         if local := self._operations.nodes.local:
-            await asyncio.to_thread(local.release)
+            await in_own_thread(local.release)
 
     async def get(
         self,

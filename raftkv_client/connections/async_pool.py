@@ -6,8 +6,11 @@ import asyncio
 import math
 import os
 import socket
+import threading
 import time
 from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from typing import Final, TypeVar, cast
 
@@ -18,7 +21,7 @@ from raftkv_client.connections.semaphore import FifoSemaphore
 from raftkv_client.connections.sockets import IDLE_S, set_socket_options
 from raftkv_client.connections.wire import BrokenAnswer, NotSent, Response, SpeaksTls
 
-__all__ = ["AsyncPool"]
+__all__ = ["AsyncPool", "in_own_thread"]
 
 T = TypeVar("T")
 _POLL_INTERVAL_S: Final = 0.02
@@ -136,7 +139,7 @@ class AsyncPool:
                 if node.may_want_tls(connection.answer):
                     from raftkv_client.connections.diagnosis import speaks_tls  # noqa: PLC0415 - only failures pay for the import
 
-                    if await asyncio.to_thread(speaks_tls, node, timeout):
+                    if await in_own_thread(speaks_tls, node, timeout):
                         raise SpeaksTls from error
                 raise
             if answer.is_reusable:
@@ -164,6 +167,22 @@ class AsyncPool:
         for _semaphore, idle in self._homes.get((os.getpid(), asyncio.get_running_loop()), {}).values():
             while idle:
                 idle.pop().abort()
+
+
+async def in_own_thread(function: Callable[..., T], *arguments: object) -> T:
+    """Call a blocking function. The loop's executor would not do: the program may keep it busy until a lock has
+    expired, and it refuses work once the main thread has ended."""
+    result: Future[T] = Future()
+    result.set_running_or_notify_cancel()
+
+    def call() -> None:
+        try:
+            result.set_result(function(*arguments))
+        except BaseException as error:  # noqa: BLE001 - handed to the task that waits
+            result.set_exception(error)
+
+    threading.Thread(target=call).start()
+    return await asyncio.wrap_future(result)
 
 
 def _take(idle: list[AsyncConnection]) -> AsyncConnection | None:
@@ -196,7 +215,7 @@ async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals:
     """Connect to the first of the node's addresses that accepts. Raises OSError."""
     loop = asyncio.get_running_loop()
     if node.local:
-        local = await asyncio.to_thread(node.local.connect, timeout)
+        local = await in_own_thread(node.local.connect, timeout)
         await loop.create_connection(lambda: connection, sock=local)
         return
     with Race(node, await _look_up(node), timeout, rivals) as race:
@@ -214,7 +233,7 @@ async def _look_up(node: Node) -> Addresses:
     try:  # an IP address needs no look-up in a thread
         return socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        return await asyncio.to_thread(socket.getaddrinfo, node.host, node.port, type=socket.SOCK_STREAM)
+        return await in_own_thread(socket.getaddrinfo, node.host, node.port, 0, socket.SOCK_STREAM)
 
 
 async def _writable(numbers: list[int], wait: float) -> None:

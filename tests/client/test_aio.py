@@ -5,7 +5,9 @@ from __future__ import annotations
 import ast
 import asyncio
 import socket
+import threading
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from inspect import getsource, signature
 from pydoc import plain, render_doc
 from typing import Any
@@ -272,3 +274,21 @@ def test_a_lock_is_given_back_by_who_is_cancelled_just_then(store_url: str, run_
             pass
 
     run(store_url, run_loop, program)
+
+
+def test_a_busy_executor_delays_no_call(store_url):
+    """A host name and a `file:` store need a thread to connect, and a renewal cannot wait for the program's work."""
+    done = threading.Event()
+
+    async def scenario():
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        work = loop.run_in_executor(None, done.wait, DEADLINE_S)
+        try:
+            async with AsyncClient(store_url.replace("127.0.0.1", "localhost"), timeout=DEADLINE_S) as db:
+                assert await db.add("a") == 1
+        finally:
+            done.set()
+        assert await work
+
+    asyncio.run(scenario())
