@@ -183,10 +183,26 @@ def _load(scheme: str, name: str) -> Store:
     for patched in (socket.socket, _thread.start_new_thread):
         if (library := patched.__module__.partition(".")[0]) in ("gevent", "eventlet"):
             raise ValueError(f"{scheme}: needs real threads and sockets, which {library} has replaced; {SERVE_IT}")
+    _import_thread_pools()
     for entry in entry_points(group=ENTRY_POINTS, name=scheme):
         store: Store = entry.load()(name)
         return store
     raise ValueError(f"{scheme}: runs a store in this process; install the package `raftkv`, 0.1.5 or newer")
+
+
+def _import_thread_pools() -> None:
+    """The store imports this module, which fails once the main thread has ended: it is too late to register its exit
+    handler. Other threads may still want a store, so run that handler at once, as if it had been in time."""
+    module, hook = "concurrent.futures.thread", "_register_atexit"
+    try:
+        __import__(module)
+    except RuntimeError:
+        register = getattr(threading, hook)
+        setattr(threading, hook, lambda handler: handler())
+        try:
+            __import__(module)
+        finally:
+            setattr(threading, hook, register)
 
 
 def _leave_to_parent() -> None:

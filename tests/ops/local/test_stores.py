@@ -312,6 +312,23 @@ def test_finalizers_may_close_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+def test_a_thread_opens_it_after_the_main_thread_has_ended(tmp_path: Path) -> None:
+    """A script may start threads that each make a client, and not join them."""
+    code = """if True:
+        import asyncio, sys, threading
+        from raftkv_client import AsyncClient, Client
+        async def add():
+            async with AsyncClient(sys.argv[1], timeout=3_600) as db:
+                return await db.add("count")
+        def work():
+            threading.main_thread().join()
+            print(Client(sys.argv[1], timeout=3_600).add("count"), asyncio.run(add()))
+        threading.Thread(target=work).start()
+    """
+    assert python("-c", code, f"file:{tmp_path}") == (0, "1 2\n", "")
+
+
+@pytest.mark.long
 def test_an_unread_answer_does_not_end_the_program() -> None:
     """Many commands restore the default action of SIGPIPE."""
     code = r"""if True:
