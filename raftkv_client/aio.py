@@ -340,10 +340,9 @@ class AsyncClient:
         self, name: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None, shared: bool = False, skip: bool = False
     ) -> Callable[..., Any]:
         """Decorate an `async def`, so that each call holds a lock. See `Client.locked`."""
-        from raftkv_client.decorators import lock_coroutines  # noqa: PLC0415 - `inspect` would slow down every start
+        from raftkv_client.decorators import lock_calls  # noqa: PLC0415 - `inspect` would slow down every start
 
-        lock = partial(self.lock, ttl=ttl, wait=0 if skip and wait is None else wait, shared=shared)
-        return lock_coroutines(lock, name, skip=skip)
+        return lock_calls(partial(self.lock, ttl=ttl, shared=shared), name, wait=wait, skip=skip, is_async=True)
 
     def elect(self, name: str, holder: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> AsyncLock:
         """Join an election: the program inside the `async with` block is the leader. See `Client.elect`."""

@@ -436,8 +436,7 @@ class Client:
         """
         from raftkv_client.decorators import lock_calls  # noqa: PLC0415 - `inspect` would slow down every start
 
-        lock = partial(self.lock, ttl=ttl, wait=0 if skip and wait is None else wait, shared=shared)
-        return lock_calls(lock, name, skip=skip)
+        return lock_calls(partial(self.lock, ttl=ttl, shared=shared), name, wait=wait, skip=skip, is_async=False)
 
     def elect(self, name: str, holder: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> Lock:
         """Join an election: the program inside the `with` block is the leader, and `leader` returns its `holder`."""

@@ -5,14 +5,15 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from functools import wraps
+from contextlib import ExitStack, suppress
+from functools import partial, wraps
 from string import Formatter
 from typing import Any
 
 from raftkv_client.errors import Held
+from raftkv_client.values import Seconds
 
-__all__ = ["lock_calls", "lock_coroutines"]
+__all__ = ["lock_calls"]
 
 Function = Callable[..., Any]
 
@@ -43,67 +44,51 @@ class _LockName(Formatter):
         return converted
 
 
-def _check(template: str) -> None:
+def lock_calls(
+    lock: Callable[..., Any], template: str, *, wait: Seconds | None, skip: bool, is_async: bool
+) -> Callable[[Function], Function]:
+    """Return the decorator. `lock` is that method of a client, and `is_async` says of which."""
     if not isinstance(template, str):
         raise TypeError('give the lock a name, as in @db.locked("report-{day}")')
-
-
-def _refuse_generator(function: Function) -> None:
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise TypeError("a generator runs after its call has returned; take the lock inside it, with `db.lock`")
-
-
-def lock_calls(
-    lock: Callable[[str], AbstractContextManager[Any]], template: str, *, skip: bool
-) -> Callable[[Function], Function]:
-    _check(template)
+    lock = partial(lock, wait=0 if skip and wait is None else wait)
 
     def decorate(function: Function) -> Function:
-        _refuse_generator(function)
-        if inspect.iscoroutinefunction(function):
-            raise TypeError("waiting for the lock would block the event loop; use `locked` of an AsyncClient")
+        _check_kind(function, is_async=is_async)
         name = _LockName(template, function)
 
-        @wraps(function)
         def call(*arguments: Any, **options: Any) -> Any:
-            may_skip = skip
-            try:
-                with lock(name.of_call(arguments, options)):
-                    may_skip = False
-                    return function(*arguments, **options)
-            except Held:
-                if may_skip:
-                    return None
-                raise
+            with _skip_if_held(skip=skip) as skipping, lock(name.of_call(arguments, options)):
+                skipping.pop_all()
+                if inspect.iscoroutine(result := function(*arguments, **options)):
+                    result.close()
+                    raise TypeError("its coroutine would run without the lock; use `locked` of an AsyncClient")
+                return result
 
-        return call
-
-    return decorate
-
-
-def lock_coroutines(
-    lock: Callable[[str], AbstractAsyncContextManager[Any]], template: str, *, skip: bool
-) -> Callable[[Function], Function]:
-    _check(template)
-
-    def decorate(function: Function) -> Function:
-        _refuse_generator(function)
-        if not inspect.iscoroutinefunction(function):
-            raise TypeError("an AsyncClient locks only an `async def`; use `locked` of a Client")
-        name = _LockName(template, function)
-
-        @wraps(function)
-        async def call(*arguments: Any, **options: Any) -> Any:
-            may_skip = skip
-            try:
+        async def await_call(*arguments: Any, **options: Any) -> Any:
+            with _skip_if_held(skip=skip) as skipping:
                 async with lock(name.of_call(arguments, options)):
-                    may_skip = False
+                    skipping.pop_all()
                     return await function(*arguments, **options)
-            except Held:
-                if may_skip:
-                    return None
-                raise
 
-        return call
+        return wraps(function)(await_call if is_async else call)
 
     return decorate
+
+
+def _check_kind(function: Function, *, is_async: bool) -> None:
+    """Another decorator may hide an `async def` in a plain function, which either runs it or only returns it."""
+    layers = function, inspect.unwrap(function)
+    if any(map(inspect.isgeneratorfunction, layers)) or any(map(inspect.isasyncgenfunction, layers)):
+        raise TypeError("a generator runs after its call has returned; take the lock inside it, with `db.lock`")
+    if not is_async and inspect.iscoroutinefunction(function):
+        raise TypeError("waiting for the lock would block the event loop; use `locked` of an AsyncClient")
+    if is_async and not any(map(inspect.iscoroutinefunction, layers)):
+        raise TypeError("an AsyncClient locks only an `async def`; use `locked` of a Client")
+
+
+def _skip_if_held(*, skip: bool) -> ExitStack:
+    """Return a context that swallows Held until its `pop_all`. After that, Held would be the function's own."""
+    stack = ExitStack()
+    if skip:
+        stack.enter_context(suppress(Held))
+    return stack

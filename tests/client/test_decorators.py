@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
+from functools import wraps
 from types import SimpleNamespace
 
 import pytest
@@ -80,6 +81,23 @@ def test_a_coroutine_holds_the_lock_while_it_runs(store_url):
     asyncio.run(scenario())
 
 
+def test_a_coroutine_behind_another_decorator_never_runs_without_the_lock(db, store_url):
+    """An AsyncClient locks it, and a Client refuses the call."""
+
+    async def job():
+        return db.lock("a").locked()
+
+    hidden = wraps(job)(lambda: job())  # noqa: PLW0108 - a plain function, as many decorators make
+
+    async def scenario():
+        async with AsyncClient(store_url) as aio:
+            return await aio.locked("a", ttl=TTL_S)(hidden)()
+
+    assert asyncio.run(scenario()) is True
+    with pytest.raises(TypeError, match="of an AsyncClient"):
+        db.locked("a", ttl=TTL_S)(hidden)()
+
+
 def test_mistakes_are_named_before_any_request():
     """Each of them would otherwise run the function without a lock that works."""
     db, aio = Client("127.0.0.1:1"), AsyncClient("127.0.0.1:1")
@@ -100,6 +118,7 @@ def test_mistakes_are_named_before_any_request():
         (lambda: db.locked("a")(coroutine), "of an AsyncClient"),
         (lambda: aio.locked("a")(plain), "of a Client"),
         (lambda: db.locked("a")(generator), "take the lock inside it"),
+        (lambda: db.locked("a")(contextmanager(generator)), "take the lock inside it"),
     ):
         with pytest.raises(TypeError, match=remedy):
             mistake()
