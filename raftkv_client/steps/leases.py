@@ -222,8 +222,10 @@ class Claim(Hold):
         """Return once the claim is held. Raises Held after its time to wait, or without `blocking` at once."""
         wait = self._wait if blocking else 0.0
         nodes = self._operations.nodes
-        key = self._own_key = os.getpid(), self.owner, nodes.local.address if nodes.local else str(nodes), self._path
-        if not (wait and (earlier := _OWN_CLAIMS.get(key))):
+        store = nodes.local.address if nodes.local else str(nodes)
+        key = self._own_key = os.getpid(), self.owner, store, self._path
+        threads_key = os.getpid(), threading.get_ident(), store, self._path  # a task may run inside a thread's block
+        if not (wait and (earlier := _OWN_CLAIMS.get(key) or _OWN_CLAIMS.get(threads_key))):
             yield from self._acquire(wait)
         else:
             try:
@@ -231,7 +233,7 @@ class Claim(Hold):
             except Held:
                 self._report_own_wait(earlier, wait)
                 yield from self._acquire(wait)
-        if self._terms["holders"] is None:  # in a semaphore, others free places too
+        if self._terms["holders"] in (None, 1):  # in a larger semaphore, others free places too
             _OWN_CLAIMS.setdefault(key, self)
 
     def _report_own_wait(self, earlier: Claim, wait: float) -> None:

@@ -135,6 +135,23 @@ def test_a_thread_does_not_wait_for_its_own_block(db, store_url):
         assert len(db.line("a").holders) == 2
 
 
+def test_a_thread_does_not_wait_for_its_own_block_in_a_task(db, store_url):
+    """`asyncio.run` inside the block would never return."""
+
+    async def ask():
+        async with AsyncClient(store_url) as aio, aio.lock("a"):
+            pass
+
+    with db.lock("a", ttl=TTL_S), pytest.raises(Held, match="not reentrant"):
+        asyncio.run(ask())
+
+
+def test_a_semaphore_for_one_is_not_reentrant(db):
+    """Nobody else could free its place."""
+    with db.semaphore("a", 1, ttl=TTL_S), pytest.raises(Held, match="not reentrant"), db.semaphore("a", 1):
+        pass
+
+
 def test_a_locked_function_that_calls_itself_is_refused(db):
     """It would wait for ever."""
 
