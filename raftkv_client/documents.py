@@ -1,6 +1,6 @@
 """Converts between JSON and the types that programs keep in it: pydantic's models, dataclasses, dates and UUIDs.
 
-    json.dumps(order, default=to_plain)
+    json.dumps(to_plain(order))
     from_plain(json.loads(text), Order)
 
 It knows a model by its methods, so the client needs no pydantic.
@@ -22,20 +22,33 @@ __all__ = ["from_plain", "to_plain"]
 
 
 def to_plain(value: Any) -> Any:
-    """Return what stands in JSON for an object that `json` does not know. Raises TypeError or ValueError."""
+    """Replace all that `json` does not know, also in keys. Raises TypeError or ValueError."""
+    if isinstance(value, str | int | float | NoneType):
+        return value
+    if isinstance(value, dict):
+        return {
+            to_plain(key) if isinstance(key, date | time | UUID | Enum) else key: to_plain(each)
+            for key, each in value.items()
+        }
+    if isinstance(value, list | tuple):
+        return [to_plain(each) for each in value]
+    return _from_object(value)
+
+
+def _from_object(value: Any) -> Any:
     if hasattr(value, "model_dump_json") and not isinstance(value, type):
         text = value.model_dump_json(by_alias=True, round_trip=True)
         if '"**********"' in text and "Secret" in repr(value.model_dump()):
             raise ValueError(f"{type(value).__name__} masks its secrets in JSON; give them a `field_serializer`")
         return json.loads(text)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+        return {field.name: to_plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
     if isinstance(value, date | time):
         return value.isoformat()
     if isinstance(value, UUID):
         return str(value)
     if isinstance(value, Enum):
-        return value.value
+        return to_plain(value.value)
     raise TypeError(
         f"json= cannot store a {type(value).__name__}; convert it to text, a number, a list, a dict, a dataclass or "
         "a model of pydantic 2"
@@ -46,41 +59,80 @@ def from_plain(plain: Any, kind: Any, place: str = "the value") -> Any:
     """Convert parsed JSON to a type. Raises ValueError if it does not fit, and TypeError for an unknown type."""
     origin, arguments = get_origin(kind) or kind, get_args(kind)
     if origin in (Union, UnionType):
-        for each in arguments:
-            with suppress(ValueError):  # the error below names all of them
-                return from_plain(plain, each, place)
-    elif origin in (Any, object) or (origin is Literal and plain in arguments):
+        return _to_member(plain, kind, place)
+    if origin in (Any, object) or (origin is Literal and plain in arguments):
         return plain
-    elif hasattr(kind, "model_validate_json"):
-        return kind.model_validate_json(json.dumps(plain))
-    elif isinstance(origin, type) and dataclasses.is_dataclass(origin):
+    if hasattr(kind, "model_validate_json"):
+        model = kind.model_validate_json(json.dumps(plain))
+        _refuse_skipped_fields(model, plain)
+        return model
+    if isinstance(origin, type) and dataclasses.is_dataclass(origin):
         return _to_dataclass(_expect(plain, dict, place), origin, place)
-    elif origin in (list, tuple, dict, Sequence, Mapping):
+    if origin in (list, tuple, dict, Sequence, Mapping):
         return _to_container(plain, origin, arguments, place)
-    elif origin is not Literal:
+    if origin is not Literal:
         with suppress(ValueError):
             return _to_scalar(plain, kind)
     raise _misfit(plain, kind, place)
 
 
+def _to_member(plain: Any, union: Any, place: str) -> Any:
+    """Prefer a member that would be stored as the same JSON: a class with fewer fields would drop the others."""
+    kinds, fitting = get_args(union), []
+    for kind in kinds:
+        try:
+            value = from_plain(plain, kind, place)
+        except ValueError:  # the error below names all of them
+            continue
+        with suppress(TypeError, ValueError):  # it cannot be stored
+            if {*kinds} <= {kind, NoneType} or json.loads(json.dumps(to_plain(value))) == plain:
+                return value
+        fitting.append(value)
+    if not fitting:
+        raise _misfit(plain, union, place)
+    return fitting[0]
+
+
 def _to_dataclass(plain: dict[str, Any], kind: Any, place: str) -> Any:
     """Unknown fields are ignored, so that an older program can read what a newer one wrote."""
-    hints, given = get_type_hints(kind), {}
+    hints = get_type_hints(kind)
+    given: dict[str, Any] = {}
+    later: dict[str, Any] = {}
     for field in dataclasses.fields(kind):
-        if field.init and field.name in plain:
-            given[field.name] = from_plain(plain[field.name], hints[field.name], f"{place}.{field.name}")
+        if field.name in plain:
+            value = from_plain(plain[field.name], hints[field.name], f"{place}.{field.name}")
+            (given if field.init else later)[field.name] = value
         elif field.init and field.default is field.default_factory is dataclasses.MISSING:
             raise ValueError(f"{place} lacks the field {field.name!r} of {kind.__name__}")
-    return kind(**given)
+    made = kind(**given)
+    for name, value in later.items():
+        object.__setattr__(made, name, value)  # it may be frozen
+    return made
+
+
+def _refuse_skipped_fields(value: Any, plain: Any) -> None:
+    """pydantic does not read a field that it wrote under a one-way alias, and gives it the default in silence."""
+    if isinstance(value, list | tuple | dict) and isinstance(plain, list | dict):
+        items = (each.values() if isinstance(each, dict) else each for each in (value, plain))
+        for pair in zip(*items, strict=False):
+            _refuse_skipped_fields(*pair)
+    elif hasattr(value, "model_fields_set") and isinstance(plain, dict):
+        for name, field in type(value).model_fields.items():
+            if (stored := field.serialization_alias or name) not in plain:
+                continue
+            if stored != (field.validation_alias or name) and name not in value.model_fields_set:
+                raise ValueError(
+                    f"{type(value).__name__} writes {name!r} as {stored!r}, but reads it under another name; give "
+                    "it one `alias` for both"
+                )
+            _refuse_skipped_fields(getattr(value, name), plain[stored])
 
 
 def _to_container(plain: Any, origin: Any, arguments: Sequence[Any], place: str) -> Any:
     if origin in (dict, Mapping):
         keys, values = arguments or (str, Any)
         return {
-            int(name) if keys is int else from_plain(name, keys, place): from_plain(
-                each, values, f"{place}[{name!r}]"
-            )
+            _to_key(name, keys, place): from_plain(each, values, f"{place}[{name!r}]")
             for name, each in _expect(plain, dict, place).items()
         }
     items = _expect(plain, list, place)
@@ -90,6 +142,15 @@ def _to_container(plain: Any, origin: Any, arguments: Sequence[Any], place: str)
         raise ValueError(f"{place} has {len(items)} items, not {len(kinds)}")
     converted = [from_plain(each, kinds[at], f"{place}[{at}]") for at, each in enumerate(items)]
     return tuple(converted) if origin is tuple else converted
+
+
+def _to_key(name: str, kind: Any, place: str) -> Any:
+    """JSON's keys are text, also those that were numbers."""
+    with suppress(ValueError):
+        return from_plain(name, kind, place)
+    with suppress(ValueError):
+        return from_plain(json.loads(name), kind, place)
+    raise _misfit(name, kind, f"a key of {place}")
 
 
 def _to_scalar(plain: Any, kind: Any) -> Any:

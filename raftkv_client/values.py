@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Literal, NamedTuple, Protocol, TypeVar, cast, overload
 
 __all__ = [
@@ -161,14 +162,15 @@ def value_of(value: Data | None, document: Any) -> bytes:
         raise TypeError("pass either a value as text or bytes, or json=")
     if value is not None:
         return octets(value)
-    text = json.dumps(document, ensure_ascii=False, allow_nan=False, default=_to_plain)
-    return text.encode("utf-8", "backslashreplace")
-
-
-def _to_plain(value: Any) -> Any:
+    with suppress(TypeError):  # it has the program's own types
+        return _dump_json(document)
     from raftkv_client.documents import to_plain  # noqa: PLC0415 - its imports would slow down every start
 
-    return to_plain(value)
+    return _dump_json(to_plain(document))
+
+
+def _dump_json(plain: Any) -> bytes:
+    return json.dumps(plain, ensure_ascii=False, allow_nan=False).encode("utf-8", "backslashreplace")
 
 
 def _parse_json(value: bytes, kind: Any) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from datetime import date, datetime, time, timezone
 from enum import Enum
+from itertools import count
 from typing import Any, Literal
 from uuid import UUID
 
@@ -58,6 +59,33 @@ def test_a_single_value_keeps_its_type(value):
     """It needs no object around it."""
     found = entry(value_of(None, value)).json(type(value))
     assert (type(found), found) == (type(value), value)
+
+
+@dataclass
+class Box:
+    id: UUID
+
+
+@dataclass(frozen=True)
+class Ticket:
+    number: int = field(init=False, default_factory=count().__next__)
+
+
+@pytest.mark.parametrize(
+    ("value", "kind"),
+    [
+        (Item(ID, Colour.RED), Box | Item),
+        (Box(ID), Item | Box),
+        (date(2026, 1, 2), datetime | date),
+        (Ticket(), Ticket),
+        ({ID: {date(2026, 1, 2): {Colour.RED: 1}}}, dict[UUID, dict[date, dict[Colour, int]]]),
+        ({1.5: {True: {"1": 1}}}, dict[float, dict[bool, dict[str, int]]]),
+    ],
+    ids=["more fields", "fewer fields", "date", "no argument", "own keys", "plain keys"],
+)
+def test_nothing_is_lost_on_the_way_back(value, kind):
+    """That holds for the members of a union, for fields with `init=False`, and for keys."""
+    assert entry(value_of(None, value)).json(kind) == value
 
 
 def test_a_dataclass_reads_what_other_programs_wrote():

@@ -32,3 +32,18 @@ def test_a_model_that_would_lose_its_secret_is_refused():
 
     with pytest.raises(ValueError, match="Login masks its secrets"):
         value_of(None, Login(password="a"))
+
+
+@pytest.mark.parametrize("way", ["serialization_alias", "validation_alias"])
+def test_a_field_with_a_one_way_alias_is_not_reset_in_silence(way):
+    """pydantic would skip the stored value, and take the default."""
+
+    class Stock(BaseModel):
+        count: int = Field(0, **{way: "Count"})
+
+    class Shop(BaseModel):
+        stocks: list[Stock]
+
+    stored = value_of(None, Shop(stocks=[Stock.model_construct(count=5)]))
+    with pytest.raises(ValueError, match="Stock writes 'count' as"):
+        Entry("a", stored, 1).json(Shop)
