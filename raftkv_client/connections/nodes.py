@@ -152,7 +152,8 @@ class Nodes:
             port = 0
         is_odd = port == 0 or parts.path or parts.query or parts.username
         if parts.scheme not in ("http", "https") or not parts.hostname or is_odd:
-            raise ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {given!r}")
+            local_hint = "" if "://" in given else "; for a store without a server, write file:FOLDER or memory:"
+            raise ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {given!r}{local_hint}")
         is_safe = parts.scheme == "https"
         return Node(url, parts.hostname, port or (443 if is_safe else 80), self._tls_files() if is_safe else None)
 

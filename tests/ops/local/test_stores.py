@@ -211,6 +211,9 @@ def test_addresses_of_sqlite_are_refused(tmp_path: Path, monkeypatch: pytest.Mon
     for url in ("file::memory:", "file::memory:?cache=shared", "file:store?mode=ro", "file:///a/b?mode=rwc&x=1"):
         with pytest.raises(ValueError, match="write file:FOLDER without options, or memory:"):
             Client(url)
+    for url in (":memory:", "./store", "store.db"):
+        with pytest.raises(ValueError, match="write file:FOLDER or memory:"):
+            Client(url)
     with pytest.raises(TypeError, match="write 'file:store'"):
         Client(Path("store"))  # type: ignore[arg-type]
     (tmp_path / "store?mode=ro/node1").mkdir(parents=True)
