@@ -84,7 +84,7 @@ class AsyncClient:
             pool.close()
         await asyncio.sleep(0)  # the loop closes them in its next iteration
         if local := self._operations.nodes.local:
-            await in_own_thread(local.release)
+            await in_own_thread(self._operations.nodes.current, local.release)
 
     async def get(
         self,

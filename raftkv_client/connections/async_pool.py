@@ -12,10 +12,11 @@ from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
+from weakref import WeakValueDictionary
 
 from raftkv_client.connections.addresses import Addresses, Race
-from raftkv_client.connections.attempts import Pause, Steps
+from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Pause, Steps
 from raftkv_client.connections.nodes import Node, Rivals
 from raftkv_client.connections.semaphore import FifoSemaphore
 from raftkv_client.connections.sockets import IDLE_S, set_socket_options
@@ -28,6 +29,9 @@ _POLL_INTERVAL_S: Final = 0.02
 """Above the resolution of Windows' clock, below which a timer is due at once."""
 _LOCAL_GRACE_S: Final = 0.5
 """A `file:` store ends its own wait, with an error that names the process that it waited for."""
+THREADS_MAX: Final = 8
+"""For each event loop and node, as thousands of tasks may connect at once."""
+_THREADS: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, Node], FifoSemaphore]] = WeakValueDictionary()
 
 
 class AsyncConnection(asyncio.Protocol):
@@ -139,7 +143,7 @@ class AsyncPool:
                 if node.may_want_tls(connection.answer):
                     from raftkv_client.connections.diagnosis import speaks_tls  # noqa: PLC0415 - only failures pay for the import
 
-                    if await in_own_thread(speaks_tls, node, timeout):
+                    if await in_own_thread(node, speaks_tls, node, timeout):
                         raise SpeaksTls from error
                 raise
             if answer.is_reusable:
@@ -169,9 +173,9 @@ class AsyncPool:
                 idle.pop().abort()
 
 
-async def in_own_thread(function: Callable[..., T], *arguments: object) -> T:
-    """Call a blocking function. The loop's executor would not do: the program may keep it busy until a lock has
-    expired, and it refuses work once the main thread has ended."""
+async def in_own_thread(node: Node, function: Callable[..., T], *arguments: object) -> T:
+    """Call a function that may wait for a node. The loop's executor would not do: the program may keep it busy until
+    a lock has expired, and it refuses work once the main thread has ended."""
     result: Future[T] = Future()
     result.set_running_or_notify_cancel()
 
@@ -181,8 +185,22 @@ async def in_own_thread(function: Callable[..., T], *arguments: object) -> T:
         except BaseException as error:  # noqa: BLE001 - handed to the task that waits
             result.set_exception(error)
 
-    threading.Thread(target=call).start()
-    return await asyncio.wrap_future(result)
+    threads = _THREADS.setdefault((asyncio.get_running_loop(), node), FifoSemaphore(THREADS_MAX))
+    if not await threads.acquire(ATTEMPT_MAX_S):
+        raise TimeoutError("timed out")
+    try:
+        threading.Thread(target=call).start()
+        return await asyncio.wrap_future(result)
+    except asyncio.CancelledError:
+        result.add_done_callback(_close_unused_socket)
+        raise
+    finally:
+        threads.release()
+
+
+def _close_unused_socket(done: Future[Any]) -> None:
+    if done.exception() is None and isinstance(sock := done.result(), socket.socket):
+        sock.close()
 
 
 def _take(idle: list[AsyncConnection]) -> AsyncConnection | None:
@@ -215,7 +233,7 @@ async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals:
     """Connect to the first of the node's addresses that accepts. Raises OSError."""
     loop = asyncio.get_running_loop()
     if node.local:
-        local = await in_own_thread(node.local.connect, timeout)
+        local = await in_own_thread(node, node.local.connect, timeout)
         await loop.create_connection(lambda: connection, sock=local)
         return
     with Race(node, await _look_up(node), timeout, rivals) as race:
@@ -233,7 +251,7 @@ async def _look_up(node: Node) -> Addresses:
     try:  # an IP address needs no look-up in a thread
         return socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        return await in_own_thread(socket.getaddrinfo, node.host, node.port, 0, socket.SOCK_STREAM)
+        return await in_own_thread(node, socket.getaddrinfo, node.host, node.port, 0, socket.SOCK_STREAM)
 
 
 async def _writable(numbers: list[int], wait: float) -> None:

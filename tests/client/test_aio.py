@@ -20,6 +20,7 @@ from raftkv_client import AsyncClient, Change, Client, Entry, Held, Lost, Unavai
 from raftkv_client.aio import AsyncLease, AsyncStream
 from raftkv_client.client import Lock, Stream
 from raftkv_client.connections import async_pool, sockets
+from raftkv_client.connections.nodes import Node
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.http
@@ -292,3 +293,27 @@ def test_a_busy_executor_delays_no_call(store_url):
         assert await work
 
     asyncio.run(scenario())
+
+
+def test_tasks_that_connect_at_once_share_a_few_threads():
+    """The sockets of cancelled ones are closed."""
+    go, sockets_made = threading.Event(), []
+
+    def connect():
+        go.wait(DEADLINE_S)
+        sockets_made.append(sock := socket.socket())
+        return sock
+
+    async def scenario():
+        node, before = Node("", "", 0, None), {*threading.enumerate()}
+        calls = asyncio.gather(*(async_pool.in_own_thread(node, connect) for _ in range(100)), return_exceptions=True)
+        await asyncio.sleep(0)
+        calls.cancel()
+        await asyncio.gather(calls, return_exceptions=True)
+        return {*threading.enumerate()} - before
+
+    threads = asyncio.run(scenario())
+    go.set()
+    for thread in threads:
+        thread.join(DEADLINE_S)
+    assert [each.fileno() for each in sockets_made] == [-1] * async_pool.THREADS_MAX
