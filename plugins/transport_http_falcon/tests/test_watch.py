@@ -16,12 +16,14 @@ from raftkv_transport_http_falcon.api.messages import events
 from raftkv_transport_http_falcon.api.messages.answers import change_row
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_EVENT_IDS
+from plugins.transport_http_falcon.tests.conftest import read_all
 from plugins.transport_http_falcon.tests.event_streams import watching
 from raftkv_core import commands
 from raftkv_core.errors import Compacted, Unavailable
 from raftkv_core.interfaces.transport import Change, ChangesPage
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.fsm.storage import reads
+from raftkv_testing.waiting import wait_for
 
 
 def test_changes_arrive_as_they_happen(served: Any) -> None:
@@ -281,6 +283,15 @@ def test_stopping_ends_watches(served: Any) -> None:
         served.close()
         with pytest.raises((EOFError, ConnectionError, ValueError)):
             stream.drain()
+
+
+def test_stopping_ends_waits_for_changes(served: Any) -> None:
+    """The client is told to ask again. A stop that waited for it would stall the hand-over of a `file:` store."""
+    with served.connect() as connection:
+        connection.sendall(b"GET /v1/changes?after=0&wait_s=60 HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        wait_for(lambda: served.store.asked, "the request")
+        served.close()
+        assert read_all(connection).startswith(b"HTTP/1.1 503 ")
 
 
 class TestChanges:

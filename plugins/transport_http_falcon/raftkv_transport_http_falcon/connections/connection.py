@@ -39,6 +39,7 @@ from raftkv_transport_http_falcon.connections.exchange import (
     SAFE,
     STOPPING,
     SUBJECT,
+    WATCHING,
     Exchange,
     Scope,
     begin,
@@ -453,7 +454,7 @@ class ServerConnection(asyncio.Protocol):
             exchange.keep_alive = False
             if self._reader.streamed_body is not None:
                 self._refuse(problem)
-            elif LONG_POLL in exchange.scope:
+            elif LONG_POLL in exchange.scope or WATCHING in exchange.scope:
                 exchange.scope[STOPPING] = True
                 exchange.abandon()
                 self.write(closing_response(problem, self.shared.common_headers(), exchange.scope["method"]))

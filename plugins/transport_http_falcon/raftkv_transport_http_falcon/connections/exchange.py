@@ -29,6 +29,7 @@ __all__ = [
     "SAFE",
     "STOPPING",
     "SUBJECT",
+    "WATCHING",
     "Exchange",
     "begin",
     "closing_response",
@@ -39,6 +40,10 @@ Scope = dict[str, Any]
 
 LONG_POLL: Final = "raftkv.long_poll"
 """Scope key that marks a request that may wait long. It is cancelled if its client disconnects or the node stops."""
+
+WATCHING: Final = "raftkv.watching"
+"""Scope key that marks a request while it waits for changes. A stop ends it like a `LONG_POLL`, but its client may
+close its side and still get the answer."""
 
 FINITE: Final = "raftkv.finite"
 """Scope key that marks a request whose stream ends by itself. Other streams are cut off when the client closes its

@@ -30,7 +30,7 @@ from raftkv_transport_http_falcon.api.messages.parameters import RANGE
 from raftkv_transport_http_falcon.api.messages.ranges import read_range
 from raftkv_transport_http_falcon.api.messages.requests import REVISION_MAX, Request
 from raftkv_transport_http_falcon.api.service import Resource, Service
-from raftkv_transport_http_falcon.connections.exchange import CONNECTION
+from raftkv_transport_http_falcon.connections.exchange import CONNECTION, WATCHING
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["ChangesResource", "WatchResource"]
@@ -107,6 +107,7 @@ class ChangesResource(Resource):
         after = query.number("after")
         store = req.store
         if wait_s is not None:
+            req.scope[WATCHING] = True
             await req.scope[CONNECTION].require_room_to_wait()
         if store.is_limited and wait_s is not None:  # refuse one too many before its reads hurry a storage commit
             (await store.open_watch())()
@@ -125,6 +126,7 @@ class ChangesResource(Resource):
             pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
             with store.leader_monitor().guard():
                 page = _limited(await _wait(page, pages, wait_s), limit)
+        req.scope.pop(WATCHING, None)  # a stop must not cut into the answer
         binary = wants_msgpack(req)
         with_previous = query.flag("previous")
         rows = (change_row(change, binary=binary, with_previous=with_previous) for change in page.changes)
