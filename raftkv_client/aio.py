@@ -9,7 +9,7 @@ from typing import Any, Literal, ParamSpec, TypeVar, overload
 
 from raftkv_client.async_handles import AsyncFlag, AsyncLease, AsyncLock, AsyncStream
 from raftkv_client.async_view import AsyncView
-from raftkv_client.connections.async_pool import AsyncPool
+from raftkv_client.connections.async_pool import AsyncPool, in_own_thread
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.steps import batches, bulk, history, quotas
 from raftkv_client.steps.history import RevertPlan, Time, Version
@@ -84,7 +84,7 @@ class AsyncClient:
             pool.close()
         await asyncio.sleep(0)  # the loop closes them in its next iteration
         if local := self._operations.nodes.local:
-            await asyncio.to_thread(local.release)
+            await in_own_thread(self._operations.nodes.current, local.release)
 
     async def get(
         self,
@@ -340,10 +340,9 @@ class AsyncClient:
         self, name: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None, shared: bool = False, skip: bool = False
     ) -> Callable[..., Any]:
         """Decorate an `async def`, so that each call holds a lock. See `Client.locked`."""
-        from raftkv_client.decorators import lock_coroutines  # noqa: PLC0415 - `inspect` would slow down every start
+        from raftkv_client.decorators import lock_calls  # noqa: PLC0415 - `inspect` would slow down every start
 
-        lock = partial(self.lock, ttl=ttl, wait=0 if skip and wait is None else wait, shared=shared)
-        return lock_coroutines(lock, name, skip=skip)
+        return lock_calls(partial(self.lock, ttl=ttl, shared=shared), name, wait=wait, skip=skip, is_async=True)
 
     def elect(self, name: str, holder: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> AsyncLock:
         """Join an election: the program inside the `async with` block is the leader. See `Client.elect`."""

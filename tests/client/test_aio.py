@@ -5,7 +5,9 @@ from __future__ import annotations
 import ast
 import asyncio
 import socket
+import threading
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from inspect import getsource, signature
 from pydoc import plain, render_doc
 from typing import Any
@@ -18,6 +20,7 @@ from raftkv_client import AsyncClient, Change, Client, Entry, Held, Lost, Unavai
 from raftkv_client.aio import AsyncLease, AsyncStream
 from raftkv_client.client import Lock, Stream
 from raftkv_client.connections import async_pool, sockets
+from raftkv_client.connections.nodes import Node
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.http
@@ -272,3 +275,45 @@ def test_a_lock_is_given_back_by_who_is_cancelled_just_then(store_url: str, run_
             pass
 
     run(store_url, run_loop, program)
+
+
+def test_a_busy_executor_delays_no_call(store_url):
+    """A host name and a `file:` store need a thread to connect, and a renewal cannot wait for the program's work."""
+    done = threading.Event()
+
+    async def scenario():
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        work = loop.run_in_executor(None, done.wait, DEADLINE_S)
+        try:
+            async with AsyncClient(store_url.replace("127.0.0.1", "localhost"), timeout=DEADLINE_S) as db:
+                assert await db.add("a") == 1
+        finally:
+            done.set()
+        assert await work
+
+    asyncio.run(scenario())
+
+
+def test_tasks_that_connect_at_once_share_a_few_threads():
+    """The sockets of cancelled ones are closed."""
+    go, sockets_made = threading.Event(), []
+
+    def connect():
+        go.wait(DEADLINE_S)
+        sockets_made.append(sock := socket.socket())
+        return sock
+
+    async def scenario():
+        node, before = Node("", "", 0, None), {*threading.enumerate()}
+        calls = asyncio.gather(*(async_pool.in_own_thread(node, connect) for _ in range(100)), return_exceptions=True)
+        await asyncio.sleep(0)
+        calls.cancel()
+        await asyncio.gather(calls, return_exceptions=True)
+        return {*threading.enumerate()} - before
+
+    threads = asyncio.run(scenario())
+    go.set()
+    for thread in threads:
+        thread.join(DEADLINE_S)
+    assert [each.fileno() for each in sockets_made] == [-1] * async_pool.THREADS_MAX

@@ -211,6 +211,9 @@ def test_addresses_of_sqlite_are_refused(tmp_path: Path, monkeypatch: pytest.Mon
     for url in ("file::memory:", "file::memory:?cache=shared", "file:store?mode=ro", "file:///a/b?mode=rwc&x=1"):
         with pytest.raises(ValueError, match="write file:FOLDER without options, or memory:"):
             Client(url)
+    for url in (":memory:", "./store", "store.db"):
+        with pytest.raises(ValueError, match="write file:FOLDER or memory:"):
+            Client(url)
     with pytest.raises(TypeError, match="write 'file:store'"):
         Client(Path("store"))  # type: ignore[arg-type]
     (tmp_path / "store?mode=ro/node1").mkdir(parents=True)
@@ -309,6 +312,23 @@ def test_finalizers_may_close_it(tmp_path: Path) -> None:
         print(next(left := unfinished()))
     """
     assert python("-c", code, f"file:{tmp_path}") == (0, "2\ncannot_open\n", "")
+
+
+@pytest.mark.long
+def test_a_thread_opens_it_after_the_main_thread_has_ended(tmp_path: Path) -> None:
+    """A script may start threads that each make a client, and not join them."""
+    code = """if True:
+        import asyncio, sys, threading
+        from raftkv_client import AsyncClient, Client
+        async def add():
+            async with AsyncClient(sys.argv[1], timeout=3_600) as db:
+                return await db.add("count")
+        def work():
+            threading.main_thread().join()
+            print(Client(sys.argv[1], timeout=3_600).add("count"), asyncio.run(add()))
+        threading.Thread(target=work).start()
+    """
+    assert python("-c", code, f"file:{tmp_path}") == (0, "1 2\n", "")
 
 
 @pytest.mark.long
