@@ -25,7 +25,7 @@ _ETCD = "transport.etcd."
 COMMON = (
     *(f"cluster.{key}" for key in ("name", "id", "members", "secret_file", "settings")),
     *(f"node.{key}" for key in ("id", "data_dir", "bootstrap", "raft_bind", "raft_advertise")),
-    *(f"node.{key}" for key in ("join_addr", "join_token_file", "join_ca_file", "auto_join")),
+    *(f"node.{key}" for key in ("join_addr", "join_token_file", "join_ca_file")),
     *("storage.use", "storage.lmdb.map_size", "storage.lmdb.size_max"),
     "consensus.use",
     *(f"consensus.pysyncobj.{key}" for key in ("heartbeat_ms", "election_min_ms", "election_max_ms")),

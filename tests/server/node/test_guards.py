@@ -400,6 +400,7 @@ def test_the_audit_log_has_a_line_for_each_change(run, prepared, tmp_path, is_mo
                 known = file.read_text().count("\n")
                 if (await node.store.propose(encode(example_of(kind)))).status == Status.OK or kind in WRITING:
                     events = [json.loads(line)["event"] for line in file.read_text().splitlines()[known:]]
-                    assert sorted(events) == sorted(filter(None, [kind.audit_name, *events_of_keys(kind)])), kind
+                    of_keys = [] if kind is MoveCopy else events_of_keys(kind)  # like a restore, it has no changes
+                    assert sorted(events) == sorted(filter(None, [kind.audit_name, *of_keys])), kind
 
     run(scenario())
