@@ -20,7 +20,7 @@ from raftkv_ops.deploy.dry_run import check_options
 from raftkv_ops.deploy.pod import REVISION, Namespace, Pod, is_ready
 from raftkv_ops.deploy.rollout import CommandFailed, Node, Rollout, on_all, run, say
 from raftkv_ops.deploy.secret_history import SecretHistory
-from raftkv_ops.init.backups import RETIRED_KEYS
+from raftkv_ops.init.backups import RETIRED_KEYS, refuse_retired_keys
 from raftkv_ops.init.cluster import CERTIFICATES, CONFIGURATION, Cluster, Files
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.kubernetes import MANIFESTS, NODES, WORKLOAD, Kubernetes
@@ -76,6 +76,7 @@ class FolderPod(Pod):
 def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, yes: bool) -> None:
     draft, target, kubectl = Draft(cluster), Kubernetes(cluster), Kubectl(cluster.choices.namespace)
     target.update(draft)
+    refuse_retired_keys(draft)
     objects, workload = _read_manifests(draft)
     name, template = f"statefulset/{cluster.choices.name}", workload["spec"]["template"]
     certificates = _files([kubectl.get(f"secret/{cluster.choices.name}-tls")])  # a second admin may lack them

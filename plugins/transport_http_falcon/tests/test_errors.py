@@ -67,6 +67,7 @@ REFUSED = {
     Status.NO_SUCH_QUOTA: 404,
     Status.TOO_MANY_LEASES: 429,
     Status.RIGHTS_CHANGED: 503,
+    Status.MOVING: 409,
 }
 
 

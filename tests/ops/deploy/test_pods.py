@@ -171,3 +171,15 @@ def test_a_folder_from_before_a_rotation_is_refused(site, tmp_path):
     assert kubernetes.objects == before
     init(stale, "--rotate-backup-key")
     deploy(stale)
+
+
+@pytest.mark.backup
+def test_an_older_recipient_is_refused(site):
+    """As after a conflict in git, before the rotation has reached Kubernetes."""
+    _kubernetes, first, _second = site
+    init(first, "--backup", "s3://bucket")
+    older = (first / "cluster.toml").read_bytes()
+    init(first, "--rotate-backup-key")
+    (first / "cluster.toml").write_bytes(older)
+    with pytest.raises(ConfigError, match="which was replaced"):
+        deploy(first)
