@@ -7,7 +7,7 @@ get nothing            ->  none 1
 If the listener requires a token, `token SECRET` comes first. An empty line hangs up.
 """
 
-from urllib.parse import quote_from_bytes, unquote_to_bytes
+from urllib.parse import quote_from_bytes
 
 from raftkv_core import InvalidRequest, Register, RequestError, commands, hookimpl
 from raftkv_server.frontend import Client, ServingSettings, StreamTransport, in_workers, raise_for_status
@@ -18,10 +18,15 @@ class LinesSettings(ServingSettings):
     bind: str = "127.0.0.1:8082"
 
 
+def unquote(word: bytes) -> bytes:
+    """urllib would block the event loop for half a second with a large value. Raises ValueError for a lone %."""
+    return word.replace(b"\\", b"%5C").replace(b"%", b"\\x").decode("unicode_escape").encode("latin-1")
+
+
 class LinesTransport(StreamTransport):
     async def read(self, client: Client) -> list[bytes] | None:
         line = (await client.readuntil(b"\n")).rstrip(b"\r\n")
-        return [unquote_to_bytes(word) for word in line.split(b" ")] if line else None
+        return [unquote(word) for word in line.split(b" ")] if line else None
 
     def token(self, request: list[bytes]) -> bytes | None:
         return request[-1] if request[0] == b"token" else None
