@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import Future
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +26,9 @@ _DETACH: Final = (
 """Starts the server and ends, which leaves the server nobody's child."""
 _HARMLESS_VARIABLES: Final = ("PYTHON", "LD_LIBRARY_PATH", "LANG", "LC_")
 _NO_GROUP: Final = 65534
+_KILLED: Final = "it ended without a message"
+_RESTARTS_MAX: Final = 3
+"""Further starts of a server that was killed while it started."""
 
 
 def find_python() -> str | None:
@@ -43,8 +47,9 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
     if account := _account(folder):  # that user can read the server's environment
         environ = {name: value for name, value in environ.items() if name.startswith(_HARMLESS_VARIABLES)}
     failure = "cannot start its server" + (f" as user {account['user']}, who owns it" if account else "")
-    try:
-        process = subprocess.Popen(  # noqa: S603 - this environment's Python
+
+    def spawn() -> subprocess.Popen[bytes]:
+        return subprocess.Popen(  # noqa: S603 - this environment's Python
             [python, "-S", "-c", _DETACH, python, "-m", "raftkv_ops.local.server", str(folder.path)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -54,12 +59,20 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
             **system.DETACHED,
             **account,
         )
+
+    try:
+        process = spawn()
     except OSError as error:
         raise OSError(f"{failure}: {error}") from error
     started: Future[None] = Future()
 
     def report() -> None:
-        if reason := _read_failure(process):
+        reason = _read_failure(process)
+        with suppress(OSError):  # the first failure is reported
+            for _ in range(_RESTARTS_MAX):
+                if reason == _KILLED:
+                    reason = _read_failure(spawn())
+        if reason:
             started.set_exception(OSError(f"{failure}: {reason}"))
         else:
             started.set_result(None)
@@ -76,7 +89,7 @@ def _read_failure(process: subprocess.Popen[bytes]) -> str:
             if line.strip() == STARTED.strip():
                 return ""
             last_line = line.strip() or last_line
-    return last_line.decode(errors="replace") or "it ended without a message"
+    return last_line.decode(errors="replace") or _KILLED
 
 
 def _account(folder: StoreFolder) -> dict[str, Any]:

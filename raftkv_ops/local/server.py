@@ -157,7 +157,6 @@ def _prepare(folder: StoreFolder) -> _Server:
     if sys.platform != "win32":  # the program's settings are inherited
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         allow_files(_SOCKETS_MAX)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
     log = RotatingFileHandler(folder.log_file, maxBytes=_LOG_BYTES_MAX, backupCount=1, encoding="utf-8")
     logging.basicConfig(handlers=[log], level="INFO", format="%(asctime)s %(process)d %(levelname)s %(message)s")
     logging.captureWarnings(True)
@@ -186,6 +185,7 @@ def main() -> None:
     _report_start()
     if lock and server:
         with suppress(KeyboardInterrupt):
+            signal.signal(signal.SIGTERM, signal.default_int_handler)  # until now it kills, and another server starts
             server.run()
         _logger.info("ended")
         logging.shutdown()

@@ -171,6 +171,17 @@ def test_a_timeout_does_not_name_a_dead_server(tmp_path: Path, monkeypatch: pyte
         assert "its server is still starting" in get()
 
 
+def test_a_server_that_is_killed_while_it_starts_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The caller gets no error."""
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os\nif not os.path.exists(mark := __file__ + '.killed'):\n os.mkdir(mark); os.kill(os.getpid(), 9)"
+    )
+    with other_program(tmp_path / "store"), client(tmp_path / "store") as db:
+        monkeypatch.syspath_prepend(tmp_path)
+        assert db.add("count") == 2
+    assert (tmp_path / "sitecustomize.py.killed").exists()
+
+
 def test_the_server_is_on_its_own(tmp_path: Path) -> None:
     """It is nobody's child, has none of its starter's files, and ends once its programs are gone, however long the
     folder's path is."""
