@@ -48,6 +48,7 @@ class FileStore:
         """The start of a server. Calls with short timeouts share it, as further servers would only slow it down."""
         self._may_host = True
         """False in a fork of a host, whose copy of the node's storage can be neither closed nor opened again."""
+        self._is_opening = False
         self._is_shared = False
         """Whether it has had a session since its last release. Others may then depend on the server."""
 
@@ -91,6 +92,8 @@ class FileStore:
         self._close()
 
     def leave_to_parent(self) -> None:
+        if self._is_opening:  # on a thread that the child does not have
+            self._may_host = False
         if self._host is not None:
             self._host.leave_to_parent()
             self._may_host = False
@@ -131,9 +134,13 @@ class FileStore:
         folder.create()
         python = find_python()
         if self._may_host and not (self._is_shared and python):
-            with suppress(DirectoryLocked):
-                self._host = Host(folder, Registry.discover(), self._is_server_waiting)
-                return
+            self._is_opening = True
+            try:
+                with suppress(DirectoryLocked):
+                    self._host = Host(folder, Registry.discover(), self._is_server_waiting)
+                    return
+            finally:
+                self._is_opening = False
         if python is None:
             holder = folder.host.lock_holder()
             raise cannot_share(folder, f"it is in use by process {holder}; a frozen program cannot start a server")
