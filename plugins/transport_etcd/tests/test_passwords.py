@@ -11,7 +11,7 @@ from raftkv_core.commands import MovedName
 from raftkv_server.auth import Administration, passwords
 from raftkv_testing.transport.kit import eventually
 
-HASH = bcrypt.hashpw(b"correct", bcrypt.gensalt(4)).decode()
+HASH = bcrypt.hashpw(b"correct", b"$2b$04$vcYK.0Q5vLQYnqdRnwWow.").decode()
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def test_tokens_end_with_their_password(server, is_removed):
     if is_removed:
         server.apply(commands.name_remove("ann", token_id=bytes.fromhex(tokens(server)[0]["id"])))
     else:
-        move_names(server, bcrypt.hashpw(b"new", bcrypt.gensalt(4)).decode())
+        move_names(server, bcrypt.hashpw(b"new", b"$2b$04$vcYK.0Q5vLQYnqdRnwWow.").decode())
     eventually(lambda: not works(server, token), "the end of the token")
     with pytest.raises(Failed, match="authentication failed"):
         log_in(server)
