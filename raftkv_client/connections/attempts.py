@@ -150,6 +150,8 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
                 error = no_answer_error(node, raised, call)
             else:
                 node.has_answered = True
+                if "raftkv-succeeds" in answer.headers:
+                    nodes.refuse_epoch(answer.headers["raftkv-succeeds"])
                 if answer.status < 300:
                     if sequence:
                         nodes.sequence_numbers.release(sequence)

@@ -16,6 +16,7 @@ from raftkv_client.connections.wire import NotSent, Response
 __all__ = ["CERTIFICATE_FILE", "DEFAULT_URL", "NO_RIVALS", "Node", "Nodes", "Overtaken", "Rivals"]
 
 DEFAULT_URL: Final = "http://127.0.0.1:8080"
+_REFUSED_EPOCHS_MAX: Final = 8
 
 
 class Node:
@@ -92,6 +93,7 @@ class Nodes:
         self.sequence_numbers = SequenceNumbers()
         self.is_patient = False
         """Whether every call is, as in `Call`."""
+        self.refused_epochs: tuple[str, ...] = ()
         self._read_token()
 
     def __str__(self) -> str:
@@ -133,9 +135,20 @@ class Nodes:
     def send_token(self, token: str) -> None:
         """Send this token until a node refuses it."""
         self.has_token = bool(token)
-        authorization = f"authorization: Bearer {token}\r\n" if token else ""
+        self._authorization = f"authorization: Bearer {token}\r\n" if token else ""
+        self._write_heads()
+
+    def refuse_epoch(self, epoch: str) -> None:
+        """Have the nodes of an epoch refuse all later requests, as a recovered cluster has succeeded it."""
+        if epoch not in self.refused_epochs and epoch.isalnum():
+            self.refused_epochs = (*self.refused_epochs[-_REFUSED_EPOCHS_MAX + 1 :], epoch)
+            self._write_heads()
+
+    def _write_heads(self) -> None:
+        refused = f"raftkv-refused-epochs: {','.join(self.refused_epochs)}\r\n" if self.refused_epochs else ""
         for node in self.all:
-            node.head = f"host: {'localhost' if node.local else node.url.partition('://')[2]}\r\n{authorization}"
+            host = "localhost" if node.local else node.url.partition("://")[2]
+            node.head = f"host: {host}\r\n{self._authorization}{refused}"
 
     def _node(self, given: str) -> Node:
         if is_local(given):

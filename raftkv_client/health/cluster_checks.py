@@ -83,6 +83,10 @@ def _absences(survey: Survey) -> Iterator[Finding]:
             state = "does not answer" if member["reachable"] is False else "has no vote yet"
             remedy = "Wait until it has caught up, and check that it runs. Unless it is removed, it then votes"
             yield Finding("joining", "warning", node_id, f"{node_id} is being added, and {state}", remedy)
+        elif member["role"] == "observer" and node_id in survey.unreachable:
+            summary = f"the observer {node_id} cannot be reached at {address}; the voters do not need it"
+            remedy = "Start it, or check its machine and the network. If it is gone for good, remove it"
+            yield Finding("observer_away", "warning", node_id, summary, remedy, f"raftkv members remove {node_id}")
         elif node_id in survey.away and survey.statuses.get(node_id):
             summary = f"{node_id} runs, but {survey.leader or survey.asked} cannot reach it at {address}"
             remedy = "Check the network between the members, and their secrets and certificates; its log says more"
@@ -105,7 +109,7 @@ def _lag(survey: Survey) -> Iterator[Finding]:
     remedy = "That is normal for a while after a pause. If it stays, its disk or network is too slow"
     for member in survey.members if survey.leader else ():
         node_id = member["node_id"]
-        if node_id in survey.away or member["role"] == "learner":
+        if node_id in survey.unreachable or member["role"] == "learner":
             continue
         status = survey.statuses.get(node_id, {})
         entries, behind_s = max(member["lag"] or 0, status.get("lag", 0)), status.get("behind_s") or 0
@@ -120,20 +124,25 @@ def _digests(survey: Survey) -> Iterator[Finding]:
     its members stand at the same entry, so their current digests must be equal."""
     told = (each for status in survey.answers.values() for each in status["findings"])
     found = [(each["summary"], each["member"]) for each in told if each["check"] == "digests"]
+    observers = [member["node_id"] for member in survey.members if member["role"] == "observer"]
     at_index: dict[tuple[str, int], dict[str, str]] = defaultdict(dict)
     for node_id, status in survey.answers.items():
         if status.get("digest") and not status.get("scrub", {}).get("damage"):
             at_index[status["history_id"], status["applied_index"]][node_id] = status["digest"]
     for (_history, index), digests in at_index.items():
-        [(commonest, count)] = Counter(digests.values()).most_common(1)
-        if count < len(digests):
-            is_majority = count > len(survey.voters) // 2
-            odd = [node_id for node_id, digest in digests.items() if digest != commonest or not is_majority]
+        counted = Counter(digest for node_id, digest in digests.items() if node_id not in observers)
+        for commonest, count in counted.most_common(1):
+            if count > len(survey.voters) // 2:
+                odd = [node_id for node_id, digest in digests.items() if digest != commonest]
+            else:
+                odd = [node_id for node_id in digests if node_id not in observers and len(counted) > 1]
+            if not odd:
+                continue
             found.append(
                 (f"the data of {' and '.join(odd)} differs at index {index}", odd[0] if len(odd) == 1 else "")
             )
     for summary, member in found:
-        if member in survey.voters:
+        if member in (*survey.voters, *observers):
             remedy = "Stop that node, keep its data directory for inspection, start a new node and replace it"
             yield Finding("digests", "critical", member, summary, remedy, f"raftkv members replace {member} NEW_ID")
             return
@@ -176,7 +185,11 @@ def _releases(survey: Survey) -> Iterator[Finding]:
         yield Finding("releases", "warning", None, f"members run different releases: {summary}", remedy)
     elif survey.own.get("history_id") == "":
         return  # a node without a store does not know the format
-    elif survey.leader and not (older or survey.away) and survey.own.get("format", NEWEST_FORMAT) < NEWEST_FORMAT:
+    elif (
+        survey.leader
+        and not (older or survey.unreachable)
+        and survey.own.get("format", NEWEST_FORMAT) < NEWEST_FORMAT
+    ):
         form = survey.own["format"]
         summary = f"the store still has format {form} of an older release" + ", so changes get no time" * (form < 5)
         remedy = "Once you are sure that you will not go back, finish the upgrade"

@@ -56,11 +56,16 @@ class Survey(NamedTuple):
 
     @property
     def voters(self) -> list[str]:
-        return [member["node_id"] for member in self.members if member["role"] != "learner"]
+        return [member["node_id"] for member in self.members if member["role"] not in ("learner", "observer")]
 
     @property
     def away(self) -> list[str]:
-        """The voters that cannot be reached. If the engine does not know that, those that were asked in vain."""
+        """The voters that cannot be reached."""
+        return [node_id for node_id in self.unreachable if node_id in self.voters]
+
+    @property
+    def unreachable(self) -> list[str]:
+        """The members that cannot be reached. If the engine does not know that, those that were asked in vain."""
         return [
             member["node_id"]
             for member in self.members

@@ -123,6 +123,10 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
             "a member. Empty: do not join."
         ),
     ] = ""
+    join_as_observer: Annotated[
+        bool,
+        Meta(description="Join at join_addr without a vote. It does not change the role of a node that has joined."),
+    ] = False
     auto_join: Annotated[
         bool,
         Meta(

@@ -134,6 +134,7 @@ def _faults(config: Config, registry: Registry, where: Where) -> Iterator[str]:
     replicated = "replicated" in capabilities(config, registry)
     yield _addresses(config, where)
     yield _auto_join(config, where)
+    yield _observer(config, registry, where)
     yield _membership(config, replicated, where)
     yield _members(config, where)
     yield _sync(config, where)
@@ -189,6 +190,15 @@ def _auto_join(config: Config, where: Where) -> str:
     }
     fault = next((text for text, applies in faults.items() if applies), "")
     return f"node.auto_join{where('node.auto_join')} {fault}" if node.auto_join and fault else ""
+
+
+def _observer(config: Config, registry: Registry, where: Where) -> str:
+    option = f"node.join_as_observer{where('node.join_as_observer')}"
+    if config.node.join_as_observer and not config.node.join_addr:
+        return f"{option} needs node.join_addr; without it, use `raftkv members add --observer`"
+    if config.node.join_as_observer and "observers" not in capabilities(config, registry):
+        return f"{option}: consensus {config.consensus.name!r} has no observers; 'sidecar' has them"
+    return ""
 
 
 def _members(config: Config, where: Where) -> str:

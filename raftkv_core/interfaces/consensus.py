@@ -44,9 +44,11 @@ __all__ = [
     "SurvivingLog",
 ]
 
-ConsensusCapability = Literal["replicated", "membership", "linearizable_reads", "lease_reads", "simulatable"]
+ConsensusCapability = Literal[
+    "replicated", "membership", "observers", "linearizable_reads", "lease_reads", "simulatable"
+]
 Level = Literal["linearizable", "lease", "stale"]
-Role = Literal["leader", "follower", "candidate", "learner", "starting", "stopped"]
+Role = Literal["leader", "follower", "candidate", "learner", "observer", "starting", "stopped"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,12 +66,14 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One voter. `address` is where its peers connect, `host:port`."""
+    """One member. `address` is where its peers connect, `host:port`."""
 
     node_id: str
     address: str
     directory_id: str = ""
     """See `Identity.directory_id`. Only `surviving_members` and `bootstrap` set it, when the engine changes."""
+    is_observer: bool = False
+    """It has all data and no vote. Only for engines with the capability `observers`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +84,7 @@ class MemberStatus:
     node_id: str
     address: str
     role: Role | None
-    """"leader", "follower" or "learner"; None when no leader is known."""
+    """"leader", "follower", "learner" or "observer"; None for a voter when no leader is known."""
     reachable: bool | None
     """Whether the reporting node can reach it."""
     match_index: int | None
@@ -448,21 +452,30 @@ class Consensus(ABC):
     def status(self) -> ConsensusStatus: ...
 
     @abstractmethod
-    def members(self) -> Sequence[Member]: ...
+    def members(self) -> Sequence[Member]:
+        """Return the voters."""
+
+    def observers(self) -> Sequence[Member]:
+        """Return the members that have no vote, without nodes that are being added. Engines with the capability
+        `observers` override this.
+
+        An observer takes every call that a follower takes. It counts for no quorum, and never leads.
+        """
+        return ()
 
     def member_statuses(self) -> Sequence[MemberStatus]:
-        """Return the members, then nodes that are being added, as far as this node knows. Sends no messages."""
+        """Return the voters, then observers and nodes that are being added, as far as this node knows. Sends no
+        messages."""
         leader = self.status().leader
+
+        def role_of(member: Member) -> Role | None:
+            if member.is_observer:
+                return "observer"
+            return None if leader is None else "leader" if member.node_id == leader else "follower"
+
         return [
-            MemberStatus(
-                member.node_id,
-                member.address,
-                None if leader is None else "leader" if member.node_id == leader else "follower",
-                reachable=None,
-                match_index=None,
-                lag=None,
-            )
-            for member in self.members()
+            MemberStatus(member.node_id, member.address, role_of(member), reachable=None, match_index=None, lag=None)
+            for member in (*self.members(), *self.observers())
         ]
 
     async def ask_member_statuses(self, timeout_s: float) -> Sequence[MemberStatus]:  # noqa: ARG002
@@ -499,12 +512,15 @@ class Consensus(ABC):
         return None
 
     async def add_member(self, member: Member, timeout_s: float) -> None:  # noqa: ARG002
-        """Add a voter, and return when it has caught up. Engines with the capability `membership` override this
+        """Add a member, and return when it has caught up. Engines with the capability `membership` override this
         method and the next two.
 
         A new member first receives a snapshot (`Machine.snapshot` here, `Machine.restore` there), then the entries
         after its label. That holds even if the log still contains entry 1: the epoch may have begun on restored
         data, which is in no log.
+
+        With the capability `observers`, a member gets the role that `member.is_observer` asks for, also if it has the
+        other one. A voter may be away when it loses its vote, and a leader hands over first.
         """
         self._no_membership()
 

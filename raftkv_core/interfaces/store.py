@@ -200,7 +200,8 @@ class ClusterStore(Protocol):
     async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
         """Add a member. Any node accepts this call and the next two, and forwards them to the leader.
 
-        Returns when the new member has caught up and can vote, which takes as long as copying the store. Raises
+        Returns when the new member has caught up and has its role, which takes as long as copying the store. A member
+        with the other role changes it (`Member.is_observer`). Raises
         InvalidRequest (`member_exists`, `membership_unsupported`, …), Refused (`sealed`), Unavailable (nothing was
         changed) or OutcomeUnknown (check the members).
         """

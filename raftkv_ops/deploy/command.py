@@ -11,6 +11,7 @@ from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.machines import deploy_machines
 from raftkv_ops.deploy.pods import deploy_pods
 from raftkv_ops.deploy.rollout import Interrupted, say
+from raftkv_ops.deploy.take_over import take_over
 from raftkv_ops.init.cluster import Cluster
 
 __all__ = ["deploy"]
@@ -36,6 +37,14 @@ def deploy(
     start: Annotated[
         list[str] | None, typer.Option(metavar="NODE", help="Also start this node, which was stopped; repeatable.")
     ] = None,
+    zone: Annotated[
+        str | None,
+        typer.Option(
+            "--take-over",
+            metavar="ZONE",
+            help="After a disaster, make this zone's observers the cluster. Writes that they lack are lost.",
+        ),
+    ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan, and check the options.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask, not even before an outage.")] = False,
 ) -> None:
@@ -47,8 +56,10 @@ def deploy(
     """
     cluster = Cluster.read(folder)
     if cluster.choices.namespace:
-        if wheel or user or start:
-            raise ConfigError("--wheel, --user and --start are for machines; set the image in workload.yaml")
+        if wheel or user or start or zone is not None:
+            raise ConfigError(
+                "--wheel, --user, --start and --take-over are for machines; set the image in workload.yaml"
+            )
     elif cluster.is_trial:
         raise ConfigError(
             f"a trial has no hosts; run `raftkv init {cluster.argument('')} --update`, and restart its nodes"
@@ -60,9 +71,15 @@ def deploy(
             deploy_pods(cluster, reinstate or [], dry_run=dry_run, yes=yes)
         else:
             wheels = _wheels(wheel) if wheel else []
+            if zone is not None:
+                take_over(cluster, zone, user, dry_run=dry_run, yes=yes)
+                if dry_run:
+                    return
+                cluster, yes = Cluster.read(folder), True
             deploy_machines(cluster, wheels, user, start or [], reinstate or [], dry_run=dry_run, yes=yes)
     except (KeyboardInterrupt, typer.Abort) as error:
-        say(error if isinstance(error, Interrupted) else "Interrupted. No node was changed.")
+        state = "No node was changed." if zone is None else "Run the same command again to finish."
+        say(error if isinstance(error, Interrupted) else f"Interrupted. {state}")
         raise
 
 

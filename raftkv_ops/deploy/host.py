@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 from raftkv_ops.deploy.rollout import CommandFailed, Node, say
 from raftkv_ops.deploy.ssh import UPLOADS, Ssh
@@ -91,9 +91,21 @@ class Host(Node):
     def keep_history(self, copy: bytes) -> None:
         """Store what `SecretHistory.save` has returned."""
         if copy != self.secret_history:
-            path = shlex.quote(self._history_file)
-            write = f"umask 077; mkdir -p {_HISTORIES}; cat >{path}.new; [ $(wc -c <{path}.new) = {len(copy)} ]"
-            self.ssh.run(f"{write}; sync {path}.new; mv {path}.new {path}", copy)
+            self.write(self._history_file, copy)
+
+    def write(self, file: str, content: bytes) -> None:
+        """Replace a file durably, for root alone."""
+        path, folder = shlex.quote(file), shlex.quote(file.rpartition("/")[0])
+        write = f"umask 077; mkdir -p {folder}; cat >{path}.new; [ $(wc -c <{path}.new) = {len(content)} ]"
+        self.ssh.run(f"{write}; sync {path}.new; mv {path}.new {path}; sync {folder}", content)
+
+    def control(self, verb: Literal["start", "stop"]) -> None:
+        self.ssh.run(f"systemctl {verb} raftkv")
+
+    def recover(self, *options: str) -> bytes:
+        """Run `raftkv recover` as the node's user."""
+        command = [self._program, "recover", "--config", ETC + CONFIGURATION, *options]
+        return self.ssh.run(f'cd /; PATH="$PATH:/usr/sbin:/sbin" runuser -u raftkv -- {shlex.join(command)}')
 
     @property
     def _program(self) -> str:

@@ -31,7 +31,7 @@ from raftkv_ops.init.machines import BEGUN, Machines
 from raftkv_ops.init.options import ETC, named_files
 from raftkv_ops.init.restore import BACKUP
 
-__all__ = ["deploy_machines"]
+__all__ = ["deploy_machines", "inspect_host", "make_hosts", "retire"]
 
 _DEPLOYMENTS: Final = "deployments"
 _USER: Final = ".user"
@@ -51,14 +51,12 @@ def deploy_machines(
     for node_id in cluster.current:
         if draft.get(f"{node_id}/{CONFIGURATION}") is None:
             raise ConfigError(f"{cluster.folder / node_id} is missing; put it back, or use `raftkv init --remove`")
+    cluster.check_observers()
     machines.update(draft)
-    login = (draft.get(_USER) or b"").decode().strip() if user is None else user
-    hosts = [
-        Host(each, at, machines.raft_address(each), Ssh(at, login), cluster.choices.id)
-        for each, at in cluster.current.items()
-    ]
+    hosts, login = make_hosts(draft, user)
     with ExitStack() as stack:
         for host in hosts:  # in one order, so that one of two deployments gets all locks
+            host.observes = cluster.observes(host.id)
             try:
                 stack.enter_context(closing(host.ssh)).lock()
             except CommandFailed as error:
@@ -66,7 +64,7 @@ def deploy_machines(
         reached = [host for host in hosts if not host.obstacle]
         if reached:
             draft.changes[_USER] = login.encode() or None
-        on_all(lambda host: _inspect(draft, host), reached)
+        on_all(lambda host: inspect_host(draft, host), reached)
         for host in reached:
             if host.installed == host.id:
                 adopt_edits(draft, host, machines.generated(host.id))
@@ -76,7 +74,7 @@ def deploy_machines(
             _record_founders(draft)  # `install.sh` alone has begun the cluster
         rollout = Rollout(cluster.choices.name, hosts, cluster.former)
         for host in reached:
-            host.obstacle = _obstacle(draft, host, hosts, rollout.voters, start)
+            host.obstacle = _obstacle(draft, host, hosts, rollout.admitted, start)
         history = _plan(draft, hosts, wheels, reinstated) if reached else None  # only hosts may have its key
         draft.print_notes()
         with rollout.reporting_interruption():
@@ -88,6 +86,16 @@ def deploy_machines(
                 _record_secrets(history, reached)
             _record_members(draft, rollout, hosts)
             return rollout.finish()
+
+
+def make_hosts(draft: Draft, user: str | None) -> tuple[list[Host], str]:
+    """Return the folder's hosts, and the login for them: by default that of the last deployment."""
+    cluster, login = draft.cluster, (draft.get(_USER) or b"").decode().strip() if user is None else user
+    hosts = [
+        Host(each, at, Machines(cluster).raft_address(each), Ssh(at, login), cluster.choices.id)
+        for each, at in cluster.current.items()
+    ]
+    return hosts, login
 
 
 def _plan(draft: Draft, hosts: Sequence[Host], wheels: Sequence[Path], reinstated: Sequence[str]) -> SecretHistory:
@@ -124,7 +132,7 @@ def _check_options(draft: Draft, hosts: Sequence[Host]) -> None:
     check_options(texts, has_plugins=bool(draft.plugins()) or any(host.installed for host in hosts))
 
 
-def _inspect(draft: Draft, host: Host) -> None:
+def inspect_host(draft: Draft, host: Host) -> None:
     """Raises ConfigError if the host does not belong to this folder."""
     cluster, options = draft.cluster, draft.options(f"{host.id}/{CONFIGURATION}")
     host.inspect(str(options.get(("node", "data_dir"), "data")))
@@ -153,11 +161,11 @@ def _record_founders(draft: Draft) -> None:
             draft.changes[f"{node_id}/{BEGUN}"] = b""
 
 
-def _obstacle(draft: Draft, host: Host, hosts: Sequence[Host], voters: Sequence[str], start: Sequence[str]) -> str:
+def _obstacle(draft: Draft, host: Host, hosts: Sequence[Host], members: Sequence[str], start: Sequence[str]) -> str:
     """Return why a node must not be started."""
     init, has_begun = f"raftkv init {draft.cluster.argument('')}", _has_begun(draft, host.id)
     has_leader = any(each.status.get("leader") for each in hosts)
-    may_have_voted = host.id in voters and (has_leader or host.may_join)
+    may_have_voted = host.id in members and (has_leader or host.may_join)
     if not host.has_data and (has_begun or (may_have_voted and host.id not in start)):
         consent = f"delete {host.id}/{BEGUN}" if has_begun else f"pass --start {host.id}"
         return (
@@ -168,7 +176,7 @@ def _obstacle(draft: Draft, host: Host, hosts: Sequence[Host], voters: Sequence[
         return "a cluster begins only when all its hosts can be reached"
     if host.may_join and not any(each.has_data and not each.may_join for each in hosts):
         return f"no member is there to admit it; after a total loss, use `{init} --restore`"
-    if has_leader and host.id not in voters and not host.may_join:
+    if has_leader and host.id not in members and not host.may_join:
         return f"it is no member; forget it with `{init} --remove {host.id}`, or admit it with `raftkv members add`"
     if host.installed == host.id and host.is_stopped and not host.is_switching and host.id not in start:
         return f"it was stopped, or stopped itself; read its log, and pass --start {host.id} if it shall run"
@@ -251,17 +259,17 @@ def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str,
         _record_members(draft, rollout, hosts)
         for node_id, place in leaving.items():
             if rollout.members and node_id not in rollout.members and place not in draft.cluster.current.values():
-                _retire(draft.cluster, node_id, Ssh(place, user))
+                retire(draft.cluster, node_id, Ssh(place, user))
 
 
 def _record_members(draft: Draft, rollout: Rollout, hosts: Sequence[Host]) -> None:
     for host in hosts:
-        if host.has_data and (not host.may_join or host.id in rollout.voters):
+        if host.has_data and (not host.may_join or host.id in rollout.admitted):
             draft.changes[f"{host.id}/{BEGUN}"] = b""
     draft.save()
 
 
-def _retire(cluster: Cluster, node_id: str, ssh: Ssh) -> None:
+def retire(cluster: Cluster, node_id: str, ssh: Ssh) -> None:
     """Stop a former member for good, unless its host has another node by now."""
     is_there = " && ".join(
         f"grep -qsx 'id = \"{each}\"' {ETC}{CONFIGURATION}" for each in (cluster.choices.id, node_id)

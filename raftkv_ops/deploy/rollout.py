@@ -72,6 +72,8 @@ class Node(ABC):
         """The id of the node that runs in its place: its own, a predecessor's, or none."""
         self.may_join = False
         """It was written by `--add`, and has never been a member."""
+        self.observes: bool | None = None
+        """Whether it shall be an observer; None leaves its role alone."""
         self.status: dict[str, Any] = {}
 
     def ask(self) -> dict[str, Any]:
@@ -116,8 +118,17 @@ class Rollout:
         return {each["node_id"]: each for each in self._best.status.get("members", ())}
 
     @property
-    def voters(self) -> list[str]:
+    def admitted(self) -> list[str]:
+        """Voters and observers."""
         return [node_id for node_id, member in self.members.items() if member["role"] != "learner"]
+
+    @property
+    def observers(self) -> list[str]:
+        return [node_id for node_id, member in self.members.items() if member["role"] == "observer"]
+
+    @property
+    def voters(self) -> list[str]:
+        return [node_id for node_id in self.admitted if node_id not in self.observers]
 
     @property
     def leaving(self) -> list[str]:
@@ -130,7 +141,18 @@ class Rollout:
 
     @property
     def _joining(self) -> list[Node]:
-        return [node for node in self._nodes if node.may_join and not node.obstacle and node.id not in self.voters]
+        return [node for node in self._nodes if node.may_join and not node.obstacle and node.id not in self.admitted]
+
+    @property
+    def _role_changes(self) -> list[tuple[str, str]]:
+        """The commands of `raftkv members` that are due. Promotions come first, and the leader last."""
+        due = [
+            node
+            for node in self._nodes
+            if node.id in self.admitted and node.observes not in (None, node.id in self.observers)
+        ]
+        due.sort(key=lambda node: (node.observes, self.members[node.id]["role"] == "leader"))
+        return [("demote" if node.observes else "promote", node.id) for node in due]
 
     @property
     def _best(self) -> Node:
@@ -148,12 +170,19 @@ class Rollout:
             verb = ("restart" if node.running else "start") if node.needs_start else "update"
             say(f"{node.id} on {node.place}: {node.obstacle or (verb if node.changes else 'up to date')}")
             say("" if node.obstacle else "\n".join(node.changes), "  ")
-        for line in [*(f"admit {node.id}" for node in self._joining), *(f"remove {each}" for each in self.leaving)]:
-            say(line)
+        steps = [
+            *(f"admit {node.id}{' as an observer' * bool(node.observes)}" for node in self._joining),
+            *map(" ".join, self._role_changes),
+            *(f"remove {each}" for each in self.leaving),
+        ]
+        say("\n".join(steps))
+        voting = {*self.voters, *(node.id for node in self._joining)} - {*self.leaving}
+        voting |= {node.id for node in self._nodes if node.observes is False and node.id in self.observers}
+        voting -= {node.id for node in self._nodes if node.observes}
         stopped = [node for node in self.changing if node.running and node.needs_start]
-        if is_outage := bool(stopped) and len({*self.voters, *(n.id for n in self._joining)} - {*self.leaving}) < 3:
+        if is_outage := len(voting) < 3 and any(n.id in voting or n.running not in self.observers for n in stopped):
             say("OUTAGE: too few members are left to serve while a node restarts.")
-        if dry_run or not (self.changing or self._joining or self.leaving):
+        if dry_run or not (self.changing or steps):
             return False
         if is_outage or yes or not sys.stdin.isatty():
             confirm_by_name(self._name, yes=yes)
@@ -169,24 +198,28 @@ class Rollout:
             elif not node.running and node.ask().get("ready"):  # it has returned since the plan
                 node.running = node.id
         # These add nothing to the majority now, and may need each other to get well.
-        dead = [node for node in self.changing if not node.running or not self._votes(node)]
+        dead = [node for node in self.changing if not node.running or not self._is_member(node)]
         if not dead and all(node.status for node in self._nodes) and not self._await_leader():
             dead = self.changing  # all run, but cannot meet with the files that they have
         for node in dead:
             self._apply(node)
         for node in dead:
-            if not node.may_join:
+            if not (node.may_join or node.id in self.observers):
                 self._watch(node)
         for node in self._joining:
             self._admit(node)
+        for words in self._role_changes:
+            self._members(*words)
         self._remove_leaving()
         while left := self.changing:
             on_all(Node.ask, self._nodes)
             node = min(left, key=lambda each: (bool(each.status.get("ready")), each.status.get("role") == "leader"))
             known = {each["check"] for each in node.status.get("findings", ())}
+            is_cut_off = node.id in self.observers and not node.status.get("ready")
             self._await_majority(node)
             self._apply(node)
-            self._watch(node, [check for check in _FAILURES if check not in known])
+            if not is_cut_off:
+                self._watch(node, [check for check in _FAILURES if check not in known])
 
     def _describe_interruption(self) -> str:
         """Say in what state the nodes are left."""
@@ -210,36 +243,46 @@ class Rollout:
             raise Interrupted(self._describe_interruption()) from None
 
     def finish(self) -> None:
-        """Raise RaftkvError unless the whole cluster follows its folder."""
-        if left := [f"{node.id}: {node.obstacle}" for node in self._nodes if node.obstacle]:
+        """Raise RaftkvError unless the whole cluster follows its folder. Observers that are away only get a line."""
+        observers = [node for node in self._nodes if node.id in self.observers]
+        others = [node for node in self._nodes if node not in observers]
+        if left := [f"{node.id}: {node.obstacle}" for node in others if node.obstacle]:
             raise RaftkvError(f"not deployed to {'. '.join(left)}")
-        for node in self._nodes:
+        for node in others:
             if not (node.status.get("ready") or self._await_ready(node)):
                 raise RaftkvError(
                     f"{node.id} has the folder's files, but {node.describe_trouble()}; see `raftkv doctor`"
                 )
-        say(f"{self._name} is up to date")
+        for node in observers:
+            if node.obstacle:
+                say(f"the observer {node.id} keeps its files and secrets until a later deployment: {node.obstacle}")
+            elif not (node.status.get("ready") or (node.id in self._begun and self._await_ready(node))):
+                say(f"the observer {node.id} has the folder's files, but {node.describe_trouble()}")
+        behind = ", ".join(node.id for node in observers if node.obstacle)
+        say(f"{self._name} is up to date{f', except for {behind}' if behind else ''}")
 
     def _admit(self, node: Node) -> None:
         if not self._await_leader():
             raise RaftkvError(f"{node.id} cannot be admitted, as the cluster has no leader; see `raftkv doctor`")
-        if node.id in self.voters:  # no node could tell that before
+        if node.id in self.admitted:  # no node could tell that before
             return
         if node.changes:  # the member that it replaces still runs there
             self._await_majority(node, needs_rest=True)
             self._apply(node)
         wait_until(lambda: [node.ask()], lambda: bool(node.status))
-        old = sorted(self.leaving, key=lambda each: self.members[each]["address"] != node.address)
-        self._members(*(["replace", old[0]] if old else ["add"]), node.id, node.address)
+        old = [each for each in self.leaving if self.members[each]["address"] == node.address]
+        old += [each for each in self.leaving if (each in self.observers) == bool(node.observes)]
+        add = ["add", "--observer"] if node.observes else ["add"]
+        self._members(*(["replace", old[0]] if old else add), node.id, node.address)
         self._watch(node)
 
     def _remove_leaving(self) -> None:
         for node_id in self.leaving:
             self._members("remove", node_id)
 
-    def _votes(self, node: Node) -> bool:
+    def _is_member(self, node: Node) -> bool:
         """Whether the process in this node's place may be a member; in doubt it is, unless it is a predecessor."""
-        return node.running in self.voters or (not self.voters and node.running == node.id)
+        return node.running in self.admitted or (not self.admitted and node.running == node.id)
 
     def _members(self, *words: str) -> None:
         say(self._best.raftkv("members", *words).decode())
@@ -257,6 +300,8 @@ class Rollout:
 
     def _await_majority(self, node: Node, *, needs_rest: bool = False) -> None:
         """Wait until the others can serve without this node. With one or two members, the plan named the outage."""
+        if node.running in self.observers:
+            return
         voters = self.voters
         others = [each for each in self._nodes if each.id in voters and each is not node]
         needed = len(voters) // 2 + 1 if needs_rest or len(voters) > 2 else len(voters) - 1

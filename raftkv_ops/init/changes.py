@@ -6,6 +6,7 @@ import shlex
 from pathlib import Path
 
 import typer
+from msgspec.structs import replace as replace_field
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.init.backups import (
@@ -16,27 +17,45 @@ from raftkv_ops.init.backups import (
     print_key_advice,
     set_target,
 )
-from raftkv_ops.init.cluster import CHOICES, CREDENTIALS, ROOT, Cluster
+from raftkv_ops.init.certificates import Authority
+from raftkv_ops.init.cluster import CHOICES, CONFIGURATION, CREDENTIALS, ROOT, Cluster, Files
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.hosts import parse_host
+from raftkv_ops.init.options import ZONE, edit
 from raftkv_ops.init.signing import check_authority, load_authority, trusted_authority, trusted_roots
 from raftkv_ops.init.steps import become_admin, print_steps, save, target_of, validity
+from raftkv_server.cli.config_text import consensus_engines
+from raftkv_server.cli.lazy import installed_plugins
 
-__all__ = ["add_node", "remove_host", "renew_certificates", "set_backups", "update_nodes"]
+__all__ = ["add_node", "make_node", "remove_host", "renew_certificates", "set_backups", "update_nodes", "zone_of"]
 
 
-def add_node(cluster: Cluster, text: str, ca: Path | None, ca_key: Path | None) -> None:
+def add_node(
+    cluster: Cluster, text: str, ca: Path | None, ca_key: Path | None, *, observes: bool = False, zone: str = ""
+) -> None:
+    if (observes or zone) and cluster.choices.namespace:
+        raise ConfigError("--observer and --zone are for machines; pods have neither")
+    if observes and cluster.choices.consensus not in consensus_engines(installed_plugins(), "observers"):
+        raise ConfigError(f"consensus {cluster.choices.consensus!r} has no observers; 'sidecar' has them")
     authority = trusted_authority(cluster, ca, ca_key)
     check_authority(cluster, authority)
     target = target_of(cluster)
     host = target.parse(text)
     replaced = {where: node_id for node_id, where in cluster.hosts.items()}.get(host)
-    save(cluster, {})  # while the node that is replaced still counts
-    node_id = cluster.add(host)
-    save(cluster, cluster.record_hosts() | target.add(authority, node_id), [node_id])
+    observes = observes or bool(replaced and cluster.observes(replaced))
+    draft = save(cluster, {})  # while the node that is replaced still counts
+    zone = zone or (zone_of(draft, replaced) if replaced else "")
+    node_id, written = make_node(cluster, authority, host, zone)
+    if observes:
+        cluster.choices = replace_field(cluster.choices, observers=[*(cluster.choices.observers or ()), node_id])
+        written |= cluster.record_choices("URL")
+    save(cluster, cluster.record_hosts() | written, [node_id])
     typer.echo(f"Wrote {node_id} on {host} to {cluster.folder}. {validity(authority)}")
     new = f"{node_id} {shlex.quote(target.raft_address(node_id))}"
-    add, replace = f"raftkv members add {new}", f"raftkv members replace {replaced or 'OLD'} {new}"
+    add, replace = (
+        f"raftkv members add {new}{' --observer' * observes}",
+        f"raftkv members replace {replaced or 'OLD'} {new}",
+    )
     forget = f"raftkv init {cluster.argument('')} --remove"
     if replaced:
         typer.echo(f"It takes the place of {replaced}.")
@@ -46,6 +65,19 @@ def add_node(cluster: Cluster, text: str, ca: Path | None, ca_key: Path | None) 
     if not cluster.is_trial:
         admit = f"# without `raftkv deploy`, admit it yourself: {admit}"
     print_steps([*target.add_steps(node_id), become_admin(cluster), admit, "raftkv doctor"])
+
+
+def make_node(cluster: Cluster, authority: Authority, host: str, zone: str) -> tuple[str, Files]:
+    """Give a host a new node, and return its id and its files."""
+    node_id = cluster.add(host)
+    written = target_of(cluster).add(authority, node_id)
+    if zone:
+        written[f"{node_id}/{CONFIGURATION}"] = edit(written[f"{node_id}/{CONFIGURATION}"], {ZONE: zone})
+    return node_id, written
+
+
+def zone_of(draft: Draft, node_id: str) -> str:
+    return str(draft.options(f"{node_id}/{CONFIGURATION}").get(ZONE, ""))
 
 
 def remove_host(cluster: Cluster, text: str) -> None:

@@ -97,6 +97,8 @@ class Choices(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=T
     """The address of the backups' target."""
     backup_recipient: str = ""
     """Their public key."""
+    observers: list[str] | None = None
+    """The ids of the nodes that have no vote. Without it, `deploy` leaves all roles as they are."""
 
     @property
     def backup_folder(self) -> str:
@@ -172,6 +174,18 @@ class Cluster:
         self.hosts[node_id] = host
         return node_id
 
+    def observes(self, node_id: str) -> bool | None:
+        """Return whether a node shall be an observer; None if the folder does not say."""
+        return None if self.choices.observers is None else node_id in self.choices.observers
+
+    def check_observers(self) -> None:
+        """Raise ConfigError if the observers in cluster.toml are unknown, or leave no voter."""
+        observers, option = {*(self.choices.observers or ())}, f"observers in {self.folder / CHOICES}"
+        if unknown := sorted(observers - {*self.hosts, *self.removed}):
+            raise ConfigError(f"{option} has {unknown[0]!r}; the nodes are {', '.join(self.current)}")
+        if observers >= self.current.keys():
+            raise ConfigError(f"{option} has all nodes; leave out those that shall vote")
+
     def remove(self, node_ids: Sequence[str]) -> None:
         self.hosts = {node_id: host for node_id, host in self.hosts.items() if node_id not in node_ids}
         self.removed += node_ids
@@ -194,7 +208,9 @@ class Cluster:
     def record_choices(self, variables: str) -> Files:
         """Return cluster.toml, which marks the folder as complete, and admin.env with these variables renewed."""
         title = "Written by `raftkv init`, which reads it again in later runs."
-        chosen = {key: value for key, value in msgspec.structs.asdict(self.choices).items() if value != ""}
+        chosen = {
+            key: value for key, value in msgspec.structs.asdict(self.choices).items() if value not in ("", None)
+        }
         return self._admin_environment(variables) | {CHOICES: _toml(title, {"": chosen}).encode()}
 
     def missing_environment(self) -> Files:

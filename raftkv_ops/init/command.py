@@ -33,7 +33,7 @@ _TO_BEGIN: Final = {"consensus", "storage", "etcd", "ca", "ca_key", "backup", "r
 _OPTIONS: Final = {
     "hosts": {*_TO_BEGIN, "http_port"},
     "kubernetes": {*_TO_BEGIN, "nodes", "namespace", "image"},
-    "add": {"ca", "ca_key"},
+    "add": {"ca", "ca_key", "observer", "zone"},
     "remove": set(),
     "rotate_backup_key": set(),
     "update": {"image"},
@@ -55,6 +55,8 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
     add: Annotated[
         str, typer.Option(metavar="HOST", help="Write a new node, also to replace one. On Kubernetes, name the pod.")
     ] = "",
+    observer: Annotated[bool, typer.Option("--observer", help="With --add: all data, but no vote.")] = False,
+    zone: Annotated[str, typer.Option(help="With --add: the node's site, as node.zone.")] = "",
     remove: Annotated[
         str, typer.Option(metavar="HOST", help="Forget a host, or one node id, that is no member any more.")
     ] = "",
@@ -131,7 +133,7 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
     if renew:
         return renew_certificates(Cluster.read(folder), ca, ca_key)
     if action == "add":
-        return add_node(Cluster.read(folder), add, ca, ca_key)
+        return add_node(Cluster.read(folder), add, ca, ca_key, observes=observer, zone=zone)
     if action == "remove":
         return remove_host(Cluster.read(folder), remove)
     if action == "backup":

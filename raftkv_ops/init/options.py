@@ -17,6 +17,7 @@ from raftkv_core.errors import ConfigError
 __all__ = [
     "ETC",
     "PLUGIN_FILES",
+    "ZONE",
     "Key",
     "Options",
     "describe",
@@ -36,6 +37,7 @@ Key = tuple[str, ...]
 Options = dict[Key, Any]
 """Values by path. Files in `ETC` have relative names."""
 
+ZONE: Final = ("node", "zone")
 ETC: Final = "/etc/raftkv/"
 PLUGIN_FILES: Final = ("plugins", "files")
 

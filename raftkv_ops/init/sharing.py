@@ -19,6 +19,7 @@ from raftkv_ops.init.cluster import CERTIFICATES, CONFIGURATION, Files, template
 from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.options import (
     PLUGIN_FILES,
+    ZONE,
     Options,
     describe,
     differing,
@@ -86,7 +87,7 @@ def merge_options(
         draft.notes += [
             f"{node_id} alone has {describe(*each)}"
             for each in differing(wanted, options).items()
-            if not is_founding(each[0])
+            if not is_founding(each[0]) and each[0] != ZONE
         ]
         draft.notes += [
             f"{'.'.join(key)} holds a secret, which .gitignore does not keep out of git"

@@ -67,6 +67,10 @@ def up(
         int | None,
         typer.Option(min=1, help="Number of nodes. Default: 3 if an installed consensus engine replicates, else 1."),
     ] = None,
+    observers: Annotated[
+        int | None,
+        typer.Option(min=0, help="Number of further nodes that have all data and no vote. They need sidecar."),
+    ] = None,
     single_process: Annotated[
         bool,
         typer.Option(
@@ -147,7 +151,14 @@ def up(
     """
     registry = installed_plugins()
     wanted = ClusterOptions(
-        nodes, storage, consensus, http_port, management_port, restored=restore is not None, etcd_port=etcd_port
+        nodes,
+        storage,
+        consensus,
+        http_port,
+        management_port,
+        restored=restore is not None,
+        etcd_port=etcd_port,
+        observers=observers,
     )
     if single_process := single_process or not IS_LINUX:
         wanted = one_node(wanted, restart=restart)

@@ -56,6 +56,7 @@ _LOG: Final = "node.log"
 _SEGMENT: Final = "16MiB"
 """The smallest allowed size: all nodes preallocate two segments each at start, on one disk."""
 _OURS: Final = frozenset({_CONFIG, _DATA, SECRET_FILE, _LOG, f"{_LOG}.1"})
+_OBSERVER: Final = "node.join_as_observer"
 _TITLE: Final = """\
 raftkv: {node}, {of} on this machine, written by `raftkv up`.
 `raftkv serve` with this file starts this node alone. Every key is listed; those that are
@@ -76,6 +77,7 @@ class ClusterOptions:
     restored: bool = False
     """All nodes start with the data of a backup."""
     etcd_port: int | None = None
+    observers: int | None = None
 
     @property
     def offset(self) -> int:
@@ -179,7 +181,7 @@ def _node_directories(root: Path) -> list[Path]:
 
 def _begin(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]:
     count, consensus = _size(wanted, registry)
-    names = [f"node{number}" for number in range(1, count + 1)]
+    names = [f"node{number}" for number in range(1, count + (wanted.observers or 0) + 1)]
     shared: dict[str, Any] = {
         "cluster.name": "raftkv",
         "cluster.id": fresh_cluster_id(),
@@ -189,17 +191,19 @@ def _begin(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]
     }
     if wanted.storage:
         shared["storage.use"] = wanted.storage
-    if count > 1:
-        shared |= {"cluster.members": names, "cluster.secret_file": SECRET_FILE}
+    if len(names) > 1:
+        shared |= {"cluster.members": names[:count], "cluster.secret_file": SECRET_FILE}
     texts = []
     for number, name in enumerate(names):
         values = {**shared, "node.id": name, "node.data_dir": _DATA, "node.bootstrap": number == 0}
+        if number >= count:
+            values[_OBSERVER] = True
         values |= _addresses(values, wanted, number, registry)
-        texts.append(_text(root / name, count, values, registry))
+        texts.append(_text(root / name, len(names), values, registry))
     secret = fresh_secret()
     for name, text in reversed(list(zip(names, texts, strict=True))):  # node1 last: it marks the cluster complete
         make_folder(root / name)
-        if count > 1:
+        if len(names) > 1:
             write_file(root / name / SECRET_FILE, secret)
         write_file(root / name / _CONFIG, text.encode())
     return [root / name for name in names]
@@ -212,6 +216,12 @@ def _transports(used: Sequence[str], wanted: ClusterOptions) -> list[str]:
 def _size(wanted: ClusterOptions, registry: Registry) -> tuple[int, str]:
     """Return the number of nodes and their consensus engine."""
     replicated = consensus_engines(registry)
+    if wanted.observers:
+        able = consensus_engines(registry, "observers")
+        if not able or wanted.consensus not in (None, *able):
+            remedy = f"use --consensus {able[0]}" if able else "`raftkv plugins` shows why sidecar is missing"
+            raise ConfigError(f"--observers needs a consensus engine that has observers; {remedy}")
+        return wanted.nodes or 3, wanted.consensus or able[0]
     if wanted.consensus is not None:
         registry.consensus(wanted.consensus)
         count = wanted.nodes or (3 if wanted.consensus in replicated else 1)
@@ -241,10 +251,12 @@ def _conflict(directories: list[Path], wanted: ClusterOptions) -> str:
     """Return an error message if the options ask for a different cluster than the existing one, or ""."""
     first = _values(directories[-1])  # after a restore, the first node's file lists only that node
     root, members = directories[0].parent, list(first.get("cluster.members", ())) or [first.get("node.id")]
+    observers = sum(bool(_values(each).get(_OBSERVER)) for each in directories)
     if wanted.restored:
         return f"--restore starts a new cluster, but {root} holds one; choose another --data-dir, or pass --fresh"
     for asked, what, there in (
         (wanted.nodes, "--nodes", len(members)),
+        (wanted.observers, "--observers", observers),
         (wanted.storage, "--storage", first.get("storage.use")),
         (wanted.consensus, "--consensus", first.get("consensus.use")),
     ):
@@ -259,7 +271,7 @@ def _conflict(directories: list[Path], wanted: ClusterOptions) -> str:
                     f'use = "{asked}" in each {_CONFIG}'
                 )
             return remedy
-    if len(directories) != len(members):
+    if len(directories) - observers != len(members):
         return (
             f"{root} holds {len(directories)} of the {len(members)} nodes {', '.join(members)}; restore the missing "
             "folders, or start over with --fresh, which removes the data of all nodes"
@@ -340,7 +352,7 @@ def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, number: int, r
         found["cluster.members"] = {
             name: _shifted(_RAFT, wanted.offset + place) for place, name in enumerate(members)
         }
-    if values.get("node.join_addr"):  # set by an earlier --restore
+    if values.get(_OBSERVER) or values.get("node.join_addr"):  # an earlier --restore has set that
         found["node.join_addr"] = _shifted(found[_MANAGEMENT], -number)
     return found
 

@@ -29,6 +29,7 @@ def one_node(wanted: ClusterOptions, *, restart: bool | None) -> ClusterOptions:
     for option, is_given in {
         f"--nodes {wanted.nodes}": wanted.nodes not in (None, 1),
         f"--consensus {wanted.consensus}": wanted.consensus not in (None, "solo"),
+        "--observers": wanted.observers,
         "--etcd-port": wanted.etcd_port is not None,
         "--restore": wanted.restored,
         "--restart": restart,

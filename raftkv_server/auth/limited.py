@@ -475,7 +475,8 @@ class LimitedStore:
 
     async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
         change = partial(self._store.add_member, member, timeout_s=timeout_s)
-        await self._manage(change, event="add_member", member=member.node_id, address=member.address)
+        role = {"role": "observer"} if member.is_observer else {}
+        await self._manage(change, "admin", event="add_member", member=member.node_id, address=member.address, **role)
 
     async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
         change = partial(self._store.remove_member, node_id, timeout_s=timeout_s)

@@ -39,12 +39,12 @@ _ORDER = ("cluster", "node", *PLUGIN_SECTIONS, "log", "limits", "security", "log
 SECRET_FILE = "cluster.secret"  # noqa: S105 - the name of its file
 
 
-def consensus_engines(registry: Registry) -> list[str]:
-    """Return the installed engines that replicate with their default settings."""
+def consensus_engines(registry: Registry, capability: str = "replicated") -> list[str]:
+    """Return the installed engines that have a capability with their default settings."""
     return [
         row.name
         for row in registry.rows
-        if row.kind == "consensus" and row.status == "ok" and "replicated" in row.capabilities
+        if row.kind == "consensus" and row.status == "ok" and capability in row.capabilities
     ]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Annotated
 
@@ -31,6 +32,7 @@ def recover(
     min_revision: MinRevision = None,
     short_revisions: ShortRevisions = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the node's data as JSON.")] = False,
 ) -> None:
     """Make a stopped node the only member of a new cluster, with its data.
 
@@ -47,6 +49,9 @@ def recover(
     configure_logging(resolved.logging, node=resolved.node.id)
 
     def confirm(found: Survivor) -> None:
+        if as_json and not force_new_cluster:
+            _print_json(found)
+            raise typer.Exit
         typer.echo(_describe(found), err=True)
         if not force_new_cluster:
             raise ConfigError(
@@ -58,11 +63,23 @@ def recover(
     found = make_cluster(
         resolved, registry, get_logger("raftkv.recover"), confirm, min_revision=min_revision, short=short_revisions
     )
+    if as_json:
+        _print_json(found)
+        return
     what = "completed an interrupted recovery" if found is None else f"{found.keys:,} keys as of {found.revision:,}"
     typer.echo(
         f"{resolved.node.data_dir}: {what}; start the node with `raftkv serve {config}`, then add others with new "
         "node ids and empty data directories"
     )
+
+
+def _print_json(found: Survivor | None) -> None:
+    """`null` stands for an interrupted recovery, which is complete now."""
+    facts = found and {
+        **{name: getattr(found, name) for name in ("node_id", "history_id", "revision", "keys")},
+        **{"log_index": found.last.index, "log_term": found.last.term},
+    }
+    typer.echo(json.dumps(facts))
 
 
 def _describe(found: Survivor) -> str:

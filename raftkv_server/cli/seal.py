@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from raftkv_core.config import Config, load_config
+from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.registry import Registry
 from raftkv_server.cli.terminal import confirm_by_name, progress
@@ -35,8 +36,12 @@ def seal(
     """
     resolved = load_config(config, registry=Registry.discover()).config
     with progress("checking the cluster"):
-        _members, sealed = asyncio.run(members_and_seal(resolved))
+        members, sealed = asyncio.run(members_and_seal(resolved))
     if sealed is None:
+        if observers := [each.node_id for each in members if each.role == "observer"]:
+            raise ConfigError(
+                f"the next engine takes over only voters; first promote or remove {', '.join(observers)}"
+            )
         typer.echo(
             f"Cluster {resolved.cluster.name} will accept no writes until you have stopped and migrated all of its "
             "nodes. This cannot be undone.",

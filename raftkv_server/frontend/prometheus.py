@@ -87,16 +87,17 @@ def _members(members: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
     """Yield metrics on the members as this node sees them, without unknown values."""
     from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415
 
-    for name, field, help_text in (
-        ("raftkv_node_member_lag", "lag", "Log entries that a member lacks; known only on the leader"),
-        ("raftkv_node_member_reachable", "reachable", "Whether this node can reach the member"),
+    for field, help_text in (
+        ("lag", "Log entries that a member lacks; known only on the leader"),
+        ("reachable", "Whether this node can reach the member"),
     ):
-        family = GaugeMetricFamily(name, help_text, labels=["member"])
-        for member in members:
-            if member.get(field) is not None:
-                family.add_metric([str(member["node_id"])], float(member[field]))
-        if family.samples:
-            yield family
+        for kind, is_observer in (("member", False), ("observer", True)):  # alerts on members spare observers
+            family = GaugeMetricFamily(f"raftkv_node_{kind}_{field}", help_text, labels=["member"])
+            for member in members:
+                if member.get(field) is not None and (member.get("role") == "observer") == is_observer:
+                    family.add_metric([str(member["node_id"])], float(member[field]))
+            if family.samples:
+                yield family
 
 
 def _limited_names(names: Sequence[Mapping[str, Any]]) -> Iterator[Any]:

@@ -294,7 +294,7 @@ class WorkerStore:
         return await self._call(calls.MembersCall())
 
     async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
-        await self._call(calls.AddMemberCall(member.node_id, member.address), timeout_s)
+        await self._call(calls.AddMemberCall(member.node_id, member.address, member.is_observer), timeout_s)
 
     async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
         await self._call(calls.RemoveMemberCall(node_id), timeout_s)

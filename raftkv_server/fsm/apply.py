@@ -765,7 +765,10 @@ class Applier:
         self._check_base(Base(*genesis.base))
         is_new = state.base == NO_BASE and state.form < TIMES_FORM  # a backup keeps its format, even an empty one
         self.new_cluster_format = NEWEST_FORMAT if is_new and not self._is_format_1 else 0
-        self._set_identity(EpochIdentity(genesis.cluster_id, genesis.history_id, genesis.base_revision))
+        succeeds = self.identity.succeeds
+        self._set_identity(
+            EpochIdentity(genesis.cluster_id, genesis.history_id, genesis.base_revision, None, succeeds)
+        )
         self._change_settings(cluster.Settings(genesis.settings))
         state.tick_max_ms = genesis.settings["tick_ms"]
         state.revision = state.compacted = genesis.base_revision

@@ -231,6 +231,7 @@ class AddMemberCall(MethodCall[None]):
     is_change = True
     node_id: str
     address: str
+    is_observer: bool = False
 
 
 class RemoveMemberCall(MethodCall[None]):
@@ -318,8 +319,8 @@ class Calls:
     async def _members(self, timeout_s: float) -> Any:  # noqa: ARG002
         return list(await self._store.members())
 
-    async def _add_member(self, node_id: str, address: str, timeout_s: float) -> None:
-        await self._store.add_member(Member(node_id, address), timeout_s=timeout_s)
+    async def _add_member(self, node_id: str, address: str, is_observer: bool, timeout_s: float) -> None:
+        await self._store.add_member(Member(node_id, address, is_observer=is_observer), timeout_s=timeout_s)
 
 
 def _bind(store: RowStore, name: str) -> Callable[..., Awaitable[Any]]:

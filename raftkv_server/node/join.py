@@ -2,7 +2,7 @@
 
     GET /join?peerID=node4&peerAddress=10.0.0.4:8088&clusterID=
 
-Any member can be asked. It answers when this node has all data and is a voting member. Until then the request is
+Any member can be asked. It answers when this node has all data and is a member. Until then the request is
 repeated every two seconds, because the members may still be starting, or an operator may yet fix the reason for a
 refusal. It is also repeated after a restart: the data directory is marked `joining` until the answer has come.
 
@@ -139,7 +139,8 @@ class Joiner:
     async def _request(self, address: str) -> _Answer:
         host, port = Address.parse(address)
         replace = {"replace": "true"} if self._node.auto_join else {}
-        query = urlencode({**self._parameters, "clusterID": self._data.identity.cluster_id, **replace})
+        role = {"role": "observer"} if self._node.join_as_observer else {}  # older members refuse the parameter
+        query = urlencode({**self._parameters, "clusterID": self._data.identity.cluster_id, **replace, **role})
         lines = [f"GET /join?{query} HTTP/1.1", f"Host: {address}", "Connection: close"]
         # Older members would refuse these as parameters.
         lines += [f"Raftkv-Key-Bytes: {self._held['key_bytes']}", f"Raftkv-Value-Bytes: {self._held['value_bytes']}"]

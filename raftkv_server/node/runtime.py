@@ -233,7 +233,7 @@ class NodeRuntime:
         with parts.consensus.blame.refusing("start"):
             await parts.engine.start(parts.damage.repair.machine_for(await parts.surviving_log()))
             parts.reads.digest_check.begin()
-        if len(parts.engine.members()) == 1:
+        if len(parts.consensus.member_ids()) == 1:
             raise self._triage.refusal(parts.damage.repair.damage)
         parts.consensus.started = True
 
@@ -254,7 +254,9 @@ class NodeRuntime:
             """Return whether this node is a member for good. An entry that adds it can still be lost with its leader
             until it is applied. With `auto_join`, its predecessor must have left too."""
             nonlocal named_by
-            addresses = {member.node_id: member.address for member in parts.engine.members()}
+            addresses = {
+                member.node_id: member.address for member in (*parts.engine.members(), *parts.engine.observers())
+            }
             own = addresses.pop(config.node.id, None)
             is_named = own is not None and not (config.node.auto_join and own in addresses.values())
             named_by = min(named_by, parts.engine.status().last_index) if is_named else inf

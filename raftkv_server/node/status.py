@@ -37,6 +37,7 @@ from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.incoming_copy import IncomingCopy
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.storage.sync_times import Durations, RecentSyncs
+from raftkv_server.node.survey import member_ids
 from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
 from raftkv_server.rates.ledger import Ledger
@@ -169,11 +170,11 @@ class NodeStatus:
         return reasons
 
     def _copy_findings(self) -> Iterable[Finding]:
-        return self.incoming.findings(self.space.used_bytes if len(self.engine.members()) > 1 else 0)
+        return self.incoming.findings(self.space.used_bytes if len(member_ids(self.engine)) > 1 else 0)
 
     def _why_no_member(self) -> str:
         """Return an explanation if this node is not a member any more, and thus hears of no leader; otherwise ""."""
-        members = [member.node_id for member in self.engine.members()]
+        members = member_ids(self.engine)
         if not members or self.config.node.id in members:
             return ""
         return (
@@ -184,8 +185,9 @@ class NodeStatus:
     def _older_members(self, form: int = TIMES_FORM) -> list[str]:
         """Members that have reported that they cannot read a format."""
         reports = self.machine.members
-        members = (member.node_id for member in self.engine.members())
-        return [member for member in members if member in reports and form not in reports[member].formats]
+        return [
+            member for member in member_ids(self.engine) if member in reports and form not in reports[member].formats
+        ]
 
     def _sealed(self) -> dict[str, Any] | None:
         machine = self.machine
@@ -196,7 +198,7 @@ class NodeStatus:
 
     def _held_sizes(self) -> list[dict[str, Any]]:
         """Return the longest key and the largest value that each member has reported to hold."""
-        reports, members = self.machine.members, (member.node_id for member in self.engine.members())
+        reports, members = self.machine.members, member_ids(self.engine)
         return [{"node_id": each, **largest(reported(reports[each].formats))} for each in members if each in reports]
 
     def _write_findings(self) -> Iterator[Finding]:
@@ -256,6 +258,7 @@ class NodeStatus:
             "cluster_id": machine.cluster_id.hex(),
             "cluster_name": config.cluster.name,
             "history_id": machine.history_id.hex(),
+            "succeeds": machine.identity.succeeds.hex(),
             "role": status.role,
             "leader": status.leader,
             "term": status.term,

@@ -6,9 +6,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 from raftkv_core.commands import Outcome, check_key
+from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.interfaces.transport import Finding, ReadInfo, Standing
@@ -21,11 +23,12 @@ from raftkv_server.node.damage.copies import request_scrub
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.status import NodeStatus
-from raftkv_server.node.survey import ask_members, ask_others
+from raftkv_server.node.survey import ask_members, ask_others, member_ids
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
 from raftkv_server.node.writes.batches import FutureSink
+from raftkv_server.node.writes.formats import check_format
 from raftkv_server.rates.waivers import Waivers
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.leader import Monitor
@@ -37,6 +40,8 @@ __all__ = ["LocalStore"]
 
 MEMBERS_S: Final = 1.0
 """Timeout for asking the leader about the members' states."""
+
+OBSERVERS_FORMAT: Final = 8
 
 ROWS_BYTES: Final = 1 << 20
 """Size limit for records read for several readers at once."""
@@ -166,7 +171,7 @@ class LocalStore(ReadingStore):
         return await ask_members(self._engine, self._status.config.node.id, self._extended_status)
 
     async def scrub(self) -> None:
-        members = [member.node_id for member in self._engine.members() if member.node_id != self._node_id]
+        members = [each for each in member_ids(self._engine) if each != self._node_id]
         try:
             others = await ask_others(self._engine, members)
             await asyncio.gather(*(request_scrub(self._engine, name) for name in others if "scrub" in others[name]))
@@ -203,7 +208,19 @@ class LocalStore(ReadingStore):
 
     async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
         self._admission.refuse_if_sealed()  # the members must not change between the seal and the migration
+        if member.is_observer:
+            self._check_observers()
         await self._status.catch_up.add_member(member, self._resolve_timeout(timeout_s))
+
+    def _check_observers(self) -> None:
+        """Raise a RequestError unless the engine and all members know observers."""
+        if "observers" not in self._status.capabilities:
+            raise InvalidRequest(
+                f"consensus {self._status.config.consensus.name!r} has no observers, so nothing was changed; use an "
+                "engine with the capability observers, such as 'sidecar'",
+                code="observers_unsupported",
+            )
+        check_format(self._status.machine, partial(member_ids, self._engine), OBSERVERS_FORMAT)
 
     async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
         self._admission.refuse_if_sealed()

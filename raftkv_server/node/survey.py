@@ -12,12 +12,17 @@ import msgspec
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Consensus
 
-__all__ = ["Status", "ask_members", "ask_others", "describe"]
+__all__ = ["Status", "ask_members", "ask_others", "describe", "member_ids"]
 
 TIMEOUT_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.05
 
 Status = dict[str, Any]
+
+
+def member_ids(engine: Consensus) -> list[str]:
+    """Return the members that have the data: voters and observers."""
+    return [member.node_id for member in (*engine.members(), *engine.observers())]
 
 
 def describe(status: Callable[[], Status], logger: Any) -> bytes:
@@ -48,7 +53,7 @@ async def ask_members(engine: Consensus, node_id: str, own: Callable[[], Awaitab
                 await asyncio.sleep(POLL_INTERVAL_S)
         return status
 
-    members = list(dict.fromkeys([node_id, *(member.node_id for member in engine.members())]))
+    members = list(dict.fromkeys([node_id, *member_ids(engine)]))
     answers = await asyncio.gather(*map(ask, members))
     return {member: status for member, status in zip(members, answers, strict=True) if status is not None}
 

@@ -73,6 +73,7 @@ class NodeFacts(TypedDict):
     cluster_id: Annotated[str, _USERS]
     cluster_name: Annotated[str, _USERS]
     history_id: Annotated[str, _USERS]
+    succeeds: Annotated[str, _USERS]
     role: Annotated[str, _USERS]
     leader: Annotated[str | None, _USERS]
     term: Annotated[int, _USERS]

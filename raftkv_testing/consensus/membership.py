@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
+from dataclasses import replace
 
 from raftkv_core.errors import ConfigError, InvalidRequest, OutcomeUnknown, RaftkvError, Unavailable
+from raftkv_core.interfaces.consensus import Member
 from raftkv_testing.consensus.cluster import LIMIT_S, ClusterMember, ClusterUnderTest, until, within
 from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
 
@@ -96,6 +98,52 @@ class MembershipContract(ConsensusKit):
                 f"{member} tells of the members {listed} before a start, but they were {known}"
             )
             assert listed == reported[0], "the next engine begins on every member by itself, so all are told the same"
+
+    @needs("observers")
+    @on_cluster()
+    async def test_an_observer_serves_and_counts_for_no_quorum(self, cluster: ClusterUnderTest) -> None:
+        """It forwards writes and reads, and is remembered. Two voters of three need no observer, and one voter with
+        two observers commits nothing."""
+        voters = cluster.running
+        observers = [await _join(cluster, await cluster.leader(), is_observer=True) for _ in range(2)]
+        await cluster.settle()
+        for member in cluster.running:
+            await member.stop()
+        await cluster.restart()
+        await _agree(cluster, _ids(voters), _ids(observers))
+        await cluster.until(
+            lambda: all(each.engine.status().role == "observer" for each in observers),
+            lambda: "an observer must report the role `observer`",
+        )
+        for observer in observers:
+            await observer.write_at_last()
+            await observer.read()
+        for member in (*observers, voters[0]):
+            await member.stop()
+        await voters[1].write_at_last()
+        await voters[1].stop()
+        await cluster.restart(observers)
+        submission = await voters[2].submit(timeout_s=1.0)
+        assert submission.applied is None, "one voter of three has committed an entry with the help of observers"
+        await cluster.restart(voters[:2])
+        await observers[0].write_at_last()
+
+    @needs("observers")
+    @on_cluster()
+    async def test_roles_change(self, cluster: ClusterUnderTest) -> None:
+        """An observer gets a vote. Then a stopped voter loses its own, and the leader too."""
+        newcomer = await _join(cluster, await cluster.leader(), is_observer=True)
+        await _set_role(await cluster.leader(), newcomer, is_observer=False)
+        await _agree(cluster, set(cluster.members))
+        away = cluster.others(await cluster.leader(), newcomer)[0]
+        await away.stop()
+        await _set_role(await cluster.leader(), away, is_observer=True)
+        await away.start()
+        leader = await cluster.leader()
+        await _set_role(leader, leader, is_observer=True)
+        await _agree(cluster, _ids(cluster.others(away, leader)), _ids([away, leader]))
+        await leader.write_at_last()
+        assert not leader.leads, "an observer leads"
 
     @needs("membership", "replicated")
     @on_cluster()
@@ -192,7 +240,7 @@ class MembershipContract(ConsensusKit):
         await (await cluster.leader()).write()
 
 
-async def _join(cluster: ClusterUnderTest, leader: ClusterMember) -> ClusterMember:
+async def _join(cluster: ClusterUnderTest, leader: ClusterMember, *, is_observer: bool = False) -> ClusterMember:
     """Start a new node, which waits with an empty log, and let the leader add it."""
     newcomer, member = cluster.add()
     try:
@@ -202,8 +250,22 @@ async def _join(cluster: ClusterUnderTest, leader: ClusterMember) -> ClusterMemb
             f"a node that is to be added could not start: {error!r}; an engine that claims `membership` waits there "
             "until the leader finds it"
         ) from error
-    await _change(leader, leader.engine.add_member, member)
+    await _change(leader, leader.engine.add_member, replace(member, is_observer=is_observer))
     return newcomer
+
+
+async def _set_role(asked: ClusterMember, member: ClusterMember, *, is_observer: bool) -> None:
+    def listed() -> list[Member]:
+        return [
+            each for each in (*asked.engine.members(), *asked.engine.observers()) if each.node_id == member.node_id
+        ]
+
+    await until(listed, lambda: f"{asked} lists {member} neither among `members` nor among `observers`")
+    await _change(asked, asked.engine.add_member, replace(listed()[0], is_observer=is_observer))
+
+
+def _ids(members: Iterable[ClusterMember | Member]) -> set[str]:
+    return {member.node_id for member in members}
 
 
 async def _read_until(end: float, member: ClusterMember) -> None:
@@ -259,9 +321,17 @@ async def _led_by(cluster: ClusterUnderTest, target: ClusterMember) -> None:
     await cluster.leader()
 
 
-async def _agree(cluster: ClusterUnderTest, expected: set[str]) -> None:
+async def _agree(cluster: ClusterUnderTest, expected: set[str], observers: Collection[str] = ()) -> None:
     for member in cluster.running:
         await _wait_for_members(member, expected)
+        await _wait_for_observers(member, {*observers})
+
+
+async def _wait_for_observers(member: ClusterMember, expected: set[str]) -> None:
+    await until(
+        lambda: _ids(member.engine.observers()) == expected,
+        lambda: f"{member} names the observers {member.engine.observers()}, but they are {sorted(expected)}",
+    )
 
 
 async def _wait_for_members(member: ClusterMember, expected: set[str]) -> None:

@@ -19,6 +19,7 @@ from raftkv_ops.init.options import edit, parse
 from raftkv_testing.deployment import wait_for
 from tests.hosts import company
 from tests.hosts.lab import HERE, MARKS, PATIENT, TARGET, THREE, Lab
+from tests.hosts.sites import come_back, lose_the_first_site
 from tests.hosts.wheels import build_released, build_wheel
 from tests.support.old_code import THEN
 from tools.docs.check import ROOT
@@ -317,6 +318,6 @@ def test_a_year_in_the_life(lab: Lab) -> None:
             check(lab)
             assert writer.poll() is None, writer.stdout.read()
         assert (writer.communicate()[0], writer.returncode) == ("", 0)
-    for step in (second_admin, total_loss):
+    for step in (second_admin, total_loss, lose_the_first_site, come_back):
         step(lab)
         check(lab)

@@ -182,7 +182,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
 
 def _capabilities(_settings: SidecarSettings) -> frozenset[ConsensusCapability]:
     # No lease reads: HashiCorp Raft renews its lease when an answer arrives, not from when the question was sent.
-    return frozenset({"replicated", "membership", "linearizable_reads"})
+    return frozenset({"replicated", "membership", "observers", "linearizable_reads"})
 
 
 def _listeners(settings: SidecarSettings) -> list[Listener]:

@@ -42,6 +42,7 @@ from raftkv_consensus_sidecar_grpc.translate import (
     members_of,
     members_to,
     metrics_of,
+    observers_of,
     position_of,
     position_to,
     role_of,
@@ -248,7 +249,8 @@ class SidecarConsensus(Consensus):
         self._known.role = pb.ROLE_STARTING
         self._known.leader = ""
         for status in self._known.members:
-            status.role = pb.ROLE_UNSPECIFIED
+            if not status.member.observer:
+                status.role = pb.ROLE_UNSPECIFIED
         self._report_role()
 
     def _report_role(self) -> None:
@@ -298,7 +300,7 @@ class SidecarConsensus(Consensus):
         self._allow_gathering()
 
     def _allow_gathering(self) -> None:
-        follows = self._known.role == pb.ROLE_FOLLOWER and bool(self._known.leader)
+        follows = self._known.role in (pb.ROLE_FOLLOWER, pb.ROLE_OBSERVER) and bool(self._known.leader)
         self._gathering.allow(follows and not self._is_watched)
 
     # ---------------------------------------------------------------- status
@@ -339,11 +341,14 @@ class SidecarConsensus(Consensus):
     def members(self) -> Sequence[Member]:
         return self._with_configured_addresses(members_of(self._known.membership))
 
+    def observers(self) -> Sequence[Member]:
+        return self._with_configured_addresses(observers_of(self._known.membership))
+
     def member_statuses(self) -> Sequence[MemberStatus]:
-        """Add the voters that the sidecar's list lacks: it can be a second older than the applied entries."""
+        """Add the members that the sidecar's list lacks: it can be a second older than the applied entries."""
         reported = map(member_status, self._known.members)
         found = {each.node_id: each for each in (*super().member_statuses(), *reported)}
-        ordered = sorted(found.values(), key=lambda each: (each.role == "learner", each.node_id))
+        ordered = sorted(found.values(), key=lambda each: (each.role in ("observer", "learner"), each.node_id))
         return self._with_configured_addresses(ordered)
 
     def _with_configured_addresses(self, members: Sequence[M]) -> Sequence[M]:
@@ -384,7 +389,7 @@ class SidecarConsensus(Consensus):
     # ---------------------------------------------------------------- members
 
     async def add_member(self, member: Member, timeout_s: float) -> None:
-        added = pb.Member(node_id=member.node_id, address=member.address)
+        added = pb.Member(node_id=member.node_id, address=member.address, observer=member.is_observer)
         await self._change(pb.ChangeRequest(add=added), timeout_s)
 
     async def remove_member(self, node_id: str, timeout_s: float) -> None:

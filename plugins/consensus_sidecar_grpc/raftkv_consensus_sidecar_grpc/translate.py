@@ -16,6 +16,7 @@ __all__ = [
     "members_to",
     "metrics_of",
     "node_state",
+    "observers_of",
     "position_of",
     "position_to",
     "role_of",
@@ -27,6 +28,7 @@ _ROLES: Final[dict[int, Role]] = {
     pb.ROLE_FOLLOWER: "follower",
     pb.ROLE_CANDIDATE: "candidate",
     pb.ROLE_LEARNER: "learner",
+    pb.ROLE_OBSERVER: "observer",
     pb.ROLE_STARTING: "starting",
     pb.ROLE_STOPPED: "stopped",
 }
@@ -53,6 +55,10 @@ def entries_of(entries: Sequence[pb.Entry]) -> list[Entry]:
 def members_of(membership: pb.Membership) -> list[Member]:
     """Return the voting members."""
     return [Member(each.node_id, each.address) for each in membership.members if not each.learner]
+
+
+def observers_of(membership: pb.Membership) -> list[Member]:
+    return [Member(each.node_id, each.address, is_observer=True) for each in membership.members if each.observer]
 
 
 def members_to(members: Sequence[Member]) -> list[pb.Member]:

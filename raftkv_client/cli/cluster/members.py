@@ -116,18 +116,40 @@ def add(
         str, typer.Argument(help="Address at which other members reach it, host:port.", show_default=False)
     ],
     *,
+    observer: Annotated[bool, typer.Option("--observer", help="Give it all data, but no vote.")] = False,
     as_json: Json = False,
     timeout: AddTimeout = None,
 ) -> None:
     """Add a node, started with an empty data directory and without bootstrap.
 
-    The node first gets a copy of the data, and then becomes a voting member.
+    The node first gets a copy of the data, and then becomes a member.
     The command waits for a node that is still starting. Nodes with JOIN_ADDR
     add themselves.
     """
     connect = _example(connect, f"add {node_id} {address}")
-    _admit(connect, timeout, node_id=node_id, address=address)
-    print_result({"added": node_id}, f"{node_id} is a member", as_json=as_json)
+    _admit(connect, timeout, node_id=node_id, address=address, **({"role": "observer"} if observer else {}))
+    print_result({"added": node_id}, f"{node_id} is {'an observer' if observer else 'a member'}", as_json=as_json)
+
+
+@app.command()
+@management_command
+def promote(connect: Connect, node_id: NodeId, *, as_json: Json = False, timeout: Timeout = CHANGE_S) -> None:
+    """Give an observer a vote, once it has caught up."""
+    _set_role(_example(connect, f"promote {node_id}"), node_id, "voter", timeout, as_json=as_json)
+
+
+@app.command()
+@management_command
+def demote(connect: Connect, node_id: NodeId, *, as_json: Json = False, timeout: Timeout = CHANGE_S) -> None:
+    """Make a voter an observer. A leader first hands over to another member."""
+    _set_role(_example(connect, f"demote {node_id}"), node_id, "observer", timeout, as_json=as_json)
+
+
+def _set_role(connect: Connect, node_id: str, role: str, timeout_s: float, *, as_json: bool) -> None:
+    with progress(f"changing the role of {node_id}"):
+        _change(connect, "POST", "/v1/members", timeout_s, node_id=node_id, role=role)
+    text = f"{node_id} is {'an observer' if role == 'observer' else 'a voter'}"
+    print_result({"node_id": node_id, "role": role}, text, as_json=as_json)
 
 
 @app.command("replace")
@@ -149,7 +171,7 @@ def replace_member(
     """Replace a member by a new node, for example after a disk failure.
 
     Start NEW with an empty data directory and without bootstrap. It gets a copy
-    of the data and becomes a voting member, and then OLD is removed. If this is
+    of the data and the role of OLD, and then OLD is removed. If this is
     interrupted, run the same command again. A NEW that is already a member at
     another address is refused.
     """

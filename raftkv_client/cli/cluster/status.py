@@ -43,7 +43,7 @@ def status(
     print_table([*_facts(survey.own), *_backups(found["backups"])])
     if found["members"]:
         typer.echo()
-        rows = [_row(member, member["node_id"] in survey.away) for member in found["members"]]
+        rows = [_row(member, member["node_id"] in survey.unreachable) for member in found["members"]]
         print_table(rows, ("member", "address", "role", "state", "lag", "release", "used", "free"))
     for member in found["members"]:
         if copy := member["copy"]:

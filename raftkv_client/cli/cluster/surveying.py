@@ -81,10 +81,16 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
         quorum = Finding("quorum", "critical", None, summary, remedy, "raftkv doctor --config FILE")
         return Survey("", {}, []), [quorum, *findings]
     histories = Counter(status.get("history_id") for status in statuses.values())
+    given_up = {status.get("succeeds") for status in statuses.values()} - {None, ""}
 
-    def rank(url: str) -> tuple[int, bool, bool]:
+    def rank(url: str) -> tuple[bool, int, bool, bool]:
         status = statuses[url]
-        return histories[status.get("history_id")], bool(status["leader"]), "older_members" in status
+        return (
+            status.get("history_id") not in given_up,
+            histories[status.get("history_id")],
+            bool(status["leader"]),
+            "older_members" in status,
+        )
 
     best = max(statuses, key=rank)
     try:
@@ -165,6 +171,13 @@ def _failed(url: str, error: ClientError, reason: str = "") -> Finding:
 def _stranger(url: str, status: dict[str, Any], survey: Survey) -> Finding | None:
     """Return a finding unless the node at `url` is a member of the surveyed cluster."""
     node_id, history_id = status["node_id"], status.get("history_id")
+    if history_id and history_id == survey.own.get("succeeds"):
+        state = "takes writes" if status["leader"] else "runs"
+        summary = (
+            f"{node_id} at {url} {state} in the cluster that was given up when that of {survey.asked} was recovered"
+        )
+        remedy = "Stop it, keep its data for the writes that only it has, and take its URL away from all clients"
+        return Finding("superseded", "critical", None, summary, remedy)
     if history_id and history_id != survey.own.get("history_id"):
         summary = f"{node_id} at {url} belongs to another cluster or history than {survey.asked}, with other data"
         remedy = "Clients must not use both. Take the wrong URL out of RAFTKV_URL, or stop that node"

@@ -158,4 +158,4 @@ def _survivor(env: NodeEnvironment, parts: Assembly, last: Position) -> Survivor
 
 def _begin_epoch(min_revision: int, txn: WriteTransaction, *, short: bool) -> None:
     if read_meta(txn).identity.history_id:
-        begin_new_epoch(txn, min_revision, short=short)
+        begin_new_epoch(txn, min_revision, short=short, succeeds=True)

@@ -47,6 +47,7 @@ SHORT_REVISIONS_PER_S: Final = 1 << 14
 """The rate for clients that keep only 14 digits of a number. It reaches `SHORT_BASE_MAX` in the year 2144."""
 SHORT_BASE_MAX: Final = 9 * 10**13
 """Short revisions begin here at the latest, which leaves 10^13 writes with 14 digits."""
+_SUCCESSION_FORMAT: Final = 8
 
 
 def base_revision(revision: int, identity: EpochIdentity, now_s: float) -> int:
@@ -65,11 +66,14 @@ def base_revision(revision: int, identity: EpochIdentity, now_s: float) -> int:
     return by_now if by_now > revision else revision + REVISIONS_SKIPPED
 
 
-def begin_new_epoch(txn: WriteTransaction, min_revision: int = 0, *, short: bool = False) -> None:
+def begin_new_epoch(
+    txn: WriteTransaction, min_revision: int = 0, *, short: bool = False, succeeds: bool = False
+) -> None:
     """Rewrite `meta` and drop `members` in `txn`, which the caller commits.
 
     The new epoch begins above `min_revision`, which must be the same on every member. With `short`, it begins at
-    `SHORT_BASE_MAX` at the latest, if this member proposes its `genesis`.
+    `SHORT_BASE_MAX` at the latest, if this member proposes its `genesis`. With `succeeds`, it names the old epoch as
+    given up; a restore does not, as it may be a drill.
     """
     meta = read_meta(txn)
     state = meta.state
@@ -83,8 +87,9 @@ def begin_new_epoch(txn: WriteTransaction, min_revision: int = 0, *, short: bool
     if not state.revision:  # members may then begin with a new store instead of this one
         state.sizes = 0
     txn.put("meta", STATE_KEY, state.encode())
-    if short:
-        txn.put("meta", IDENTITY_KEY, EpochIdentity(base_revision=SHORT_BASE_MAX).encode())
+    former = meta.identity.history_id if succeeds and state.form >= _SUCCESSION_FORMAT else b""
+    if short or former:
+        txn.put("meta", IDENTITY_KEY, EpochIdentity(base_revision=SHORT_BASE_MAX * short, succeeds=former).encode())
     else:
         txn.delete("meta", IDENTITY_KEY)
     txn.delete("meta", ENGINE_KEY)

@@ -151,17 +151,20 @@ class EpochIdentity:
     """Before genesis: the highest base that it may choose, or 0 for any (see `snapshots/epochs.py`)."""
     move: MoveState | None = None
     """Only from format 8 on. A new epoch drops it, as its revisions are no longer those of the other store."""
+    succeeds: bytes = b""
+    """The epoch from which this one was recovered. Only from format 8 on."""
 
     def encode(self) -> bytes:
-        move = [self.move] if self.move else []
-        packed: bytes = msgpack.packb([self.cluster_id, self.history_id, self.base_revision, *move])
+        later = [self.move, self.succeeds] if self.succeeds else [self.move] if self.move else []
+        packed: bytes = msgpack.packb([self.cluster_id, self.history_id, self.base_revision, *later])
         return bytes((FORMAT, 0)) + packed
 
     @classmethod
     def decode(cls, row: bytes) -> EpochIdentity:
         check_head("history's identity", row)
-        cluster_id, history_id, base_revision, *move = msgpack.unpackb(row[2:])
-        return cls(cluster_id, history_id, base_revision, *(MoveState(*each) for each in move))
+        cluster_id, history_id, base_revision, *later = msgpack.unpackb(row[2:])
+        move = MoveState(*later[0]) if later and later[0] else None
+        return cls(cluster_id, history_id, base_revision, move, *later[1:])
 
 
 def encode_seal(next_history_id: bytes) -> bytes:

@@ -31,6 +31,7 @@ from raftkv_server.node.storage.checks import (
 )
 from raftkv_server.node.storage.log_retention import log_budget
 from raftkv_server.node.storage.log_trimmer import LogTrimmer
+from raftkv_server.node.survey import member_ids
 from raftkv_server.wal import DurableLog
 
 __all__ = ["ConsensusParts", "EngineCallbacks", "EngineFactory", "Spawn", "configured_members"]
@@ -130,11 +131,14 @@ class ConsensusParts:
     # ---------------------------------------------------------------- members
 
     def member_ids(self) -> list[str]:
+        return member_ids(self.engine)
+
+    def voter_ids(self) -> list[str]:
         return [member.node_id for member in self.engine.members()]
 
     def askable_ids(self) -> list[str]:
-        """Return the other members that know all requests of `damage/copies.py`."""
-        reports, members = self._machine.members, [] if self.stopping else self.member_ids()
+        """Return the other voters that know all requests of `damage/copies.py`."""
+        reports, members = self._machine.members, [] if self.stopping else self.voter_ids()
         others = (each for each in members if each in reports and each != self._env.config.node.id)
         return [each for each in others if QUESTIONS_FORMAT in reports[each].formats]
 

@@ -47,7 +47,7 @@ class WriteParts:
             state.storage,
             self._proposer.propose,
             node_id=config.node.id,
-            members=self._member_ids,
+            members=self._consensus.voter_ids,
             statuses=self._consensus.engine.member_statuses,
             directories=[data.log] if state.is_durable else [data.log, data.streams],
             is_durable=state.is_durable,

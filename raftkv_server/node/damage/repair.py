@@ -20,7 +20,7 @@ from raftkv_server.node.damage.copies import pull_copy
 from raftkv_server.node.damage.scrubber import DAY_S, Scrubber
 from raftkv_server.node.damage.stand_in import StandInMachine
 from raftkv_server.node.damage.triage import REPLACE, Triage, last_resort
-from raftkv_server.node.survey import Status, ask_others
+from raftkv_server.node.survey import Status, ask_others, member_ids
 from raftkv_server.reads.status import ScrubStatus
 
 __all__ = ["Repair"]
@@ -216,7 +216,7 @@ class Repair:
 
     async def _survey(self) -> dict[str, Status]:
         """An engine that kept its members in the damaged store knows none, but the members still call it."""
-        members = [member.node_id for member in self.engine.members()]
+        members = member_ids(self.engine)
         leader = filter(None, [self.engine.status().leader])
         known = members or [*self.config.cluster.members, *leader, *self.engine.connected_peers()]
         return await ask_others(self.engine, sorted({*known} - {self.config.node.id}))

@@ -8,6 +8,7 @@ entries, so a difference means damaged data or a bug:
   data directory. A faulty node is not ready, refuses writes and all reads except stale ones, and never leads. Its
   data is left unchanged, unless its scrub finds damage. It still votes and keeps its log, which is sound.
 - All other members raise an alarm until it agrees with a majority again. Without a majority, every member does.
+- Only voters count. An observer reports nothing; it compares its own digests with those of their majority.
 
 A quiet cluster may not reach the next such index for days. So members also ask each other for the digests after their
 last entry, past the log (`compare_newest`).
@@ -58,17 +59,19 @@ class DigestCheck:
         *,
         node_id: str,
         members: Callable[[], Sequence[str]],
+        has_observers: Callable[[], bool] = lambda: False,
         faulty: str,
         mark_faulty: Callable[[str], None],
         on_faulty: Callable[[str], None],
         logger: Any,
     ) -> None:
-        """`faulty` is the reason that an earlier run stored with `mark_faulty`, which may raise OSError; "" if there
+        """`members` returns the voters. `faulty` is the reason that an earlier run stored with `mark_faulty`, which may raise OSError; "" if there
         is none. `on_faulty` receives the reason once the engine runs."""
         self._machine = machine
         self._propose = propose
         self._node_id = node_id
         self._members = members
+        self._has_observers = has_observers
         self._mark_faulty = mark_faulty
         self._on_faulty = on_faulty
         self._logger = logger
@@ -136,7 +139,9 @@ class DigestCheck:
         index = self._machine.digest_index
         if index > self._proposed_index and not self._is_proposing:
             self._proposed_index = index
-            if len(self._members()) > 1 and self._machine.accepts_commands:
+            voters = self._members()
+            is_compared = self._node_id in voters and (len(voters) > 1 or self._has_observers())
+            if is_compared and self._machine.accepts_commands:
                 self._propose_check(index, self._machine.digests()[index])
 
     async def compare_newest(
@@ -167,6 +172,7 @@ class DigestCheck:
             # Of two that differ, neither is blamed before a third is heard. An alarm that names one says more.
             if len(heard) == len(members) or max(Counter(heard.values()).values(), default=0) > len(members) // 2:
                 self._compare(position.index, heard, len(members))
+                self._compare_observer(position.index, own, heard, members)
 
     def _propose_check(self, index: int, digests: Digests) -> None:
         self._is_proposing = True
@@ -188,7 +194,20 @@ class DigestCheck:
         while len(self._reports) > INDEXES_KEPT:
             self._reports.popitem(last=False)
         members = self._members()
-        self._compare(check.index, {member: reports[member] for member in members if member in reports}, len(members))
+        heard = {member: reports[member] for member in members if member in reports}
+        self._compare(check.index, heard, len(members))
+        if (own := self._machine.digests().get(check.index)) is not None:
+            self._compare_observer(check.index, own, heard, members)
+
+    def _compare_observer(
+        self, index: int, own: Digests, heard: Mapping[str, Digests], voters: Sequence[str]
+    ) -> None:
+        """Become faulty if this node has no vote, and a majority of the voters agrees on other digests."""
+        if self._node_id not in voters and not self._differs:
+            for commonest, count in Counter(heard.values()).most_common(1):
+                if count > len(voters) // 2 and commonest != own:
+                    self._logger.error("this node holds other data than the voters", index=index)
+                    self._become_faulty(index)
 
     def _compare(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
         counted = Counter(reported.values())

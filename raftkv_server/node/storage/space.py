@@ -246,7 +246,7 @@ class SpaceMonitor:
         return state.leases < self._leases_max and state.live_bytes <= self._live_bytes_max
 
     def _low_members(self) -> list[str]:
-        """Current members whose last report says that they are low on space."""
+        """Current voters whose last report says that they are low on space."""
         reports = self._machine.members.items()
         return [node_id for node_id, report in reports if report.low_space and node_id in self._members()]
 

@@ -38,6 +38,7 @@ class Role(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ROLE_LEARNER: _ClassVar[Role]
     ROLE_STARTING: _ClassVar[Role]
     ROLE_STOPPED: _ClassVar[Role]
+    ROLE_OBSERVER: _ClassVar[Role]
 FRAME_UNSPECIFIED: Frame
 FRAME_ANSWER: Frame
 FRAME_FAILURE: Frame
@@ -58,6 +59,7 @@ ROLE_CANDIDATE: Role
 ROLE_LEARNER: Role
 ROLE_STARTING: Role
 ROLE_STOPPED: Role
+ROLE_OBSERVER: Role
 
 class Failure(_message.Message):
     __slots__ = ("code", "reason")
@@ -118,16 +120,18 @@ class Entry(_message.Message):
     def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., kind: _Optional[_Union[EntryKind, str]] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("node_id", "address", "directory_id", "learner")
+    __slots__ = ("node_id", "address", "directory_id", "learner", "observer")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     DIRECTORY_ID_FIELD_NUMBER: _ClassVar[int]
     LEARNER_FIELD_NUMBER: _ClassVar[int]
+    OBSERVER_FIELD_NUMBER: _ClassVar[int]
     node_id: str
     address: str
     directory_id: str
     learner: bool
-    def __init__(self, node_id: _Optional[str] = ..., address: _Optional[str] = ..., directory_id: _Optional[str] = ..., learner: bool = ...) -> None: ...
+    observer: bool
+    def __init__(self, node_id: _Optional[str] = ..., address: _Optional[str] = ..., directory_id: _Optional[str] = ..., learner: bool = ..., observer: bool = ...) -> None: ...
 
 class Membership(_message.Message):
     __slots__ = ("members",)

@@ -43,7 +43,7 @@ class Cluster:
                 name=each.node_id,
                 peerURLs=[f"http://{each.address}"],
                 clientURLs=[self._client_url] if member_id == self._node.member_id else urls.get(each.node_id, []),
-                isLearner=each.role == "learner",
+                isLearner=each.role in ("learner", "observer"),  # clients that follow this list skip them
             )
         response.header.CopyFrom(self._node.header(0))  # etcd leaves the revision out here
         return response

@@ -9,7 +9,6 @@ from falcon import HTTP_400, HTTP_405, HTTP_500
 from falcon.asgi import Response
 
 from raftkv_core.errors import InvalidRequest, RequestError
-from raftkv_core.interfaces.consensus import Member
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv_transport_http_falcon.api.description import Answer, Operation, reports, text, with_description
@@ -18,6 +17,7 @@ from raftkv_transport_http_falcon.api.management.cluster import (
     CHANGE_S,
     add_member,
     check_member,
+    read_role,
     remove_member,
     take_address,
 )
@@ -73,7 +73,7 @@ class JoinResource(_ChangeResource):
         _ChangeResource.answer,
         what="[join the cluster](#the-management-listener), as nodes with `JOIN_ADDR` do",
         answers=(text(200, "Raftkv-Cluster-Id"), text(400), text(500)),
-        parameters=("peerID", "peerAddress", "clusterID", "replace"),
+        parameters=("peerID", "peerAddress", "clusterID", "replace", "role"),
     )
 
     async def _change(self, req: Request, query: Query, resp: Response) -> None:
@@ -85,7 +85,7 @@ class JoinResource(_ChangeResource):
         if "clusterID" in query:  # a node always sends it; a script that asks for one cannot know its storage
             await _check_sizes(req, node_id)
         admit = take_address if query.flag("replace") else add_member
-        await admit(req.store, Member(node_id, address), timeout_s=ADD_S)
+        await admit(req.store, node_id, address, read_role(query), timeout_s=ADD_S)
         resp.data = b"Joined successfully"
         resp.set_header(CLUSTER_ID, cluster_id)
 

@@ -46,6 +46,7 @@ from raftkv_transport_http_falcon.legacy import management
 from raftkv_transport_http_falcon.problems import Problem, from_error
 from raftkv_transport_http_falcon.serving.falcon_loop import in_falcon_loop
 from raftkv_transport_http_falcon.serving.files import FilesResource, RedirectResource
+from raftkv_transport_http_falcon.serving.succession import REFUSED_EPOCHS, check_epoch
 
 __all__ = ["ROUTES", "Route", "Router", "route_labels"]
 
@@ -205,6 +206,7 @@ class Router:
     """Finds the routes of one listener, and applies its access rules."""
 
     def __init__(self, service: Service, listener: str, access_control: AccessControl) -> None:
+        self._service = service
         self._access_control = access_control
         self._counted = service.counters.routes
         self._paths = service.paths[listener] = {}
@@ -294,6 +296,8 @@ class Router:
                 is_home = raw_path == b"/" and b"text/html" in req.fields.get(b"accept", b"")
                 methods = self._home if is_home else self._unknown
         responder, right, changes, req.limits, scope[ROUTE] = methods[req.method]
+        if REFUSED_EPOCHS in req.fields:
+            check_epoch(self._service.node, req.fields[REFUSED_EPOCHS])
         if (store := self._access_control.admit(req.fields, scope, right, changes)) is not None:
             req.store = store
         if b"%" in raw_path:

@@ -17,6 +17,7 @@ from raftkv_server.frontend.worker import tune_gc
 from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.serving.app import Site
 from raftkv_transport_http_falcon.serving.plugin_routes import add_routes
+from raftkv_transport_http_falcon.serving.succession import announce
 
 __all__ = ["HttpWorker"]
 
@@ -48,9 +49,11 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
         tune_gc()
         manager = self._manager(site)
         manager.start([getattr(each, "sock", each) for each in self.sockets])  # gunicorn wraps those it made
+        announcing = asyncio.ensure_future(announce(site.service.node, manager))
         if self.alive:  # gunicorn's own handler took a signal that came before ours
             await stop.wait()
         await manager.stop(max(1, math.ceil(self.app.settings.graceful_timeout_s) - 1))  # before gunicorn kills it
+        announcing.cancel()
         await site.close()
 
     def _manager(self, site: Site) -> ConnectionManager:

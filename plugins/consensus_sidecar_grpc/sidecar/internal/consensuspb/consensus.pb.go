@@ -235,6 +235,7 @@ const (
 	Role_ROLE_LEARNER     Role = 4 // a member without a vote yet
 	Role_ROLE_STARTING    Role = 5 // before Start
 	Role_ROLE_STOPPED     Role = 6
+	Role_ROLE_OBSERVER    Role = 7 // a member that is to have no vote
 )
 
 // Enum value maps for Role.
@@ -247,6 +248,7 @@ var (
 		4: "ROLE_LEARNER",
 		5: "ROLE_STARTING",
 		6: "ROLE_STOPPED",
+		7: "ROLE_OBSERVER",
 	}
 	Role_value = map[string]int32{
 		"ROLE_UNSPECIFIED": 0,
@@ -256,6 +258,7 @@ var (
 		"ROLE_LEARNER":     4,
 		"ROLE_STARTING":    5,
 		"ROLE_STOPPED":     6,
+		"ROLE_OBSERVER":    7,
 	}
 )
 
@@ -644,6 +647,7 @@ type Member struct {
 	Address       string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`                            // host:port for its peers
 	DirectoryId   string                 `protobuf:"bytes,3,opt,name=directory_id,json=directoryId,proto3" json:"directory_id,omitempty"` // id of its data directory, 32 hex digits; "": unknown, so not checked
 	Learner       bool                   `protobuf:"varint,4,opt,name=learner,proto3" json:"learner,omitempty"`                           // receives entries but has no vote
+	Observer      bool                   `protobuf:"varint,5,opt,name=observer,proto3" json:"observer,omitempty"`                         // a learner that stays one; only in a store of format 8
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -702,6 +706,13 @@ func (x *Member) GetDirectoryId() string {
 func (x *Member) GetLearner() bool {
 	if x != nil {
 		return x.Learner
+	}
+	return false
+}
+
+func (x *Member) GetObserver() bool {
+	if x != nil {
+		return x.Observer
 	}
 	return false
 }
@@ -2233,11 +2244,11 @@ func (x *Description) GetData() []byte {
 	return nil
 }
 
-// Members sorted by node id, then learners. Absent fields are unknown to the answering node.
+// Voters sorted by node id, then the others. Absent fields are unknown to the answering node.
 type MemberStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Member        *Member                `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
-	Role          Role                   `protobuf:"varint,2,opt,name=role,proto3,enum=consensus.Role" json:"role,omitempty"` // LEADER, FOLLOWER, LEARNER; UNSPECIFIED when no leader is known
+	Role          Role                   `protobuf:"varint,2,opt,name=role,proto3,enum=consensus.Role" json:"role,omitempty"` // LEADER, FOLLOWER, LEARNER, OBSERVER; UNSPECIFIED for voters when no leader is known
 	Reachable     *bool                  `protobuf:"varint,3,opt,name=reachable,proto3,oneof" json:"reachable,omitempty"`
 	MatchIndex    *uint64                `protobuf:"varint,4,opt,name=match_index,json=matchIndex,proto3,oneof" json:"match_index,omitempty"` // only the leader knows it
 	Lag           *uint64                `protobuf:"varint,5,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
@@ -2399,7 +2410,9 @@ type isChangeRequest_Change interface {
 }
 
 type ChangeRequest_Add struct {
-	Add *Member `protobuf:"bytes,1,opt,name=add,proto3,oneof"` // `node_id` and `address`; the new node's sidecar must run. Done once the node is a voter
+	// `node_id`, `address` and `observer`; a new node's sidecar must run. Done once the node has caught up and has that
+	// role. A member with the other role changes it; a leader hands over first
+	Add *Member `protobuf:"bytes,1,opt,name=add,proto3,oneof"`
 }
 
 type ChangeRequest_Remove struct {
@@ -3140,12 +3153,13 @@ const file_consensus_proto_rawDesc = "" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12(\n" +
 	"\x04kind\x18\x03 \x01(\x0e2\x14.consensus.EntryKindR\x04kind\x12\x12\n" +
-	"\x04data\x18\x04 \x01(\fR\x04data\"x\n" +
+	"\x04data\x18\x04 \x01(\fR\x04data\"\x94\x01\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12!\n" +
 	"\fdirectory_id\x18\x03 \x01(\tR\vdirectoryId\x12\x18\n" +
-	"\alearner\x18\x04 \x01(\bR\alearner\"9\n" +
+	"\alearner\x18\x04 \x01(\bR\alearner\x12\x1a\n" +
+	"\bobserver\x18\x05 \x01(\bR\bobserver\"9\n" +
 	"\n" +
 	"Membership\x12+\n" +
 	"\amembers\x18\x01 \x03(\v2\x11.consensus.MemberR\amembers\"\xa7\x01\n" +
@@ -3325,7 +3339,7 @@ const file_consensus_proto_rawDesc = "" +
 	"\tEntryKind\x12\x16\n" +
 	"\x12ENTRY_KIND_COMMAND\x10\x00\x12\x15\n" +
 	"\x11ENTRY_KIND_CONFIG\x10\x01\x12\x13\n" +
-	"\x0fENTRY_KIND_NOOP\x10\x02*\x8b\x01\n" +
+	"\x0fENTRY_KIND_NOOP\x10\x02*\x9e\x01\n" +
 	"\x04Role\x12\x14\n" +
 	"\x10ROLE_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vROLE_LEADER\x10\x01\x12\x11\n" +
@@ -3333,7 +3347,8 @@ const file_consensus_proto_rawDesc = "" +
 	"\x0eROLE_CANDIDATE\x10\x03\x12\x10\n" +
 	"\fROLE_LEARNER\x10\x04\x12\x11\n" +
 	"\rROLE_STARTING\x10\x05\x12\x10\n" +
-	"\fROLE_STOPPED\x10\x062\xc5\a\n" +
+	"\fROLE_STOPPED\x10\x06\x12\x11\n" +
+	"\rROLE_OBSERVER\x10\a2\xc5\a\n" +
 	"\bRaftNode\x129\n" +
 	"\aPropose\x12\x12.consensus.Command\x1a\x1a.consensus.ProposeResponse\x12:\n" +
 	"\x05Hello\x12\x17.consensus.HelloRequest\x1a\x18.consensus.HelloResponse\x12a\n" +

@@ -134,9 +134,9 @@ func (e *Engine) lead(ctx context.Context, request *pb.ChangeRequest) (*pb.Chang
 		}
 		return done(), nil
 	}
-	if remove, ok := request.GetChange().(*pb.ChangeRequest_Remove); ok &&
-		remove.Remove == e.config.NodeID && len(voters(raftNode)) > 1 {
-		// A leader that is to be removed first hands over, and its successor removes it.
+	isDemoted := request.GetAdd().GetObserver() && request.GetAdd().GetNodeId() == e.config.NodeID
+	if (isDemoted || request.GetRemove() == e.config.NodeID) && len(voters(raftNode)) > 1 {
+		// A leader that is to lose its vote first hands over, and its successor makes the change.
 		answer, err := e.transfer(ctx, raftNode, "")
 		if err != nil {
 			return nil, err
@@ -190,7 +190,7 @@ func (e *Engine) remove(ctx context.Context, raftNode *raft.Raft, nodeID string)
 		return notChanged(fmt.Errorf("%s is not a member; the members are %s", nodeID,
 			shown(addresses(peers.Membership(e.servers()).GetMembers()))), noSuchMember)
 	case server.Suffrage == raft.Voter && len(voters(raftNode)) == 1:
-		return notChanged(errors.New("the last member cannot be removed"), lastMember)
+		return notChanged(errors.New("the last member with a vote cannot be removed"), lastMember)
 	}
 	_, answer := e.commit(ctx, raftNode.RemoveServer(server.ID, 0, left(ctx)))
 	return answer
@@ -219,7 +219,7 @@ func (e *Engine) commit(ctx context.Context, future raft.IndexFuture) (uint64, *
 // awaitNewcomer waits until a node that is to be added answers or refuses, or another member leads.
 func (e *Engine) awaitNewcomer(ctx context.Context, member *pb.Member) error {
 	address := peers.Address{HostPort: member.GetAddress(), NodeID: member.GetNodeId()}
-	if known, ok := find(e.servers(), address.NodeID); ok && known.Suffrage == raft.Voter {
+	if known, ok := find(e.servers(), address.NodeID); ok && (known.Suffrage == raft.Voter || peers.IsObserver(known)) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, newcomerWait)
@@ -250,12 +250,12 @@ func notReached(address peers.Address, reason error) error {
 	return unavailable("%s at %s does not answer: %v", address.NodeID, address.HostPort, reason)
 }
 
-// add adds a member as a learner, and makes it a voter once it has caught up.
+// add adds a member as a learner, and gives it its role once it has caught up. It also changes a member's role.
 func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *pb.ChangeResponse {
 	address := peers.Address{HostPort: member.GetAddress(), NodeID: member.GetNodeId()}
 	known, isKnown := find(e.servers(), address.NodeID)
-	if isKnown && known.Suffrage == raft.Voter {
-		return e.checkMember(ctx, address, known)
+	if isKnown && (known.Suffrage == raft.Voter || peers.IsObserver(known)) {
+		return e.setRole(ctx, running.raft, address, known, member.GetObserver())
 	}
 	stand, err := e.port.Stand(ctx, address)
 	if err != nil {
@@ -280,26 +280,62 @@ func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *
 	if answer.GetOutcome() != pb.Outcome_OUTCOME_DONE {
 		return answer
 	}
-	if err := e.caughtUp(ctx, running.raft, address); err != nil {
+	if err := e.caughtUp(ctx, running.raft, address, member.GetObserver()); err != nil {
 		// The caller's time is over, so this gets its own.
 		again, cancel := context.WithTimeout(e.ctx, time.Duration(e.config.PeerTimeoutMS)*time.Millisecond)
 		defer cancel()
 		e.commit(again, running.raft.RemoveServer(raft.ServerID(address.NodeID), fed, left(again)))
 		return notChanged(err, "")
 	}
-	_, answer = e.commit(ctx, running.raft.AddVoter(raft.ServerID(address.NodeID), address.Encode(), fed, left(ctx)))
+	if id := raft.ServerID(address.NodeID); member.GetObserver() {
+		_, answer = e.commit(ctx, running.raft.AddNonvoter(id, address.EncodeObserver(), fed, left(ctx)))
+	} else {
+		_, answer = e.commit(ctx, running.raft.AddVoter(id, address.Encode(), fed, left(ctx)))
+	}
 	return answer
 }
 
-// checkMember accepts adding a member again if it is the same node at the same address.
-func (e *Engine) checkMember(ctx context.Context, address peers.Address, known raft.Server) *pb.ChangeResponse {
-	at, err := peers.Decode(known.Address)
-	stored := at.HostPort
-	at.HostPort = cmp.Or(e.config.Members[at.NodeID], stored)
-	if err != nil || address.HostPort != at.HostPort && address.HostPort != stored {
+// setRole accepts adding a member again if it is the same node at the same address, and gives it that role.
+func (e *Engine) setRole(ctx context.Context, raftNode *raft.Raft, asked peers.Address, known raft.Server, observes bool,
+) *pb.ChangeResponse {
+	stored, err := peers.Decode(known.Address)
+	at := stored
+	at.HostPort = cmp.Or(e.config.Members[at.NodeID], stored.HostPort)
+	if err != nil || asked.HostPort != at.HostPort && asked.HostPort != stored.HostPort {
 		return notChanged(fmt.Errorf("%s is a member already, at %s; give the newcomer another id, or remove %s first",
-			address.NodeID, at.HostPort, address.NodeID), memberExists)
+			asked.NodeID, at.HostPort, asked.NodeID), memberExists)
 	}
+	votes := known.Suffrage == raft.Voter
+	if votes && observes {
+		return e.demote(ctx, raftNode, stored)
+	}
+	answer := e.checkMember(ctx, at)
+	if votes || observes || answer.GetOutcome() != pb.Outcome_OUTCOME_DONE {
+		return answer
+	}
+	if err := e.caughtUp(ctx, raftNode, stored, false); err != nil {
+		return notChanged(err, "")
+	}
+	_, answer = e.commit(ctx, raftNode.AddVoter(known.ID, stored.Encode(), 0, left(ctx)))
+	return answer
+}
+
+// demote makes a voter an observer, even one that is away. The first step changes only its address, so it is a voter
+// until it is an observer.
+func (e *Engine) demote(ctx context.Context, raftNode *raft.Raft, address peers.Address) *pb.ChangeResponse {
+	if len(voters(raftNode)) == 1 {
+		return notChanged(errors.New("the last voter cannot become an observer; promote another member first"), lastMember)
+	}
+	id := raft.ServerID(address.NodeID)
+	marked, answer := e.commit(ctx, raftNode.AddNonvoter(id, address.EncodeObserver(), 0, left(ctx)))
+	if answer.GetOutcome() == pb.Outcome_OUTCOME_DONE {
+		_, answer = e.commit(ctx, raftNode.DemoteVoter(id, marked, left(ctx)))
+	}
+	return answer
+}
+
+// checkMember accepts a member whose own data directory answers at its address.
+func (e *Engine) checkMember(ctx context.Context, at peers.Address) *pb.ChangeResponse {
 	if at.NodeID == e.config.NodeID {
 		return done()
 	}
@@ -315,7 +351,8 @@ func (e *Engine) checkMember(ctx context.Context, address peers.Address, known r
 
 // caughtUp waits until a new member has stored and applied what is committed, and then what was committed meanwhile,
 // until that is little: writes may wait for it once it votes. Its store may be ahead of its log, so both count.
-func (e *Engine) caughtUp(ctx context.Context, raftNode *raft.Raft, address peers.Address) error {
+// No write waits for an observer, so one round is enough.
+func (e *Engine) caughtUp(ctx context.Context, raftNode *raft.Raft, address peers.Address, observes bool) error {
 	target, term, began := raftNode.CommitIndex(), raftNode.CurrentTerm(), time.Now()
 	reason := "it was not asked"
 	for {
@@ -328,7 +365,7 @@ func (e *Engine) caughtUp(ctx context.Context, raftNode *raft.Raft, address peer
 			reason = err.Error()
 		case has < target:
 			reason = fmt.Sprintf("it has applied %d of %d", has, target)
-		case time.Since(began) <= catchUpRound:
+		case observes || time.Since(began) <= catchUpRound:
 			return nil
 		default:
 			target, began = raftNode.CommitIndex(), time.Now()

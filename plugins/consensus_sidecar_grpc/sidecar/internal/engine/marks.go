@@ -278,7 +278,8 @@ func (m *marks) findings() (found []*pb.Finding) {
 	for _, server := range servers {
 		if mark := m.refused[string(server.ID)]; mark != nil {
 			found = append(found, &pb.Finding{
-				Check: "rolled_back", Critical: true, Summary: "refuses a member: " + describeLoss(string(server.ID), mark),
+				Check: "rolled_back", Critical: !peers.IsObserver(server),
+				Summary: "refuses a member: " + describeLoss(string(server.ID), mark),
 				Remedy: fmt.Sprintf("If that was a copy of %[1]s, stop it and start the member. If no majority is left, "+
 					"%[2]s on the newest. Otherwise replace %[1]s with a new node", server.ID, recoverAdvice),
 				Command: fmt.Sprintf("raftkv members replace %s NEW_ID ADDRESS", server.ID),

@@ -173,13 +173,13 @@ func (e *Engine) bestFirst(servers []raft.Server) {
 	slices.SortStableFunc(servers, func(a, b raft.Server) int { return cmp.Compare(has(b), has(a)) })
 }
 
-// Members returns the members as this one sees them: voters, then learners, each by node id.
+// Members returns the members as this one sees them: voters, then the others, each by node id.
 func (e *Engine) Members() []*pb.MemberStatus {
 	running, err := e.now()
 	if err != nil {
 		var found []*pb.MemberStatus
 		for _, member := range peers.Membership(e.servers()).GetMembers() {
-			found = append(found, &pb.MemberStatus{Member: member})
+			found = append(found, &pb.MemberStatus{Member: member, Role: memberRole(member, "")})
 		}
 		return found
 	}
@@ -224,6 +224,8 @@ func (e *Engine) match(said *peerpb.ProbeResponse) uint64 {
 
 func memberRole(member *pb.Member, leader string) pb.Role {
 	switch {
+	case member.GetObserver():
+		return pb.Role_ROLE_OBSERVER
 	case member.GetLearner():
 		return pb.Role_ROLE_LEARNER
 	case leader == "":
@@ -299,7 +301,7 @@ func role(state raft.RaftState, membership *pb.Membership, me string) pb.Role {
 	}
 	for _, member := range membership.GetMembers() {
 		if member.GetNodeId() == me && member.GetLearner() {
-			return pb.Role_ROLE_LEARNER
+			return memberRole(member, "")
 		}
 	}
 	return pb.Role_ROLE_FOLLOWER

@@ -8,6 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"raftkv/sidecar/internal/config"
+	"raftkv/sidecar/internal/peers"
 	"raftkv/sidecar/internal/report"
 )
 
@@ -69,7 +70,7 @@ func (e *Engine) observe(ctx context.Context, running *running, observed <-chan 
 // this log may still begin at 1.
 func (e *Engine) letFirstGo(running *running) {
 	for _, server := range e.servers() {
-		if server.Suffrage == raft.Voter {
+		if server.Suffrage == raft.Voter || peers.IsObserver(server) {
 			continue
 		}
 		go func() {

@@ -10,6 +10,7 @@ import (
 
 	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/peerpb"
+	"raftkv/sidecar/internal/peers"
 	"raftkv/sidecar/internal/state"
 )
 
@@ -45,7 +46,8 @@ func (m *marks) checkVote() error {
 	var awaited []string
 	for _, server := range servers {
 		nodeID := string(server.ID)
-		if !m.clearedBy[nodeID] && (slices.Contains(m.forgotten, nodeID) || slices.Contains(m.forgotten, "")) {
+		mayBeWitness := slices.Contains(m.forgotten, "") && !peers.IsObserver(server) // older than observers
+		if !m.clearedBy[nodeID] && (slices.Contains(m.forgotten, nodeID) || mayBeWitness) {
 			awaited = append(awaited, nodeID)
 		}
 	}

@@ -25,10 +25,19 @@ func (a Address) Encode() raft.ServerAddress {
 	return raft.ServerAddress(a.HostPort + "/" + a.DirectoryID + "/" + a.NodeID)
 }
 
-// Decode parses an address made by Encode.
+// EncodeObserver formats the address of an observer. Raft has one kind of member without a vote, so a fourth part
+// tells an observer from a learner, which is on its way to a vote.
+func (a Address) EncodeObserver() raft.ServerAddress { return a.Encode() + "/observer" }
+
+// IsObserver reports whether a member is to have no vote.
+func IsObserver(server raft.Server) bool {
+	return server.Suffrage != raft.Voter && strings.Count(string(server.Address), "/") == 3
+}
+
+// Decode parses an address made by Encode or EncodeObserver.
 func Decode(address raft.ServerAddress) (Address, error) {
-	parts := strings.SplitN(string(address), "/", 3)
-	if len(parts) != 3 {
+	parts := strings.Split(string(address), "/")
+	if len(parts) < 3 {
 		return Address{}, fmt.Errorf("%q is not a member's address", address)
 	}
 	return Address{HostPort: parts[0], DirectoryID: parts[1], NodeID: parts[2]}, nil
@@ -38,7 +47,7 @@ func Decode(address raft.ServerAddress) (Address, error) {
 func Membership(servers []raft.Server) *pb.Membership {
 	membership := &pb.Membership{}
 	for _, server := range servers {
-		member := &pb.Member{NodeId: string(server.ID), Learner: server.Suffrage != raft.Voter}
+		member := &pb.Member{NodeId: string(server.ID), Learner: server.Suffrage != raft.Voter, Observer: IsObserver(server)}
 		if address, err := Decode(server.Address); err == nil {
 			member.Address, member.DirectoryId = address.HostPort, address.DirectoryID
 		}
@@ -54,17 +63,15 @@ func Membership(servers []raft.Server) *pb.Membership {
 func Servers(members []*pb.Member) []raft.Server {
 	var servers []raft.Server
 	for _, member := range members {
-		suffrage := raft.Voter
+		address := Address{HostPort: member.GetAddress(), DirectoryID: member.GetDirectoryId(), NodeID: member.GetNodeId()}
+		server := raft.Server{Suffrage: raft.Voter, ID: raft.ServerID(member.GetNodeId()), Address: address.Encode()}
 		if member.GetLearner() {
-			suffrage = raft.Nonvoter
+			server.Suffrage = raft.Nonvoter
 		}
-		servers = append(servers, raft.Server{
-			Suffrage: suffrage,
-			ID:       raft.ServerID(member.GetNodeId()),
-			Address: Address{
-				HostPort: member.GetAddress(), DirectoryID: member.GetDirectoryId(), NodeID: member.GetNodeId(),
-			}.Encode(),
-		})
+		if member.GetObserver() {
+			server.Address = address.EncodeObserver()
+		}
+		servers = append(servers, server)
 	}
 	sort.Slice(servers, func(i, j int) bool { return servers[i].ID < servers[j].ID })
 	return servers

@@ -43,12 +43,12 @@ func (t *Transport) commitIndex() uint64 {
 	return t.committed
 }
 
-// HasDistant reports whether the round trip to a member that answers takes at least a time.
+// HasDistant reports whether the round trip to a voter that answers takes at least a time.
 func (t *Transport) HasDistant(trip time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, member := range t.told {
-		if member.trip >= trip && time.Since(member.beatAt) < repeatFactor*t.Patience {
+	for id, member := range t.told {
+		if member.trip >= trip && time.Since(member.beatAt) < repeatFactor*t.Patience && t.standing.Load().Votes(id) {
 			return true
 		}
 	}

@@ -75,6 +75,8 @@ type Standing struct {
 	Last func() uint64
 	// Has reports whether another node is a member.
 	Has func(id raft.ServerID) bool
+	// Votes reports whether another node is a voter.
+	Votes func(id raft.ServerID) bool
 }
 
 // StandingOf returns the access to a member's state.
@@ -88,6 +90,12 @@ func StandingOf(member *raft.Raft) Standing {
 		Has: func(id raft.ServerID) bool {
 			servers := member.GetConfiguration().Configuration().Servers
 			return slices.ContainsFunc(servers, func(server raft.Server) bool { return server.ID == id })
+		},
+		Votes: func(id raft.ServerID) bool {
+			servers := member.GetConfiguration().Configuration().Servers
+			return slices.ContainsFunc(servers, func(server raft.Server) bool {
+				return server.ID == id && server.Suffrage == raft.Voter
+			})
 		},
 	}
 }

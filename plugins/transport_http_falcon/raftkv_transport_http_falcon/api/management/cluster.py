@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final, cast
 
 import msgspec
@@ -34,6 +34,7 @@ __all__ = [
     "UpgradeResource",
     "add_member",
     "check_member",
+    "read_role",
     "remove_member",
     "take_address",
 ]
@@ -64,41 +65,46 @@ class MembersResource(Resource):
 class MembersAdminResource(MembersResource):
     """Adds POST and DELETE.
 
-    POST `?node_id=…&address=host:port` adds a member; with `replaces=…` it replaces one. DELETE `?node_id=…` removes
-    a member.
+    POST `?node_id=…&address=host:port` adds a member; with `replaces=…` it replaces one. POST `?node_id=…&role=…`
+    changes a member's role. DELETE `?node_id=…` removes a member.
     """
 
-    @manages("[add a member](#members)", "node_id", "address", "replaces")
+    @manages("[add a member](#members)", "node_id", "address", "replaces", "role")
     async def on_post(self, req: Request, resp: Response) -> None:
         query = req.query()
         node_id, address = query.text("node_id"), query.text("address")
         timeout_s = _timeout_s(query, ADD_S)
+        role = read_role(query)
         if old := query.text("replaces"):
-            await self._replace(req.store, old, node_id, address, timeout_s)
+            await self._replace(req.store, old, node_id, address, role, timeout_s)
         else:
+            if role and not address:
+                known = _addresses(await _members(req.store))
+                if not (address := known.get(node_id, "")):
+                    raise _no_member(node_id, known)
             check_member("node_id", node_id, "address", address)
             await _wait_for_leader(req.store)
-            await add_member(req.store, Member(node_id, address), timeout_s=timeout_s)
+            await add_member(req.store, node_id, address, role, timeout_s=timeout_s)
         resp.status = 204
 
-    async def _replace(self, store: Store, old: str, node_id: str, address: str, timeout_s: float) -> None:
+    async def _replace(self, store: Store, old: str, node_id: str, address: str, role: str, timeout_s: float) -> None:
         """Add the new member, then remove `old`, so that the data is never on fewer members than before. The list of
         members shows which steps are left, so an interrupted request can be repeated."""
         clock = asyncio.get_running_loop().time
         end = clock() + timeout_s
-        known = _voters(await _members(store))
+        known = _addresses(found := await _members(store))
         if old == node_id:
             raise InvalidRequest(
                 f"{old} cannot replace itself; a node that lost its disk needs a new id",
                 code="bad_parameter",
             )
         if old not in known and node_id not in known:
-            raise InvalidRequest(f"{old} is not a member; the members are {', '.join(known)}", code="no_such_member")
+            raise _no_member(old, known)
         address = address or known.get(node_id) or known[old]
         check_member("node_id", node_id, "address", address)
         await _wait_for_leader(store)
-        await store.add_member(Member(node_id, address), timeout_s=timeout_s)
-        if old in _voters(await _members(store)):  # a repeated request may have removed it already
+        await store.add_member(_with_role(node_id, address, role, found, [old]), timeout_s=timeout_s)
+        if old in _addresses(await _members(store)):  # a repeated request may have removed it already
             if too_few := await _too_few_without(old, store):
                 raise Unavailable(
                     f"{node_id} was added, but {old} was not removed: {too_few}. Restart them, then retry"
@@ -159,9 +165,31 @@ class UpgradeResource(Resource):
         resp.status = 204
 
 
-async def add_member(store: Store, member: Member, *, timeout_s: float) -> None:
-    """Add a member. Raises InvalidRequest if another member has the same address, as only one of them could run."""
-    for each in await _members(store):
+def read_role(query: Query) -> str:
+    """Return the parameter `role`, or "". Raises InvalidRequest."""
+    if (role := query.text("role")) not in ("", "voter", "observer"):
+        raise InvalidRequest("role must be voter or observer", code="bad_parameter")
+    return role
+
+
+def _with_role(node_id: str, address: str, role: str, found: Members, former: Collection[str] = ()) -> Member:
+    """Without a `role`, a member keeps its own, and a new one takes that of the `former` members that it replaces."""
+    observes = {each["node_id"]: each["role"] == "observer" for each in found if each["role"] != "learner"}
+    inherited = observes.get(node_id, any(observes.get(each) for each in former))
+    return Member(node_id, address, is_observer=role == "observer" if role else inherited)
+
+
+def _no_member(node_id: str, known: Collection[str]) -> InvalidRequest:
+    return InvalidRequest(f"{node_id} is not a member; the members are {', '.join(known)}", code="no_such_member")
+
+
+async def add_member(store: Store, node_id: str, address: str, role: str, *, timeout_s: float) -> None:
+    """Add a member, or change its role. Raises InvalidRequest if another member has the same address, as only one of
+    them could run, or if too few voters would be left."""
+    member = _with_role(node_id, address, role, found := await _members(store))
+    if member.is_observer and (too_few := await _too_few_without(node_id, store)):
+        raise InvalidRequest(f"nothing was changed: {too_few}. Restart or remove them first", code="too_few_left")
+    for each in found:
         if each["address"] == member.address and each["node_id"] != member.node_id:
             raise InvalidRequest(
                 f"{each['node_id']} is already the member at {member.address}; nothing was changed. To replace it by "
@@ -171,25 +199,25 @@ async def add_member(store: Store, member: Member, *, timeout_s: float) -> None:
     await store.add_member(member, timeout_s=timeout_s)
 
 
-async def take_address(store: Store, member: Member, *, timeout_s: float) -> None:
+async def take_address(store: Store, node_id: str, address: str, role: str, *, timeout_s: float) -> None:
     """Add a member, and then remove those that had its address. The leader adds it only if it answers there with the
     cluster's secret, so they are gone. An interrupted call can be repeated. Raises Unavailable, also while another
     address changes hands: its former member still counts for the majority."""
     await _wait_for_leader(store)
     found = await _members(store)
-    addresses = [each["address"] for each in found if each["address"] != member.address]
-    is_under_way = any(each["node_id"] == member.node_id for each in found)
+    addresses = [each["address"] for each in found if each["address"] != address]
+    is_under_way = any(each["node_id"] == node_id for each in found)
     if not is_under_way and (busy := [each for each in addresses if addresses.count(each) > 1]):
         raise Unavailable(
             f"nothing was changed: the member at {busy[0]} is being replaced. If that does not end, start its node, "
             "or remove the former member with `raftkv members remove`"
         )
-    former = {each for each, at in _voters(found).items() if at == member.address} - {member.node_id}
-    await store.add_member(member, timeout_s=timeout_s)
+    former = {each for each, at in _addresses(found).items() if at == address} - {node_id}
+    await store.add_member(_with_role(node_id, address, role, found, former), timeout_s=timeout_s)
     for each in await _members(store):
         if each["node_id"] in former:
             if each["reachable"]:
-                raise Unavailable(f"{each['node_id']} was not removed, as it still answers at {member.address}")
+                raise Unavailable(f"{each['node_id']} was not removed, as it still answers at {address}")
             await remove_member(store, each["node_id"], force=False, timeout_s=CHANGE_S)
 
 
@@ -223,8 +251,8 @@ async def _members(store: Store) -> Members:
     return cast("Members", msgspec.to_builtins(list(await store.members())))
 
 
-def _voters(found: Members) -> dict[str, str]:
-    """The addresses of the voting members by node id."""
+def _addresses(found: Members) -> dict[str, str]:
+    """The addresses of voters and observers by node id."""
     return {each["node_id"]: each["address"] for each in found if each["role"] != "learner"}
 
 
@@ -235,8 +263,8 @@ def _timeout_s(query: Query, default_s: float) -> float:
 async def _too_few_without(node_id: str, store: Store) -> str:
     """Explain why the remaining members could not form a majority. Returns "" if they could, if none would remain, or
     if `node_id` is not a voting member."""
-    found = await _members(store)
-    left = [each for each in found if each["node_id"] != node_id and each["role"] != "learner"]
+    found = [each for each in await _members(store) if each["role"] not in ("learner", "observer")]
+    left = [each for each in found if each["node_id"] != node_id]
     away = [each["node_id"] for each in left if each["reachable"] is False]
     if not left or len(left) == len(found) or len(left) - len(away) > len(left) // 2:
         return ""

@@ -67,6 +67,7 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "statuses": (bool, "also return each member's whole status"),
     "node_id": (str, "the member's node id"),
     "address": (Port, "the address at which other members reach the node"),
+    "role": (str, "`voter` or `observer`; by default a member keeps its role, and a new one votes"),
     "replaces": (str, "the member to replace"),
     "force": (bool, "remove it even if the remaining members cannot form a majority"),
     "peerID": (str, "the node's id"),

@@ -1,0 +1,43 @@
+"""Keeps clients from going back to a cluster that was given up.
+
+A recovered cluster names the former epoch in each response. A client that has seen that sends it with each request,
+and nodes of that epoch refuse the request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.interfaces.transport import Store
+from raftkv_transport_http_falcon.connections.worker_state import WorkerState
+
+__all__ = ["REFUSED_EPOCHS", "announce", "check_epoch"]
+
+REFUSED_EPOCHS: Final = b"raftkv-refused-epochs"
+POLL_INTERVAL_S: Final = 1.0
+
+
+async def announce(store: Store, shared: WorkerState) -> None:
+    """Keep the header `Raftkv-Succeeds` current, until this is cancelled."""
+    known = b""
+    while True:
+        if (epoch := store.standing().history_id) != known:
+            with suppress(RequestError):  # the next round asks again
+                if former := (await store.status()).get("succeeds"):
+                    shared.fixed["raftkv-succeeds"] = former
+                    shared.renew_date()
+                known = epoch
+        await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def check_epoch(store: Store, refused: bytes) -> None:
+    """Raise Unavailable if this node's epoch is among those that the client refuses."""
+    if (epoch := store.standing().history_id) and epoch.hex().encode() in refused:
+        raise Unavailable(
+            "this node belongs to a cluster that was given up: the client has met the one that was recovered from "
+            "it. Stop this node; or restart the client, if that recovery was a mistake",
+            code="superseded",
+        )

@@ -1,0 +1,188 @@
+"""Makes the nodes of one zone the cluster, after the voters elsewhere are lost. A deployment then finishes it.
+
+The newest node is recovered, and the folder gives the zone's other hosts new nodes, so their old data stays where it
+is. Each step can be repeated: the choice is on a majority of the zone's hosts before anything follows from it.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftkv_core.errors import ConfigError, RaftkvError
+from raftkv_ops.deploy.host import Host
+from raftkv_ops.deploy.machines import inspect_host, make_hosts, retire
+from raftkv_ops.deploy.rollout import CommandFailed, on_all, say, wait_until
+from raftkv_ops.deploy.ssh import Ssh
+from raftkv_ops.init.certificates import Authority
+from raftkv_ops.init.changes import make_node, zone_of
+from raftkv_ops.init.cluster import Cluster, Files
+from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.machines import Machines
+from raftkv_ops.init.signing import check_authority, trusted_authority
+from raftkv_ops.init.steps import save
+from raftkv_server.cli.terminal import confirm_by_name
+
+__all__ = ["take_over"]
+
+_RECORDS: Final = "/var/lib/raftkv-take-overs"
+_WARNING: Final = """Later writes are lost. So are later locks, whose holders may still act, and later removals of tokens: remove those again.
+Nothing can stop a site that is only cut off. Make sure that it is down, or that no client reaches it."""
+
+
+class _Choice(NamedTuple):
+    epoch: str
+    """The one that is given up."""
+    node_id: str
+
+
+def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, yes: bool) -> None:
+    """Leave one running voter in the zone, and a folder that adds the others. Raises RaftkvError."""
+    draft = Draft(cluster)
+    Machines(cluster).update(draft)
+    hosts, login = make_hosts(draft, user)
+    inside = [host for host in hosts if zone_of(draft, host.id) == zone]
+    if not inside:
+        zones = sorted({zone_of(draft, host.id) for host in hosts} - {""})
+        raise ConfigError(f"no node has node.zone = {zone!r}; the zones are: {', '.join(zones) or 'none'}")
+    with ExitStack() as stack:
+        for host in hosts:
+            stack.enter_context(closing(host.ssh))
+        on_all(lambda host: _reach(draft, host), hosts)
+        reached = [host for host in inside if not host.obstacle]
+        if 2 * len(reached) <= len(inside):
+            lost = "; ".join(f"{host.id}: {host.obstacle}" for host in inside if host.obstacle)
+            raise ConfigError(
+                f"nothing was changed: a take-over needs most hosts of {zone}. Forget those that are lost for good "
+                f"with `raftkv init {cluster.argument('')} --remove HOST`. {lost}"
+            )
+        recorded = [choice for choice in on_all(lambda host: _read_choice(cluster, host), reached) if choice]
+        if inside == hosts and (own := [each for each in recorded if each.node_id in cluster.current]):
+            choice = own[0]
+            say(f"{zone} has begun to take over with the data of {choice.node_id}; this finishes it")
+        else:
+            _refuse_live_cluster(cluster, hosts, reached)
+            check_authority(cluster, authority := trusted_authority(cluster, None, None))
+            _show_plan(zone, hosts, inside)
+            if dry_run:
+                return
+            confirm_by_name(cluster.choices.name, yes=yes)
+            _host_of(choice := _choose(reached, recorded), reached)
+            on_all(lambda host: _record_choice(cluster, host, choice), reached)
+            _rewrite_folder(cluster, authority, zone, inside, choice.node_id)
+        if dry_run:
+            return
+        _recover(_host_of(choice, reached), choice.epoch)
+    for host in hosts:
+        if host not in inside and not host.obstacle:
+            retire(cluster, host.id, Ssh(host.place, login))
+
+
+def _reach(draft: Draft, host: Host) -> None:
+    try:
+        host.ssh.lock()
+    except CommandFailed as error:
+        host.obstacle = f"it cannot be reached as root ({error})"
+    else:
+        inspect_host(draft, host)
+
+
+def _refuse_live_cluster(cluster: Cluster, hosts: Sequence[Host], reached: Sequence[Host]) -> None:
+    """A voter answers if it does so to this command, or to a node of the zone."""
+    seen = [member for host in reached for member in host.status.get("members", ())]
+    voters = {each["node_id"] for each in seen if each["role"] not in ("observer", "learner")}
+    voters = voters or {host.id for host in hosts if not cluster.observes(host.id)}
+    answering = {each["node_id"] for each in seen if each["reachable"]} | {host.id for host in hosts if host.status}
+    if 2 * len(voters & answering) > len(voters) or any(host.status.get("leader") for host in hosts):
+        raise ConfigError(
+            f"nothing was changed, as a majority of the voters answers, or did so a moment ago ({', '.join(sorted(voters))}). "
+            f"To move the votes without a loss, edit `observers` in {cluster.argument('cluster.toml')}, and deploy"
+        )
+
+
+def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host]) -> None:
+    for host in hosts:
+        plan = "becomes a voter of a new cluster" if host in inside else "is given up"
+        say(f"{host.id} on {host.place}: {plan}{f'; {host.obstacle}' if host.obstacle else ''}")
+    if answers := [host.status for host in inside if host.status]:
+        reach = f"revision {max(each['revision'] for each in answers):,}"
+        if behind_s := [each["behind_s"] for each in answers if each["behind_s"] is not None]:
+            moment = time.gmtime(time.time() - min(behind_s))
+            reach += f", and all that were acknowledged before {time.strftime('%Y-%m-%d %H:%M:%S UTC', moment)}"
+        say(f"{zone} has the writes up to {reach}.")
+    say(_WARNING)
+
+
+def _choose(reached: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice:
+    """Stop the zone's nodes, and return an earlier choice for their epoch, or else the newest of them."""
+
+    def survey(host: Host) -> dict[str, Any] | None:
+        try:
+            host.control("stop")
+            return _survey(host)
+        except CommandFailed as error:
+            say(error, f"{host.id} is left out: ")
+            return None
+
+    found = [each for each in on_all(survey, reached) if each and each["history_id"]]
+    epochs = {each["history_id"] for each in found}
+    if earlier := [choice for choice in recorded if choice.epoch in epochs]:
+        return earlier[0]
+    if len(epochs) != 1:
+        raise RaftkvError(
+            "the zone's nodes are stopped, and have no data or that of several epochs; see `raftkv recover`"
+        )
+    newest = max(found, key=lambda each: (each["log_term"], each["log_index"]))
+    say(f"{newest['node_id']} has the newest data")
+    return _Choice(newest["history_id"], newest["node_id"])
+
+
+def _survey(host: Host) -> dict[str, Any] | None:
+    """Return what a stopped node has. None: this has completed an interrupted recovery."""
+    found: dict[str, Any] | None = json.loads(host.recover("--json"))
+    return found
+
+
+def _read_choice(cluster: Cluster, host: Host) -> _Choice | None:
+    words = host.ssh.run(f"cat {_RECORDS}/{cluster.choices.id} 2>/dev/null || true").decode().split()
+    return _Choice(*words) if words else None
+
+
+def _record_choice(cluster: Cluster, host: Host, choice: _Choice) -> None:
+    host.write(f"{_RECORDS}/{cluster.choices.id}", f"{' '.join(choice)}\n".encode())
+
+
+def _host_of(choice: _Choice, reached: Sequence[Host]) -> Host:
+    for host in reached:
+        if host.id == choice.node_id:
+            return host
+    raise ConfigError(
+        f"an earlier take-over chose {choice.node_id}, which may be a cluster by now, and cannot be reached. If it is "
+        f"lost for good, delete {_RECORDS} on the zone's hosts, and repeat this with the folder from before"
+    )
+
+
+def _rewrite_folder(cluster: Cluster, authority: Authority, zone: str, inside: Sequence[Host], chosen: str) -> None:
+    others = [host.place for host in inside if host.id != chosen]
+    cluster.remove([node_id for node_id in cluster.hosts if node_id != chosen])
+    cluster.choices = replace(cluster.choices, observers=[])
+    written: Files = {}
+    for place in others:
+        written |= make_node(cluster, authority, place, zone)[1]
+    save(cluster, written | cluster.record_hosts() | cluster.record_choices("URL"), [*cluster.hosts])
+
+
+def _recover(host: Host, epoch: str) -> None:
+    if host.ask().get("history_id", epoch) == epoch:
+        host.control("stop")
+        if (found := _survey(host)) and found["history_id"] == epoch:
+            done = json.loads(host.recover("--json", "--force-new-cluster", "--yes"))
+            say(f"{host.id} begins the new cluster with the writes up to revision {done['revision']:,}")
+        host.control("start")
+    if not wait_until(lambda: [host.ask()], lambda: bool(host.status.get("ready"))):
+        raise RaftkvError(f"{host.id} was recovered, but {host.describe_trouble()}; read its log, and repeat this")
