@@ -31,7 +31,8 @@ from raftkv_server.cli.terminal import confirm_by_name
 __all__ = ["take_over"]
 
 _RECORDS: Final = "/var/lib/raftkv-take-overs"
-_WARNING: Final = """Later writes are lost. So are later locks, whose holders may still act, and later removals of tokens: remove those again.
+_WARNING: Final = """Later writes are lost. So are later locks, whose holders may still act, and later
+removals of tokens: remove those again.
 Nothing can stop a site that is only cut off. Make sure that it is down, or that no client reaches it."""
 
 
@@ -100,8 +101,8 @@ def _refuse_live_cluster(cluster: Cluster, hosts: Sequence[Host], reached: Seque
     answering = {each["node_id"] for each in seen if each["reachable"]} | {host.id for host in hosts if host.status}
     if 2 * len(voters & answering) > len(voters) or any(host.status.get("leader") for host in hosts):
         raise ConfigError(
-            f"nothing was changed, as a majority of the voters answers, or did so a moment ago ({', '.join(sorted(voters))}). "
-            f"To move the votes without a loss, edit `observers` in {cluster.argument('cluster.toml')}, and deploy"
+            f"nothing was changed, as a majority of the voters answers, or did so a moment ago. To move the votes "
+            f"without a loss, edit `observers` in {cluster.argument('cluster.toml')}, and deploy"
         )
 
 
@@ -162,8 +163,8 @@ def _host_of(choice: _Choice, reached: Sequence[Host]) -> Host:
         if host.id == choice.node_id:
             return host
     raise ConfigError(
-        f"an earlier take-over chose {choice.node_id}, which may be a cluster by now, and cannot be reached. If it is "
-        f"lost for good, delete {_RECORDS} on the zone's hosts, and repeat this with the folder from before"
+        f"an earlier take-over chose {choice.node_id}, which may be a cluster by now, and cannot be reached. If it "
+        f"is lost for good, delete {_RECORDS} on the zone's hosts, and repeat this with the folder from before"
     )
 
 

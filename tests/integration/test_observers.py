@@ -56,7 +56,8 @@ def test_a_voter_needs_no_observer(nodes: Nodes) -> None:
     (voter,) = nodes.start_cluster("a")
     observer = join_observer(nodes, "b", voter)
     observer.put("key", b"1")
-    assert (observer.get("key"), observer.status()["role"]) == (b"1", "observer")
+    assert observer.get("key") == b"1"
+    wait_for(lambda: observer.status()["role"] == "observer", "its role", PATIENCE_S)
     assert "last voter" in members(observer, "demote", "a").stderr
     assert "not a member that could lead" in members(voter, "transfer", "b").stderr
     assert "promote or remove b" in raftkv("seal", "--config", voter.config, "--yes").stderr
@@ -110,11 +111,11 @@ def test_a_client_does_not_go_back_to_the_old_site(nodes: Nodes) -> None:
     wait_for(lambda: new.request("GET", "/livez").headers.get("raftkv-succeeds") == epoch, "the header", PATIENCE_S)
     assert ("superseded", "critical") in checks(old, new)
     with Client([url(new), url(old)], timeout=PATIENCE_S) as db, Client(url(old), timeout=PATIENCE_S) as unaware:
-        assert (db.get("key"), unaware.get("key")) == (b"1", b"old")
+        assert (db.get("key").value, unaware.get("key").value) == (b"1", b"old")
         new.stop()
         with pytest.raises(Unavailable):
             db.put("key", b"lost", timeout=2)
-        assert unaware.get("key") == b"old"
+        assert unaware.get("key").value == b"old"
     refused = old.request("GET", "/v1/kv/key", headers={"raftkv-refused-epochs": epoch})
     assert (refused.status, refused.json()["code"]) == (503, "superseded")
 

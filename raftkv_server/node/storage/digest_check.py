@@ -65,8 +65,8 @@ class DigestCheck:
         on_faulty: Callable[[str], None],
         logger: Any,
     ) -> None:
-        """`members` returns the voters. `faulty` is the reason that an earlier run stored with `mark_faulty`, which may raise OSError; "" if there
-        is none. `on_faulty` receives the reason once the engine runs."""
+        """`members` returns the voters. `faulty` is the reason that an earlier run stored with `mark_faulty`, which
+        may raise OSError; "" if there is none. `on_faulty` receives the reason once the engine runs."""
         self._machine = machine
         self._propose = propose
         self._node_id = node_id

@@ -117,3 +117,55 @@ def test_ctrl_c_says_how_far_each_node_is() -> None:
     states = "node1: not changed\n.*node2: has its changes\n.*node3: its change was under way"
     with pytest.raises(rollout.Interrupted, match=states), plan.reporting_interruption():
         plan.carry_out()
+
+
+class Site(Member):
+    """All share `roles`, which `raftkv members` changes."""
+
+    roles: dict[str, str]
+
+    def read_status(self) -> bytes:
+        members = [{"node_id": node_id, "role": role} for node_id, role in self.roles.items()]
+        own = {"role": self.roles[self.id], "members": members, "ready": True, "leader": "node1"}
+        return json.dumps(json.loads(super().read_status()) | own).encode()
+
+    def raftkv(self, *words: str) -> bytes:
+        self.events.append(" ".join(words[1:]))
+        self.roles[words[2]] = "observer" if words[1] == "demote" else "follower"
+        return b""
+
+
+def two_sites() -> tuple[list[Site], list[str]]:
+    """node1 leads, and node4 to node6 observe."""
+    nodes, events = [], []
+    nodes += [Site(f"node{n}", nodes, events, is_up=True) for n in range(1, 7)]
+    roles = dict(zip((node.id for node in nodes), ["leader", *2 * ["follower"], *3 * ["observer"]], strict=True))
+    for node in nodes:
+        node.roles = roles
+        node.ask()
+    return nodes, events
+
+
+def test_votes_are_given_before_they_are_taken() -> None:
+    """The leader loses its vote last, so that it hands over to the new site."""
+    nodes, events = two_sites()
+    for node in nodes:
+        node.changes, node.observes = [], node.id < "node4"
+    assert (plan := Rollout("c", nodes)).confirm(dry_run=False, yes=True)
+    plan.carry_out()
+    assert events == [*(f"promote node{n}" for n in (4, 5, 6)), *(f"demote node{n}" for n in (2, 3, 1))]
+
+
+def test_observers_neither_block_nor_make_a_majority(capsys: pytest.CaptureFixture[str]) -> None:
+    """One that cannot be reached is named. With a voter down, no other voter is stopped."""
+    nodes, events = two_sites()
+    nodes[5].obstacle, nodes[5].is_up = "it cannot be reached", False
+    (plan := Rollout("c", nodes)).carry_out()
+    plan.finish()
+    assert (len(events), events[-1]) == (5, "node1")
+    assert "up to date, except for node6" in capsys.readouterr().out
+    nodes, events = two_sites()
+    nodes[2].obstacle, nodes[2].is_up = "it cannot be reached", False
+    with pytest.raises(RaftkvError, match="no healthy majority"):
+        Rollout("c", nodes).carry_out()
+    assert not {"node1", "node2"} & {*events}

@@ -283,3 +283,14 @@ def test_idle_members_compare_without_a_write(virtual: Virtual, bench: Bench) ->
         comparing.cancel()
 
     virtual(work())
+
+
+@pytest.mark.parametrize("own", [SOUND, OTHER])
+def test_an_observer_compares_itself_with_a_majority_of_the_voters(bench: Bench, own: tuple[int, int]) -> None:
+    """It proposes no check, and one voter of three is not enough."""
+    bench.members = ["node2", "node3", "node4"]
+    bench.machine.taken[1_024] = own
+    bench.hear(1_024, SOUND, first=2)
+    assert not bench.check.faulty
+    bench.hear(1_024, SOUND, first=3)
+    assert (bool(bench.check.faulty), bench.said, [*bench.check.findings()]) == (own == OTHER, [], [])

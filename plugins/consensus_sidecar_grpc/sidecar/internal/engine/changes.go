@@ -155,6 +155,7 @@ func (e *Engine) lead(ctx context.Context, request *pb.ChangeRequest) (*pb.Chang
 		return notChanged(unavailable("another change of the members is under way; retry when it is done"), ""), nil
 	}
 	defer e.changing.Unlock()
+	defer e.changed.fire() // Raft does not report a new role
 	if answer, err := e.settle(ctx, raftNode); answer != nil || err != nil {
 		return answer, err
 	}

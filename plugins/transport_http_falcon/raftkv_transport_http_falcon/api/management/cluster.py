@@ -76,7 +76,7 @@ class MembersAdminResource(MembersResource):
         timeout_s = _timeout_s(query, ADD_S)
         role = read_role(query)
         if old := query.text("replaces"):
-            await self._replace(req.store, old, node_id, address, role, timeout_s)
+            await self._replace(req.store, old, node_id, address, role, timeout_s=timeout_s)
         else:
             if role and not address:
                 known = _addresses(await _members(req.store))
@@ -87,7 +87,9 @@ class MembersAdminResource(MembersResource):
             await add_member(req.store, node_id, address, role, timeout_s=timeout_s)
         resp.status = 204
 
-    async def _replace(self, store: Store, old: str, node_id: str, address: str, role: str, timeout_s: float) -> None:
+    async def _replace(
+        self, store: Store, old: str, node_id: str, address: str, role: str, *, timeout_s: float
+    ) -> None:
         """Add the new member, then remove `old`, so that the data is never on fewer members than before. The list of
         members shows which steps are left, so an interrupted request can be repeated."""
         clock = asyncio.get_running_loop().time
