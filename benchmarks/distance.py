@@ -23,6 +23,7 @@ from typing import Final
 from raftkv_consensus_sidecar_grpc.configuration import PROTOCOL
 
 from benchmarks.large_nodes import Etcd, Member, Raftkv, wait_for
+from benchmarks.observers import measure_observers
 from benchmarks.peers import Measured, etcd_grpc, median
 from benchmarks.relay import relayed
 from benchmarks.work import CONNECTIONS
@@ -124,7 +125,11 @@ def main() -> None:
     parser.add_argument("--only", default="", metavar="WORDS", help='only rows with these words, as "leader: put"')
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
+    parser.add_argument("--observers", action="store_true", help="measure observers at 100 ms instead")
     arguments = parser.parse_args()
+    if arguments.observers:
+        measure_observers(arguments.rounds, arguments.seconds)
+        return
     print(f"{this_python()}\n\n| round trip | client at | etcd | {' | '.join(ENGINES)} | floor |\n{6 * '|---'}|")
     for round_trip_ms in map(float, arguments.round_trips.split(",")):
         with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as path, ExitStack() as stack:

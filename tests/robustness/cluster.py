@@ -119,6 +119,8 @@ class Cluster:
         self._etcd = etcd
         self._audited = audited
         self._lives = 1
+        self.observers: set[str] = set()
+        """Their machines."""
         secret = folder / "secret"
         folder.mkdir(parents=True, exist_ok=True)
         secret.write_text("of the cluster that is tested\n")

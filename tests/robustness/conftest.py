@@ -33,6 +33,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(KILLS, type=int, default=None, help="so many kills of who leads, and nothing else")
     group.addoption(DAMAGES, type=int, default=None, help="so many damages to a disk, and nothing else")
     group.addoption("--members", type=int, default=3, help="size of the cluster for --minutes")
+    group.addoption("--observers", type=int, default=0, help="further members without a vote, for --minutes")
     group.addoption("--mixed", action="store_true", help="with --minutes, one member runs the last release")
     group.addoption("--seed", type=int, default=1, help="of all faults at random")
 

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from itertools import combinations
+from itertools import combinations, product
 from typing import Final
 
 from raftkv_core._util.files import sync
@@ -29,7 +29,18 @@ from tests.robustness.hangs import ENGINE_HANGS, HANGS
 from tests.robustness.heavy import HEAVY
 from tests.robustness.workload import Workload
 
-__all__ = ["COMPACTIONS", "DISK", "ENGINES", "MEMBERS", "NETWORK", "PROCESSES", "REJECTS", "Run"]
+__all__ = [
+    "COMPACTIONS",
+    "DISK",
+    "ENGINES",
+    "MEMBERS",
+    "NETWORK",
+    "OBSERVERS",
+    "PROCESSES",
+    "REJECTS",
+    "Run",
+    "set_role",
+]
 
 NOTICED_S: Final = 10.0
 """A node checks its disk every second."""
@@ -252,7 +263,10 @@ def kill_node_and_engine(run: Run) -> None:
 
 def transfer_leadership(run: Run) -> None:
     """Transfer leadership to a follower."""
-    target = run.choice.choice(run.cluster.followers())
+    cluster = run.cluster
+    target = run.choice.choice(
+        [each for each in cluster.followers() if cluster.machine(each) not in cluster.observers]
+    )
     with run.failover("leadership is handed over"):
         wait_for(lambda: _manage(run.one(), "POST", f"/v1/leader?node_id={target.node_id}") == 204, "another leader")
 
@@ -270,7 +284,38 @@ def replace_a_member(run: Run) -> None:
     newcomer = run.cluster.renew(machine)
     newcomer.start(wait=False)
     path = f"/v1/members?node_id={newcomer.node_id}&address={newcomer.raft}"
+    path += "&role=observer" * (machine in run.cluster.observers)
     wait_for(lambda: _manage(left, "POST", path) == 204, "a new member", PATIENCE_S)
+
+
+def set_role(run: Run, machine: str, role: str) -> None:
+    path = f"/v1/members?node_id={run.cluster.nodes[machine].node_id}&role={role}"
+    wait_for(lambda: _manage(run.one(), "POST", path) == 204, f"a new {role}", PATIENCE_S)
+    run.cluster.observers = (
+        run.cluster.observers | {machine} if role == "observer" else run.cluster.observers - {machine}
+    )
+
+
+def swap_roles(run: Run) -> None:
+    """An observer gets the vote of a voter, which is often the leader."""
+    cluster = run.cluster
+    voters = [cluster.machine(cluster.leader()), *sorted(cluster.nodes.keys() - cluster.observers)]
+    set_role(run, run.choice.choice(sorted(cluster.observers)), "voter")
+    with run.failover("a voter becomes an observer"):
+        set_role(run, run.choice.choice(voters), "observer")
+
+
+def cut_the_observers_off(run: Run) -> None:
+    """They see only each other, while their clients go on. Without a network of its own, one is paused."""
+    cluster = run.cluster
+    if cluster.network is None:
+        _pause(run, cluster.nodes[min(cluster.observers)], None)
+        return
+    with run.failover("the observers are cut off"):
+        for observer, voter in product(cluster.observers, cluster.nodes.keys() - cluster.observers):
+            run.network.part(observer, voter)
+    run.a_while(1.0)
+    run.network.heal()
 
 
 def _manage(node: Deployment, method: str, path: str) -> int:
@@ -466,6 +511,10 @@ MEMBERS: Final[dict[str, Callable[[Run], None]]] = {
     "transfer leadership": transfer_leadership,
     "replace a member": replace_a_member,
 }
+OBSERVERS: Final[dict[str, Callable[[Run], None]]] = {
+    "swap roles": swap_roles,
+    "cut the observers off": cut_the_observers_off,
+}
 NETWORK: Final[dict[str, Callable[[Run], None]]] = {
     "cut the leader off": cut_the_leader_off,
     "cut a follower off": cut_a_follower_off,
@@ -486,4 +535,6 @@ COMPACTIONS: Final[dict[str, Callable[[Run], None]]] = {
     "compact at the newest revision": compact_at_the_newest_revision,
     "restart under compactions": restart_under_compactions,
 }
-FAULTS: Final = PROCESSES | ENGINES | MEMBERS | NETWORK | REJECTS | DISK | COMPACTIONS | HEAVY | HANGS | ENGINE_HANGS
+FAULTS: Final = (
+    PROCESSES | ENGINES | MEMBERS | OBSERVERS | NETWORK | REJECTS | DISK | COMPACTIONS | HEAVY | HANGS | ENGINE_HANGS
+)

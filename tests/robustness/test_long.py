@@ -23,7 +23,18 @@ from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
 from tests.robustness.conftest import KILLS, MINUTES
 from tests.robustness.engines import ALL, APART
-from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, REJECTS, Run
+from tests.robustness.faults import (
+    COMPACTIONS,
+    DISK,
+    ENGINES,
+    MEMBERS,
+    NETWORK,
+    OBSERVERS,
+    PROCESSES,
+    REJECTS,
+    Run,
+    set_role,
+)
 from tests.robustness.hangs import ENGINE_HANGS, HANGS, SERVICE
 from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run, slow_restarts
@@ -58,9 +69,9 @@ def test_everything_together(
     if runs_alone(engine):
         names += ENGINES | ENGINE_HANGS
     options: dict[str, Any] = {"environ": SERVICE | ({KEEP_ENTRIES[engine]: "100"} if minutes else {})}
-    machines = options["machines"] = tuple(
-        f"node{number + 1}" for number in range(pytestconfig.getoption("--members"))
-    )
+    voters, observers = map(pytestconfig.getoption, ("--members", "--observers"))
+    machines = options["machines"] = tuple(f"node{number + 1}" for number in range(voters + observers))
+    names += [*OBSERVERS] * bool(observers)
     if pytestconfig.getoption("--mixed"):
         options["older"] = released("code-7", tmp_path / "released", engine)
     notes = []
@@ -77,6 +88,8 @@ def test_everything_together(
                 options[option] = options.get(option) or stack.enter_context(made())
 
         def schedule(run: Run) -> None:
+            for machine in machines[voters:]:
+                set_role(run, machine, "observer")
             until = time.monotonic() + 60 * (minutes or SHORT_MINUTES)
             left: list[str] = []
             while time.monotonic() < until:

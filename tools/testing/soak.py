@@ -42,6 +42,7 @@ def runs(arguments: list[str]) -> Iterator[list[str]]:
     parser.add_argument("--damages", type=int, help="damages to the disk of one member at a time, for each engine")
     parser.add_argument("--engine", choices=ENGINES, help="use only this engine (default: both, one after the other)")
     parser.add_argument("--members", type=int, help="with --minutes: size of the cluster (default: 3)")
+    parser.add_argument("--observers", type=int, help="with --minutes and sidecar: further members without a vote")
     parser.add_argument("--mixed", action="store_true", help="with --minutes: one member runs the last release")
     parser.add_argument("--seed", type=int, default=1, help="random seed of these faults")
     parser.add_argument("--seeds", type=int, help="number of clusters to simulate")
@@ -70,6 +71,7 @@ def runs(arguments: list[str]) -> Iterator[list[str]]:
             for engine in [chosen.engine] if chosen.engine else ENGINES:
                 options = [option, f"{amount:g}", "--seed", f"{chosen.seed}", "--numprocesses", "0"]
                 options += [f"--members={chosen.members}"] * bool(chosen.members) + ["--mixed"] * chosen.mixed
+                options += [f"--observers={chosen.observers}"] * bool(chosen.observers and engine == "sidecar")
                 yield ["-e", "robustness", "--", *options, "-k", engine]
 
 

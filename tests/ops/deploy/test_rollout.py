@@ -151,7 +151,8 @@ def test_votes_are_given_before_they_are_taken() -> None:
     nodes, events = two_sites()
     for node in nodes:
         node.changes, node.observes = [], node.id < "node4"
-    assert (plan := Rollout("c", nodes)).confirm(dry_run=False, yes=True)
+    plan = Rollout("c", nodes)
+    assert plan.confirm(dry_run=False, yes=True)
     plan.carry_out()
     assert events == [*(f"promote node{n}" for n in (4, 5, 6)), *(f"demote node{n}" for n in (2, 3, 1))]
 
