@@ -227,7 +227,7 @@ def _restore(
         if fresh:
             wipe(data_dir)
         laid_out = lay_out(data_dir, wanted, registry, os.environ)
-        _fill(laid_out, backup, registry, data_dir)
+        _fill([node for node in laid_out if not node.config.node.join_as_observer], backup, registry, data_dir)
     return laid_out
 
 
