@@ -31,6 +31,9 @@ WORK: Final = (
     *((operation, callers) for operation in ("put", "get", "compare-and-set") for callers in (1, 64)),
     ("batch", 4),
     ("lock", 8),
+    ("own-lock", 32),
+    ("first-count", 1),
+    ("first-page", 1),
 )
 
 
@@ -59,6 +62,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3, help="for each of the two orders in which clusters start")
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
     parser.add_argument("--engine", default="", help="consensus engine (default: the cluster's own)")
+    parser.add_argument("--only", nargs="+", metavar="OPERATION", help="only these rows")
     arguments = parser.parse_args()
     print(this_python(), flush=True)
     sources = {"before": arguments.before.resolve(), "now": Path(__file__).parents[1]}
@@ -67,7 +71,7 @@ def main() -> None:
         with ExitStack() as stack:
             running = {when: start(stack, sources[when], arguments.engine) for when in order}
             pool = stack.enter_context(ThreadPoolExecutor())
-            for work in WORK:
+            for work in [each for each in WORK if each[0] in (arguments.only or each)]:
                 load = partial(measure, *work, arguments.seconds)
                 for number in range(1 + arguments.rounds):
                     before, now = pool.map(load, (running["before"], running["now"]))

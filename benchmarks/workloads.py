@@ -59,6 +59,8 @@ GRPC_WORK: Final = (
     GrpcWork("put", "put", 64),
     GrpcWork("get", "get"),
     GrpcWork("get", "get", 64),
+    GrpcWork("a put, then a get", "put-get"),
+    GrpcWork("a put, then a get", "put-get", 64),
     GrpcWork("watch event", "watch", 64),
     GrpcWork("a page of 500 from 50,000 keys, with its count", "page"),
     GrpcWork("such a page of a new range", "first-page"),
@@ -73,6 +75,7 @@ GRPC_WORK: Final = (
     GrpcWork("compare-and-set", "compare-and-set", 64),
     GrpcWork("lock and release", "lock"),
     GrpcWork("lock and release", "lock", 8),
+    GrpcWork("lock and release, each its own", "own-lock", 32),
     GrpcWork("keep-alive", "keep-alive", 16),
 )
 HTTP_WORK: Final = (
@@ -91,7 +94,7 @@ HTTP_WORK: Final = (
 )
 CLUSTERS: Final = (
     Cluster("three nodes, sidecar", 3, "sidecar", (*GRPC_WORK, *HTTP_WORK), has_costs=True),
-    Cluster("three nodes, pysyncobj", 3, "pysyncobj", (*GRPC_WORK[:5], *GRPC_WORK[-6:])),
+    Cluster("three nodes, pysyncobj", 3, "pysyncobj", GRPC_WORK),
     Cluster("one node", 1, "", GRPC_WORK[:4]),
 )
 

@@ -40,6 +40,8 @@ var workloads = map[string]workload{
 	"keep-alive":      keepAlive,
 	"renew":           renew,
 	"lock":            lock,
+	"own-lock":        ownLock,
+	"put-get":         shared(putThenGet),
 }
 
 func shared(send request) workload {
@@ -195,8 +197,22 @@ func renew(client *clientv3.Client, _ int) request {
 }
 
 // lock takes and releases the one mutex that all workers share.
-func lock(client *clientv3.Client, _ int) request {
-	mutex := concurrency.NewMutex(must(concurrency.NewSession(client)), "mutex")
+func putThenGet(ctx context.Context, client *clientv3.Client, key string) error {
+	if err := put(ctx, client, key); err != nil {
+		return err
+	}
+	return get(ctx, client, key)
+}
+
+func lock(client *clientv3.Client, _ int) request { return lockNamed(client, "mutex") }
+
+// ownLock has no rivals.
+func ownLock(client *clientv3.Client, worker int) request {
+	return lockNamed(client, fmt.Sprint("mutex-", worker))
+}
+
+func lockNamed(client *clientv3.Client, name string) request {
+	mutex := concurrency.NewMutex(must(concurrency.NewSession(client)), name)
 	return func(ctx context.Context, _ *clientv3.Client, _ string) error {
 		if err := mutex.Lock(ctx); err != nil {
 			return err

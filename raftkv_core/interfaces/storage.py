@@ -81,6 +81,11 @@ class Space:
     """Size of the engine's files, with their free pages; 0 if it is no more than `used_bytes`."""
 
 
+_COUNT_KEYS_MIN: Final = 64
+_COUNT_KEYS_MAX: Final = 2_048
+"""Batches double, because an engine may read a whole one before it looks where the range ends."""
+
+
 class ReadTransaction(ABC):
     """A consistent snapshot, which never sees a later commit. Use it as a context manager.
 
@@ -111,9 +116,18 @@ class ReadTransaction(ABC):
         """
 
     def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
-        """Return the keys that an ascending `scan` would yield. Counts of ranges call this with limits of up to a few
+        """Return the keys that an ascending `scan` would yield. `count_keys` calls this with limits of up to a few
         thousand; override it if the engine can leave the values unread."""
         return [key for key, _row in self.scan(table, start, end, limit=limit)]
+
+    def count_keys(self, table: str, start: bytes, end: bytes) -> Iterator[int]:
+        """Yield numbers whose sum is that of the keys with start <= key < end. Each should take under a millisecond,
+        as a read can be stopped only between two. Override this if the engine can count without visiting each key."""
+        limit = _COUNT_KEYS_MIN
+        while len(keys := self.scan_keys(table, start, end, limit)) == limit:
+            yield limit
+            start, limit = keys[-1] + b"\0", min(2 * limit, _COUNT_KEYS_MAX)
+        yield len(keys)
 
     def scan_heads(
         self,

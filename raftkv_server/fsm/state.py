@@ -28,7 +28,15 @@ from typing import Any, NamedTuple, NoReturn
 
 from raftkv_core.commands import Op, Outcome
 from raftkv_core.commands.entries import DecodedEntry, ProposalId, decode_entry
-from raftkv_core.commands.records import CHANGE_KEY, CHANGE_PUT, change_key, changed_key, decode_change
+from raftkv_core.commands.records import (
+    CHANGE_KEY,
+    CHANGE_PUT,
+    KEY_PREFIX,
+    KEYS_END,
+    change_key,
+    changed_key,
+    decode_change,
+)
 from raftkv_core.errors import MachineFault, RaftkvError
 from raftkv_core.interfaces.storage import Storage, WriteTransaction
 from raftkv_core.limits import FORMAT
@@ -180,6 +188,12 @@ class StateMachine(Applier):
     def has_folder(self, prefix: bytes) -> bool:
         """Whether a committed key begins with `prefix`, which ends with a slash."""
         return bool(range_rows(self._buffer.txn, prefix, prefix[:-1] + b"0", limit=1, keys_only=True)[0])
+
+    def count_stored(self, start: bytes, end: bytes | None, limit: int) -> int:
+        """Count the committed keys of a range, up to `limit`."""
+        return len(
+            self._buffer.txn.scan_keys("kv", KEY_PREFIX + start, KEYS_END if end is None else KEY_PREFIX + end, limit)
+        )
 
     def changed_since(self, revision: int) -> list[tuple[int, bytes]]:
         """Return revision and key of each change above `revision`, in order. Call this before a commit begins,

@@ -186,6 +186,11 @@ class _CancellableTransaction(ReadTransaction):
         self._work.check(len(keys))
         return keys
 
+    def count_keys(self, table: str, start: bytes, end: bytes) -> Iterator[int]:
+        for keys in self._txn.count_keys(table, start, end):
+            self._work.check(keys)
+            yield keys
+
     def close(self) -> None:
         self._txn.close()
 

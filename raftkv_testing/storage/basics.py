@@ -168,6 +168,18 @@ class BasicsContract(StorageKit):
                     f"scan_keys must give the first {limit} keys with {_short(start)} <= key < {_short(end)}"
                 )
 
+    def test_count_keys_adds_up_to_the_keys_of_a_range(self, storage: Storage) -> None:
+        """`count_keys` is exact for short and long ranges, and belongs to the snapshot."""
+        keys = [b"%05d" % number + bytes(number % 7 * 60) for number in range(3_000)]
+        fill(storage, {"kv": dict.fromkeys(keys, b"row"), "meta": {b"01": b"of another table"}})
+        bounds = [b"", b"0", keys[1], keys[63], keys[64], b"01", keys[1_500], keys[1_600] + b"\0", keys[-1], b"z"]
+        with storage.read() as txn:
+            fill(storage, {"kv": {b"01000later": b"row"}})
+            for start, end in itertools.product(bounds, bounds):
+                assert sum(txn.count_keys("kv", start, end)) == sum(start <= key < end for key in keys), (
+                    f"count_keys must add up to the keys with {_short(start)} <= key < {_short(end)}"
+                )
+
     def test_scan_heads_gives_the_beginnings_of_a_scan(self, storage: Storage) -> None:
         """`scan_heads` returns every row of any range, in both directions, with enough of its value."""
         rows = {key: (b"%03d" % number) * (4_000 if number % 2 else number) for number, key in enumerate(KEYS)}

@@ -28,7 +28,7 @@ from raftkv_storage_lmdb.environment import (
     storage_errors,
     to_storage_error,
 )
-from raftkv_storage_lmdb.heads import IS_SUPPORTED, Heads
+from raftkv_storage_lmdb.heads import IS_SUPPORTED, Heads, LeafSizes
 from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_storage_lmdb.read_ahead import ReadAhead
 from raftkv_storage_lmdb.space import Pages, Room, measure
@@ -79,6 +79,7 @@ class Database:
         self._map_bytes = self._env.info()["map_size"]
         self._page_bytes = self._env.stat()["psize"]
         self._has_known_format = IS_SUPPORTED and settings.engine == "0.9"
+        self._leaf_sizes: LeafSizes | None = None
         self.read_ahead = ReadAhead(folder / DATA_NAME)
 
     # ---------------------------------------------------------------- transactions
@@ -150,6 +151,21 @@ class Database:
             row = read.txn.get(table.encode())
         assert row is not None
         return Heads(row, partial(self._read_file, read), self._page_bytes, head_bytes)
+
+    def add_up(self, read: LmdbRead, leaves: list[int]) -> int:
+        """Return the number of keys on some leaves of that snapshot."""
+        try:
+            with self.lock:
+                read.check_open()
+                sizes = self._leaf_sizes
+                if sizes is None or max(leaves) * self._page_bytes >= sizes.file_bytes:
+                    sizes = self._leaf_sizes = LeafSizes(self._file, self._page_bytes)
+            return sizes.add_up(leaves)
+        except OSError as error:
+            raise StorageError(f"lmdb: mapping the file failed: {error}") from error
+        finally:
+            with self.lock:  # as in `_read_file`
+                read.check_open()
 
     def _read_file(self, read: LmdbRead, size: int, offset: int) -> bytes:
         try:
@@ -280,5 +296,6 @@ class Database:
             for read in self.reads:
                 read.ended = "ended with its storage, which was closed"
             self.reads.clear()
+            self._leaf_sizes = None
         os.close(self._file)
         self._env.close()

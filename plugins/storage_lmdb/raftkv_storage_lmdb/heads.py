@@ -1,4 +1,4 @@
-"""Reads the beginnings of large rows from the data file, for lists of keys.
+"""Reads the beginnings of large rows from the data file, for lists of keys; and the heads of leaves, for counts.
 
 py-lmdb touches every page of a value before it returns it, even as a view, so a list through its cursor reads all
 values from the disk. This module walks the tree itself. It knows only the file format of LMDB 0.9 on 64-bit systems,
@@ -7,15 +7,18 @@ which is frozen, and never writes. LMDB changes no page of a snapshot while its 
 
 from __future__ import annotations
 
+import mmap
+import os
 import struct
 import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
+from itertools import repeat
 from typing import Final
 
 from raftkv_core.errors import StorageDamaged
 
-__all__ = ["IS_SUPPORTED", "Head", "Heads"]
+__all__ = ["IS_SUPPORTED", "Head", "Heads", "LeafSizes"]
 
 IS_SUPPORTED: Final = sys.maxsize > 1 << 32
 
@@ -27,6 +30,8 @@ _NODE: Final = struct.Struct("=IHH")
 """`MDB_node`: the size of the value, flags, and the size of the key. In a branch, the first two are a page number."""
 _PAGE_NUMBER: Final = struct.Struct("=Q")
 _IN_OWN_PAGES: Final = 1
+_DEPTH_MAX: Final = 32
+"""That of LMDB's cursors."""
 
 _Rows = Iterator[tuple[bytes, bytes]]
 
@@ -35,6 +40,26 @@ class Head(bytes):
     """The beginning of a value."""
 
     whole_bytes: int
+
+
+class LeafSizes:
+    """How many keys each leaf states in its head. It reads a map of the file: a call for each leaf would cost as much
+    as visiting its keys. The map ends with the last reference to it."""
+
+    def __init__(self, file: int, page_bytes: int) -> None:
+        """Raises OSError."""
+        self.file_bytes = os.fstat(file).st_size // page_bytes * page_bytes
+        view = memoryview(mmap.mmap(file, self.file_bytes, access=mmap.ACCESS_READ))
+        self._numbers, self._ends = view.cast("Q")[:: page_bytes // 8], view.cast("H")[6 :: page_bytes // 2]
+        self._page_bytes = page_bytes
+
+    def add_up(self, numbers: list[int]) -> int:
+        """Raises StorageDamaged if a page is not the one that was asked for, or states an impossible size."""
+        if max(numbers) < len(self._numbers) and [*map(self._numbers.__getitem__, numbers)] == numbers:
+            ends = [*map(self._ends.__getitem__, numbers)]
+            if min(ends) > _PAGE.size and max(ends) < self._page_bytes // 2:
+                return (sum(ends) - _PAGE.size * len(ends)) // 2
+        raise _damaged(f"a leaf near page {numbers[0]} is implausible")
 
 
 class Heads:
@@ -64,24 +89,50 @@ class Heads:
                     else:
                         yield page[key_at:at], page[at : at + size]
         except struct.error as error:
-            raise StorageDamaged(f"lmdb: reading: the file is damaged: {error}; replace this node") from error
+            raise _damaged(error) from error
+
+    def count(self, start: bytes, end: bytes, add_up: Callable[[list[int]], int]) -> Iterator[int]:
+        """Yield the numbers of keys in the parts of a range. `add_up` is like that of `LeafSizes`."""
+        if self._depth > _DEPTH_MAX:
+            raise _damaged(f"a tree has {self._depth} levels")
+        try:
+            if self._depth and start < end:
+                yield from self._count(self._root, self._depth, start, end, add_up)
+        except struct.error as error:
+            raise _damaged(error) from error
+
+    def _count(
+        self, number: int, depth: int, start: bytes | None, end: bytes | None, add_up: Callable[[list[int]], int]
+    ) -> Iterator[int]:
+        """None stands for a bound that lies outside this page."""
+        page, nodes = self._nodes(number)
+        first = 0 if start is None else _place(page, nodes, start, depth) - (depth > 1)
+        nodes = nodes[first : None if end is None else _place(page, nodes, end, depth)]
+        if depth == 1:
+            yield len(nodes)
+            return
+        if not nodes:
+            raise _damaged(f"the branch at page {number} is implausible")
+        children = [high << 32 | low for low, high, _key_bytes in map(_NODE.unpack_from, repeat(page), nodes)]
+        if len(children) == 1:
+            yield from self._count(children[0], depth - 1, start, end, add_up)
+            return
+        yield from self._count(children[0], depth - 1, start, None, add_up)
+        if depth > 2:
+            for child in children[1:-1]:
+                yield from self._count(child, depth - 1, None, None, add_up)
+        elif len(children) > 2:
+            yield add_up(children[1:-1])
+        yield from self._count(children[-1], depth - 1, None, end, add_up)
 
     def _leaves(
         self, number: int, depth: int, bound: bytes | None, reverse: bool
     ) -> Iterator[tuple[bytes, tuple[int, ...]]]:
         """Yield the leaves below a page, each with the offsets of its nodes that lie past `bound`, in order."""
-        page = self._page(number, self._page_bytes)
-        nodes = struct.unpack_from(f"={(_PAGE.unpack_from(page)[1] - _PAGE.size) // 2}H", page, _PAGE.size)
+        page, nodes = self._nodes(number)
         if bound is not None:
-
-            def key_of(node: int) -> bytes:
-                return page[node + _NODE.size : node + _NODE.size + _NODE.unpack_from(page, node)[2]]
-
-            if depth == 1:
-                at = bisect_left(nodes, bound, key=key_of)
-            else:  # the key of a branch's first node means nothing
-                at = bisect_right(nodes, bound, 1, key=key_of) - (not reverse)
-            nodes = nodes[:at] if reverse else nodes[at:]
+            at = _place(page, nodes, bound, depth)
+            nodes = nodes[:at] if reverse else nodes[at - (depth > 1) :]
         if reverse:
             nodes = nodes[::-1]
         if depth == 1:
@@ -92,8 +143,28 @@ class Heads:
             yield from self._leaves(high << 32 | low, depth - 1, bound, reverse)
             bound = None
 
+    def _nodes(self, number: int) -> tuple[bytes, tuple[int, ...]]:
+        """Return a leaf or a branch, and the offsets of its nodes."""
+        page = self._page(number, self._page_bytes)
+        return page, struct.unpack_from(f"={(_PAGE.unpack_from(page)[1] - _PAGE.size) // 2}H", page, _PAGE.size)
+
     def _page(self, number: int, size: int) -> bytes:
         page = self._read(size, number * self._page_bytes)
         if len(page) != size or _PAGE.unpack_from(page)[0] != number:
-            raise StorageDamaged(f"lmdb: reading: the file is damaged at page {number}; replace this node")
+            raise _damaged(f"page {number} is another")
         return page
+
+
+def _place(page: bytes, nodes: tuple[int, ...], bound: bytes, depth: int) -> int:
+    """Return how many nodes of a leaf lie before `bound`; of a branch, how many begin at or before it."""
+
+    def key_of(node: int) -> bytes:
+        return page[node + _NODE.size : node + _NODE.size + _NODE.unpack_from(page, node)[2]]
+
+    if depth == 1:
+        return bisect_left(nodes, bound, key=key_of)
+    return bisect_right(nodes, bound, 1, key=key_of)  # the key of a branch's first node means nothing
+
+
+def _damaged(why: object) -> StorageDamaged:
+    return StorageDamaged(f"lmdb: reading: the file is damaged: {why}; replace this node")

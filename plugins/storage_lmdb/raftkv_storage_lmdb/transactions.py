@@ -10,6 +10,7 @@ import weakref
 from abc import abstractmethod
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -19,6 +20,7 @@ import lmdb
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.storage import ReadTransaction, WriteTransaction
 from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
+from raftkv_core.system import IS_LINUX
 from raftkv_storage_lmdb.environment import to_storage_error
 from raftkv_storage_lmdb.heads import Head, Heads
 from raftkv_storage_lmdb.long_keys import BRANCH_BYTES, has_long_keys, prune, split, walk
@@ -50,6 +52,8 @@ class Owner(Protocol):
     read_ahead: ReadAhead
 
     def heads(self, read: LmdbRead, table: str, head_bytes: int) -> Heads | None: ...
+
+    def add_up(self, read: LmdbRead, leaves: list[int]) -> int: ...
 
     def end_write(self) -> None: ...
 
@@ -137,6 +141,24 @@ class LmdbRead(_Scanned):
             self._check(txn, error)
             return self.scan_keys(table, start, end, limit)
         return super().scan_keys(table, start, end, limit) if has_branch else keys
+
+    def count_keys(self, table: str, start: bytes, end: bytes) -> Iterator[int]:
+        """Add up what the leaves state, unless the range is short. A long key is no row of its table, and on Windows
+        a second map would keep the file from growing."""
+        if len(keys := self.scan_keys(table, start, end, LONG_SCAN_ROWS)) < LONG_SCAN_ROWS:
+            return iter([len(keys)])
+        heads = self._owner.heads(self, table, 0) if IS_LINUX and not self._has_long_keys() else None
+        if heads is None:
+            return super().count_keys(table, start, end)
+        return heads.count(start, end, partial(self._owner.add_up, self))
+
+    def _has_long_keys(self) -> bool:
+        txn = self.txn
+        try:
+            return has_long_keys(txn)
+        except lmdb.Error as error:
+            self._check(txn, error)
+            return self._has_long_keys()
 
     def scan_heads(self, table: str, start: bytes, end: bytes, head_bytes: int, *, reverse: bool = False) -> _Rows:
         """Use the cursor up to the first large value: for small rows it is twice as quick as `Heads`."""

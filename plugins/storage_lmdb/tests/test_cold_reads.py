@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import random
+from bisect import bisect_left
 from pathlib import Path
 
 import pytest
@@ -93,3 +95,29 @@ def test_heads_notice_a_damaged_page(opens: Opens, directory: Path) -> None:
         os.pwrite(file.fileno(), bytes(16), file.read().index(b"marked") - 16)
     with storage.read() as txn, pytest.raises(StorageDamaged, match="replace this node"):
         list(txn.scan_heads("kv", b"", b"z", 100))
+
+
+def test_counts_from_leaves_agree_with_scans(opens: Opens) -> None:
+    """In a deep tree that grows between the counts, at random bounds."""
+    storage, choice, keys = opens(), random.Random(1), set()
+    for _ in range(3):
+        keys |= (new := {choice.randbytes(choice.choice([2, 20, 400])) for _ in range(4_000)})
+        fill(storage, {"kv": dict.fromkeys(new, b"row")})
+        ordered = sorted(keys)
+        with storage.read() as txn:
+            for _ in range(100):
+                start, end = sorted(choice.choice([choice.choice(ordered), choice.randbytes(2)]) for _ in range(2))
+                assert sum(txn.count_keys("kv", start, end)) == bisect_left(ordered, end) - bisect_left(
+                    ordered, start
+                )
+
+
+@pytest.mark.parametrize(("offset", "junk"), [(0, bytes(8)), (12, bytes(2)), (12, b"\xff\xff")])
+def test_a_count_notices_an_implausible_leaf(opens: Opens, directory: Path, offset: int, junk: bytes) -> None:
+    """Its number, or the end of its nodes, is wrong."""
+    storage = opens()
+    fill(storage, {"kv": {b"key-%05d" % number: b"row" for number in range(2_000)}})
+    with (directory / "generation-1/data.mdb").open("r+b") as file:
+        os.pwrite(file.fileno(), junk, file.read().index(b"key-01001row") // mmap.PAGESIZE * mmap.PAGESIZE + offset)
+    with storage.read() as txn, pytest.raises(StorageDamaged, match="replace this node"):
+        sum(txn.count_keys("kv", b"", b"z"))

@@ -101,6 +101,13 @@ class CheckedRead(ReadTransaction):
     def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
         return self._txn.scan_keys(table, start, end, limit)
 
+    def count_keys(self, table: str, start: bytes, end: bytes) -> Iterator[int]:
+        try:
+            yield from self._txn.count_keys(table, start, end)
+        except StorageDamaged as error:
+            self._on_damage(error)
+            raise
+
     def _verify(self, table: str, rows: _Rows) -> _Rows:
         """This loop runs for each row of a list, so it repeats the usual case of `verify_row` without the call."""
         digest, content, checksum = xxh3_64_digest, slice(CHECKSUM_BYTES, None), slice(1, CHECKSUM_BYTES)

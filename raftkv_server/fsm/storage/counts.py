@@ -22,9 +22,6 @@ from raftkv_server.fsm.storage.meta import State, read_state
 
 __all__ = ["RangeCounter", "keys_added"]
 
-BATCH_KEYS_MIN: Final = 64
-BATCH_KEYS_MAX: Final = 2_048
-"""Batches double, because an engine may read a whole one before it looks where the range ends."""
 REMEMBERED_KEYS_MIN: Final = 1_000
 REMEMBERED_RANGES_MAX: Final = 256
 CHANGE_COST_KEYS: Final = 8
@@ -96,11 +93,8 @@ def keys_added(txn: ReadTransaction, after: int, start: bytes, end: bytes, *, ch
 
 def _scan_count(txn: ReadTransaction, start: bytes, end: bytes, enough: float = inf) -> int:
     """Count the keys of a range, but stop once there are `enough`."""
-    total, limit = 0, BATCH_KEYS_MIN
-    while total < enough:
-        keys = txn.scan_keys("kv", start, end, limit)
-        total += len(keys)
-        if len(keys) < limit:
+    total = 0
+    for keys in txn.count_keys("kv", start, end):
+        if (total := total + keys) >= enough:
             break
-        start, limit = keys[-1] + b"\0", min(2 * limit, BATCH_KEYS_MAX)
     return total

@@ -39,7 +39,7 @@ from raftkv_server.node.damage.write_gate import WriteGate
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.batches import Batch, Sink
-from raftkv_server.node.writes.costly import cost_of, cost_of_bytes
+from raftkv_server.node.writes.costly import Pricing, cost_of_bytes
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.recall import recall
 from raftkv_server.node.writes.revokes import RevokeGate
@@ -83,6 +83,7 @@ class Admission:
         """Set while the store is damaged."""
         self._proposer = proposer
         self._machine = machine
+        self._pricing = Pricing(machine)
         self._space = space
         self._digest_check = digest_check
         self._value_bytes = value_bytes
@@ -179,7 +180,7 @@ class Admission:
                 end_run(number)
                 sink.failed(Batch(sink, number, [command], deadline), error)
                 continue
-            weight, cost = operation.weight(), cost_of(operation, self._machine.state)
+            weight, cost = operation.weight(), self._pricing.cost_of(operation)
             is_revoke = isinstance(operation, LeaseRevoke)
             if not (cost or is_revoke or lacking or self.write_gate):
                 if renews != isinstance(operation, LeaseKeepalive):
@@ -191,6 +192,7 @@ class Admission:
             end_run(number)
             alone = Batch(sink, number, [command], deadline, [weight])
             alone.cost = cost and max(cost, cost_of_bytes(len(command)))
+            alone.growth = self._pricing.growth_from_now(cost) if cost else None
             alone.renews = isinstance(operation, LeaseKeepalive) and not cost
             queue = partial(self._queue_alone, alone, operation, principal_id, lacking)
             if self.write_gate is None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final, Protocol
 
@@ -58,7 +58,7 @@ class FutureSink:
 class Batch:
     """Commands that one sink proposes together. `weights` is None while every command weighs 1."""
 
-    __slots__ = ("bytes", "commands", "cost", "deadline", "ended", "renews", "sink", "token", "weights")
+    __slots__ = ("bytes", "commands", "cost", "deadline", "ended", "growth", "renews", "sink", "token", "weights")
 
     def __init__(
         self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float, weights: Sequence[int] | None = None
@@ -72,6 +72,8 @@ class Batch:
         self.bytes = sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
         self.cost = 0
         """Above 0 for a batch of one command that may take long: see `costly.py`."""
+        self.growth: Callable[[], int] | None = None
+        """Says by how much `cost` may have grown since it was set."""
         self.renews = False
         """Whether all its commands renew leases."""
         self.ended = False

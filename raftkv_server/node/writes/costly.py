@@ -3,47 +3,91 @@
 Entries are applied one after another, and a transaction of two kilobytes may examine 400,000 records. Once thirty of
 them are in the log, every write on every member waits for them all. So each is weighed by what it may examine, and a
 node has only as many in flight as weigh one transaction of the largest kind. Other commands pass those that wait.
+
+A range counts as the whole store, unless a short look finds few keys in it, as in that of a lock. It may grow while
+its transaction waits, so all that the store has taken since the look then counts as part of it.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Final
 
 from raftkv_core.commands.principal import split_principal, user_of
-from raftkv_core.commands.typed.base import TypedOperation
+from raftkv_core.commands.typed.base import Bounds, TypedOperation
 from raftkv_core.commands.typed.keys import KeyRead
 from raftkv_core.commands.typed.transactions import StrictTxn, WideTxn
+from raftkv_core.errors import StorageError
 from raftkv_core.limits import COMMAND_BYTES_MAX, VALUE_BYTES_MAX, WIDE_EXAMINED_ROWS_MAX
 from raftkv_server.fsm.keys.wide import ROW_BYTES
+from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage.meta import State
 from raftkv_server.node.writes.batches import Batch
 
-__all__ = ["CostlyQueue", "cost_of", "cost_of_bytes"]
+__all__ = ["CostlyQueue", "Pricing", "cost_of", "cost_of_bytes"]
 
 COST_MAX: Final = WIDE_EXAMINED_ROWS_MAX
 """The cost of the largest transaction, and of all that a node has in flight. Costs are in rows."""
 COST_MIN: Final = COST_MAX // 40
 """Cheaper commands are not held back. A range costs at least this, as the store may grow before it is examined."""
 _KEY_COST: Final = VALUE_BYTES_MAX // ROW_BYTES
+LOOKS_MAX: Final = 4
+"""A transaction with more different ranges gets no look."""
+LOOKED_KEYS: Final = (16, 512)
+"""A second look is taken only if the first does not reach the range's end."""
+_CHANGE_BYTES_MIN: Final = 32
+"""Each key that is written adds at least this to the history."""
 
 
-def cost_of(operation: TypedOperation, state: State) -> int:
+def cost_of(
+    operation: TypedOperation, state: State, count_few: Callable[[Bounds], int | None] = lambda _bounds: None
+) -> int:
     """Return how many rows a checked operation may examine; 0 if they are too few to hold it back. It may
-    exceed `COST_MAX`, so that in a large store, one range and a hundred still get different lines."""
+    exceed `COST_MAX`, so that in a large store, one range and a hundred still get different lines.
+
+    `count_few` returns the number of keys in a range, or None if they are many.
+    """
     if not isinstance(operation, WideTxn):  # apply holds all others to `COMMAND_KEYS_MAX`
         return 0
     if isinstance(operation, StrictTxn):  # it steps over any number of deleted keys
         return COST_MAX
-    range_cost = max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES)
-    ranges = sum([each.end is not None for each in operation.all_compares()])
+    ranges = [each.bounds() for each in operation.all_compares() if each.end is not None]
     for each in operation.key_operations():
         if isinstance(each, KeyRead) and each.reads_history():
             return COST_MAX
-        ranges += each.is_range()
-    cost = ranges * range_cost + (operation.count_parts() - 1 - ranges) * _KEY_COST
+        if each.is_range():
+            ranges.append(each.bounds())
+    costs = dict.fromkeys(ranges, whole := max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES))
+    for bounds in costs if whole > COST_MIN and len(costs) <= LOOKS_MAX else ():
+        if (keys := count_few(bounds)) is not None:
+            costs[bounds] = min(whole, max(COST_MIN, keys * _KEY_COST))
+    cost = sum(map(costs.__getitem__, ranges)) + (operation.count_parts() - 1 - len(ranges)) * _KEY_COST
     return cost if cost >= COST_MIN else 0
+
+
+class Pricing:
+    """Weighs operations by the store as it is now."""
+
+    def __init__(self, machine: StateMachine) -> None:
+        self._machine = machine
+
+    def cost_of(self, operation: TypedOperation) -> int:
+        return cost_of(operation, self._machine.state, self._count_few)
+
+    def growth_from_now(self, cost: int) -> Callable[[], int]:
+        """Return a function that says by how much a cost may have grown. Looks do not see uncommitted writes."""
+        machine, ranges_max = self._machine, cost // COST_MIN
+        seen_bytes = machine.state.history_total - machine.pending_bytes
+        return lambda: ranges_max * max(0, machine.state.history_total - seen_bytes) // _CHANGE_BYTES_MIN
+
+    def _count_few(self, bounds: Bounds) -> int | None:
+        with suppress(StorageError):  # apply meets the fault too, and handles it
+            for limit in LOOKED_KEYS:
+                if (keys := self._machine.count_stored(*bounds, limit + 1)) <= limit:
+                    return keys
+        return None
 
 
 def cost_of_bytes(size_bytes: int) -> int:
@@ -74,11 +118,12 @@ class CostlyQueue:
         room = COST_MAX - in_flight_cost
         while self.lines:
             key, line = next(iter(self.lines.items()))
-            if line[0].cost > room:
+            if _present_cost(line[0]) > room:
                 break
-            while line and line[0].cost <= room:
-                room -= line[0].cost
-                taken.append(line.popleft())
+            while line and (cost := _present_cost(line[0])) <= room:
+                room -= cost
+                taken.append(batch := line.popleft())
+                batch.cost = cost
             del self.lines[key]
             if line:
                 self.lines[key] = line
@@ -91,3 +136,7 @@ class CostlyQueue:
             lines = {key: deque(batch for batch in line if batch.deadline > now) for key, line in self.lines.items()}
             self.lines = {key: line for key, line in lines.items() if line}
         return expired
+
+
+def _present_cost(batch: Batch) -> int:
+    return batch.cost if batch.growth is None else min(COST_MAX, batch.cost + batch.growth())

@@ -61,7 +61,9 @@ class Bench:
         self.check = SimpleNamespace(faulty="")
         self.admission = Admission(
             self.queue,
-            SimpleNamespace(is_sealed=sealed, remembers=lambda key, turn: (key, turn) == known, state=State()),
+            SimpleNamespace(
+                is_sealed=sealed, remembers=lambda key, turn: (key, turn) == known, state=State(), pending_bytes=0
+            ),
             SimpleNamespace(
                 may_refuse=low is not None, growth_refused=lambda: low, accepts_claims=lambda: accepts_claims
             ),

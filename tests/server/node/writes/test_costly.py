@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from raftkv_core.errors import NotApplied, OutcomeUnknown
 from raftkv_core.interfaces.consensus import Position
 from raftkv_server.fsm.storage.meta import State
 from raftkv_server.node.writes.batches import Batch
-from raftkv_server.node.writes.costly import COST_MAX, COST_MIN, cost_of
+from raftkv_server.node.writes.costly import COST_MAX, COST_MIN, CostlyQueue, Pricing, cost_of
 from raftkv_server.node.writes.proposer import LINGER_S
 from tests.server.node.conftest import TIMEOUT_S, Run
 from tests.server.node.writes.proposer_bench import Bench, ticks
@@ -146,3 +147,24 @@ def test_a_put_does_not_wait_for_thirty_large_transactions(run: Run, connected: 
             assert [outcome.payload for outcome in outcomes] == [[True, [None]]] * 30
 
     run(work())
+
+
+def test_a_small_range_costs_the_same_in_any_store() -> None:
+    """Until it may have grown: then it waits for all others in flight."""
+    machine = SimpleNamespace(
+        state=State(keys=1_000_000), pending_bytes=0, count_stored=lambda _start, _end, _limit: 2
+    )
+    lock = decode_command(c.txn([], [PUT, c.op_range(b"lock/", b"lock0")])).operation
+    cost = (pricing := Pricing(machine)).cost_of(lock)
+    assert cost == cost_of(lock, State())
+    queue = CostlyQueue()
+    for _ in range(3):
+        batch = Batch(None, 0, [b"lock"], 0)
+        batch.cost, batch.growth = cost, pricing.growth_from_now(cost)
+        queue.add(batch)
+    assert len(queue.take(COST_MAX - cost)) == 1
+    machine.state.history_total += 100 << 20
+    assert not queue.take(cost)
+    assert [each.cost for each in queue.take(0)] == [COST_MAX]
+    machine.count_stored = lambda _start, _end, limit: limit
+    assert pricing.cost_of(lock) > 1_000_000
