@@ -13,7 +13,9 @@ import struct
 import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
-from itertools import repeat
+from contextlib import suppress
+from itertools import chain, repeat
+from operator import itemgetter
 from typing import Final
 
 from raftkv_core.errors import StorageDamaged
@@ -28,6 +30,8 @@ _PAGE: Final = struct.Struct("=Q4xH2x")
 """`MDB_page`: its number, and where the offsets of its nodes end."""
 _NODE: Final = struct.Struct("=IHH")
 """`MDB_node`: the size of the value, flags, and the size of the key. In a branch, the first two are a page number."""
+_CHILD: Final = struct.Struct("=I")
+"""The page number in a node of a branch, in a file below 16 TiB."""
 _PAGE_NUMBER: Final = struct.Struct("=Q")
 _IN_OWN_PAGES: Final = 1
 _DEPTH_MAX: Final = 32
@@ -55,10 +59,12 @@ class LeafSizes:
 
     def add_up(self, numbers: list[int]) -> int:
         """Raises StorageDamaged if a page is not the one that was asked for, or states an impossible size."""
-        if max(numbers) < len(self._numbers) and [*map(self._numbers.__getitem__, numbers)] == numbers:
-            ends = [*map(self._ends.__getitem__, numbers)]
-            if min(ends) > _PAGE.size and max(ends) < self._page_bytes // 2:
-                return (sum(ends) - _PAGE.size * len(ends)) // 2
+        pick = itemgetter(*numbers, numbers[0])  # with a single number, it would return no tuple
+        with suppress(IndexError):
+            if [*pick(self._numbers)[:-1]] == numbers:
+                ends = pick(self._ends)[:-1]
+                if min(ends) > _PAGE.size and max(ends) < self._page_bytes // 2:
+                    return (sum(ends) - _PAGE.size * len(ends)) // 2
         raise _damaged(f"a leaf near page {numbers[0]} is implausible")
 
 
@@ -113,17 +119,16 @@ class Heads:
             return
         if not nodes:
             raise _damaged(f"the branch at page {number} is implausible")
-        children = [high << 32 | low for low, high, _key_bytes in map(_NODE.unpack_from, repeat(page), nodes)]
-        if len(children) == 1:
-            yield from self._count(children[0], depth - 1, start, end, add_up)
-            return
-        yield from self._count(children[0], depth - 1, start, None, add_up)
+        children = [*chain.from_iterable(map(_CHILD.unpack_from, repeat(page), nodes))]
+        if start is not None:
+            yield from self._count(children.pop(0), depth - 1, start, None if children else end, add_up)
+        if end is not None and children:
+            yield from self._count(children.pop(), depth - 1, None, end, add_up)
         if depth > 2:
-            for child in children[1:-1]:
+            for child in children:
                 yield from self._count(child, depth - 1, None, None, add_up)
-        elif len(children) > 2:
-            yield add_up(children[1:-1])
-        yield from self._count(children[-1], depth - 1, None, end, add_up)
+        elif children:
+            yield add_up(children)
 
     def _leaves(
         self, number: int, depth: int, bound: bytes | None, reverse: bool
