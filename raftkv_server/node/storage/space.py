@@ -317,9 +317,10 @@ class SpaceMonitor:
             return
         reported = self._machine.members.get(self._node_id)
         formats = FORMATS_REPORTED + to_report(held_by(self._storage))
-        if self._reports.in_flight or (reported is not None and reported[:2] == (formats, self.low)):
+        is_low = self.low and self._node_id in self._members()  # an observer's disk is no concern of the others
+        if self._reports.in_flight or (reported is not None and reported[:2] == (formats, is_low)):
             return
-        self._reports.send(commands.report(self._node_id, formats, low_space=self.low))
+        self._reports.send(commands.report(self._node_id, formats, low_space=is_low))
 
     def _report_away(self, away: Sequence[str]) -> None:
         """As the leader, withdraw the reports of members that went away while low on space. Otherwise they would
