@@ -10,6 +10,7 @@ D/raftkv-sharing/server/socket
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 from raftkv_core._util.files import make_folder
@@ -46,6 +47,19 @@ class StoreFolder:
                 f"data directory {self.path} is unusable: {error.strerror}; make it writable for this user or choose "
                 "another directory"
             ) from error
+
+    def drop_inherited_locks(self) -> None:
+        """Call this in a child that was forked while another thread opened the store. Its copies of that thread's
+        descriptors would keep the folder locked after the parent's end, and no object may know them yet."""
+        locked = []
+        for layout in (self.host, Layout(self.path), Layout(self._data)):
+            with suppress(OSError):  # the thread had not come so far
+                locked += [layout.lock_file.stat(), layout.path.stat()]
+        with suppress(OSError), Path(os.devnull).open("rb") as nothing:
+            for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
+                with suppress(OSError):  # the listing's own
+                    if any(os.path.samestat(os.fstat(descriptor), each) for each in locked):
+                        os.dup2(nothing.fileno(), descriptor, inheritable=False)  # its owner may still close it
 
     def identify(self) -> FolderId:
         """Return a value that changes if the store is removed, moved or replaced."""

@@ -11,7 +11,7 @@ import os
 import secrets
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum
 from typing import Annotated, Final
 
@@ -134,7 +134,8 @@ def is_served(folder: StoreFolder) -> bool:
 def remove_dead_address(folder: StoreFolder) -> None:
     """Clean up after a killed server: many tools refuse to copy a folder with a socket in it."""
     if folder.address_file.exists():
-        with suppress(DirectoryLocked), closing(DirectoryLock.acquire(folder.server)):
+        with suppress(DirectoryLocked), ExitStack() as stack:
+            stack.callback(DirectoryLock.acquire(folder.server).close, for_children=True)
             _remove_address(folder)
 
 

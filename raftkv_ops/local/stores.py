@@ -93,7 +93,8 @@ class FileStore:
 
     def leave_to_parent(self) -> None:
         if self._is_opening:  # on a thread that the child does not have
-            self._may_host = False
+            self._may_host = self._is_opening = False
+            self._folder.drop_inherited_locks()
         if self._host is not None:
             self._host.leave_to_parent()
             self._may_host = False

@@ -122,6 +122,29 @@ def test_a_host_goes_on_beside_its_fork(tmp_path: Path) -> None:
     assert python("-W", "ignore:This process", "-c", code, f"file:{tmp_path}") == (0, "3\n4\n", "")
 
 
+@pytest.mark.parametrize("step", ["_start_node", "lay_out", "NodeThread", "threading.Thread"])
+def test_a_fork_during_the_opening_keeps_no_lock(tmp_path: Path, step: str) -> None:
+    """The child uses the store after its parent has ended without a close, however far the opening had come."""
+    code = """if True:
+        import os, sys, threading, types, raftkv_client
+        from raftkv_ops.local import host
+        host.threading = types.SimpleNamespace(**vars(threading))
+        owner = host.threading if "." in sys.argv[2] else host
+        real = getattr(owner, name := sys.argv[2].rpartition(".")[2])
+        is_there, forked, (is_over, over) = threading.Event(), threading.Event(), os.pipe()
+        setattr(owner, name, lambda *words, **options: (is_there.set(), forked.wait(), real(*words, **options))[2])
+        db = raftkv_client.Client(sys.argv[1], timeout=60)
+        (opening := threading.Thread(target=db.add, args=("count",))).start()
+        is_there.wait()
+        if os.fork():
+            forked.set(), opening.join(), os._exit(0)
+        os.close(over), os.read(is_over, 1)
+        with db:
+            print(db.add("count"))
+    """
+    assert python("-W", "ignore:This process", "-c", code, f"file:{tmp_path}", step) == (0, "2\n", "")
+
+
 def test_a_fork_of_a_host_makes_a_new_store(tmp_path: Path) -> None:
     """It cannot be the host itself, so its server needs the folder that was removed."""
     code = """if True:
