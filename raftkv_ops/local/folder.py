@@ -15,7 +15,7 @@ from pathlib import Path
 
 from raftkv_core._util.files import make_folder
 from raftkv_server.process.datadir import Layout
-from raftkv_server.process.owners import other_owner
+from raftkv_server.process.owners import Owner, other_owner
 
 __all__ = ["FolderId", "StoreFolder"]
 
@@ -47,6 +47,11 @@ class StoreFolder:
                 f"data directory {self.path} is unusable: {error.strerror}; make it writable for this user or choose "
                 "another directory"
             ) from error
+
+    def other_owner(self) -> Owner | None:
+        """Return whose store it is, if this is root and that is another user. Whoever owns the folder can replace
+        `node1`, for example by a link to something of root's."""
+        return other_owner(self.node) or other_owner(self.path)
 
     def drop_inherited_locks(self) -> None:
         """Call this in a child that was forked while another thread opened the store. Its copies of that thread's

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
 import threading
@@ -13,7 +14,6 @@ from typing import Any, Final
 
 from raftkv_core import system
 from raftkv_ops.local.folder import StoreFolder
-from raftkv_server.process.owners import other_owner
 
 __all__ = ["STARTED", "find_python", "launch_server"]
 
@@ -46,7 +46,15 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)}
     if account := _account(folder):  # that user can read the server's environment
         environ = {name: value for name, value in environ.items() if name.startswith(_HARMLESS_VARIABLES)}
-    failure = "cannot start its server" + (f" as user {account['user']}, who owns it" if account else "")
+
+    def failure(reason: object) -> OSError:
+        if not account:
+            return OSError(f"cannot start its server: {reason}")
+        return OSError(
+            f"cannot start its server as user {account['user']}, who owns it: {reason}. That user must be able to "
+            f"run {python} and to reach the folder. If only root uses the store, run `chown -R root "
+            f"{shlex.quote(str(folder.path))}`"
+        )
 
     def spawn() -> subprocess.Popen[bytes]:
         return subprocess.Popen(  # noqa: S603 - this environment's Python
@@ -63,7 +71,7 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
     try:
         process = spawn()
     except OSError as error:
-        raise OSError(f"{failure}: {error}") from error
+        raise failure(error) from error
     started: Future[None] = Future()
 
     def report() -> None:
@@ -73,7 +81,7 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
                 if reason == _KILLED:
                     reason = _read_failure(spawn())
         if reason:
-            started.set_exception(OSError(f"{failure}: {reason}"))
+            started.set_exception(failure(reason))
         else:
             started.set_result(None)
 
@@ -93,9 +101,8 @@ def _read_failure(process: subprocess.Popen[bytes]) -> str:
 
 
 def _account(folder: StoreFolder) -> dict[str, Any]:
-    """Return the options of Popen that turn root into the store's owner. Whoever owns the folder can replace
-    `node1`, for example by a link to something of root's."""
-    if sys.platform == "win32" or (owner := other_owner(folder.node) or other_owner(folder.path)) is None:
+    """Return the options of Popen that turn root into the store's owner."""
+    if sys.platform == "win32" or (owner := folder.other_owner()) is None:
         return {}
     import pwd  # noqa: PLC0415 - Windows has none
 

@@ -26,7 +26,6 @@ from raftkv_ops.local.memory_lock import MemoryLock
 from raftkv_ops.local.node import NodeThread
 from raftkv_ops.local.session import Session
 from raftkv_server.process.datadir import Layout
-from raftkv_server.process.owners import other_owner
 
 __all__ = ["FileStore", "MemoryStore", "memory_config"]
 
@@ -73,7 +72,8 @@ class FileStore:
         return sock
 
     def timeout_error(self) -> TimeoutError:
-        if self._is_shared and self._launch:  # the last host has ended, and its pid may be another program's by now
+        found_no_host = self._is_shared or not self._may_host or self._folder.other_owner()
+        if self._launch and found_no_host:  # the last host may have ended, and its pid be another program's by now
             return TimeoutError("its server is still starting; allow a longer timeout")
         return TimeoutError(
             f"process {self._folder.host.lock_holder()} has it open, and did not share it in time; if that process "
@@ -104,10 +104,7 @@ class FileStore:
         self._host = self._session = self._launch = self._folder_id = None
 
     def at_exit(self) -> None:
-        """Leave root's files to the folder's owner. Nothing needs closing: the log has every acknowledged write, and
-        the server notices the end of a session."""
-        if self._host is not None and (owner := other_owner(self._folder.node)):
-            owner.give_back()
+        """Do nothing: the log has every acknowledged write, and the server notices the end of a session."""
 
     def _try_to_connect(self, until: float) -> socket.socket | None:
         """Take one step towards an open store. Returns None if more are needed."""
@@ -133,8 +130,10 @@ class FileStore:
             self._session, self._launch, self._is_shared = Session(sock), None, True
             return
         folder.create()
-        python = find_python()
-        if self._may_host and not (self._is_shared and python):
+        python, owner = find_python(), folder.other_owner()
+        if owner and python is None:
+            raise OSError(f"it belongs to user {owner.uid}; run a frozen program as that user, not as root")
+        if self._may_host and not owner and not (self._is_shared and python):
             self._is_opening = True
             try:
                 with suppress(DirectoryLocked):

@@ -287,12 +287,12 @@ def test_an_environment_without_a_plugin_disturbs_nobody(tmp_path: Path) -> None
 
 @pytest.mark.needs("root")
 def test_root_starts_the_server_as_the_owner(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has neither root's groups nor root's variables, and every file stays the owner's."""
+    """Also when root is alone. The server has none of root's groups or variables, and every file is the owner's."""
     monkeypatch.setenv("SECRET_OF_ROOT", "1")
     folder = Path(tempfile.mkdtemp())  # pytest's own are closed to other users
     try:
         os.chown(folder, NOBODY, 0)
-        with other_program(folder), client(folder) as db:
+        with client(folder) as db:
             try:
                 db.add("count")
             except Unavailable as error:  # this Python is in a folder that only root can read
@@ -301,7 +301,7 @@ def test_root_starts_the_server_as_the_owner(monkeypatch: pytest.MonkeyPatch) ->
             server = psutil.Process(server_pid(folder))
             assert {*server.uids(), *server.gids()} == {NOBODY}
             assert "SECRET_OF_ROOT" not in server.environ()
-        assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
+            assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
     finally:
         shutil.rmtree(folder)
 
@@ -318,14 +318,21 @@ def test_a_link_to_roots_folder_gives_the_server_no_rights(tmp_path: Path, monke
 
 
 @pytest.mark.needs("root")
-def test_root_leaves_all_files_to_the_owner_without_a_close(tmp_path: Path) -> None:
-    """The owner could otherwise not open those that the store has made since its start."""
-    os.chown(tmp_path, NOBODY, NOBODY)
-    code = (
-        "import sys, raftkv_client; db = raftkv_client.Client(sys.argv[1], timeout=3_600); db.put('a', '', ttl=600)"
-    )
-    assert python("-c", code, f"file:{tmp_path}/store") == (0, "", "")
-    assert {each.stat().st_uid for each in tmp_path.rglob("*")} == {NOBODY}
+def test_root_does_not_open_a_store_in_its_owners_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the owner cannot run the server, root follows none of the owner's links, and the error has a remedy."""
+    (roots := tmp_path / "roots").touch()
+    (folder := tmp_path / "store").mkdir()  # pytest's own folders are closed to other users
+    (folder / "lock").symlink_to(roots)
+    os.chown(folder, NOBODY, NOBODY)
+    with client(folder) as db:
+        with pytest.raises(Unavailable, match=f"as user {NOBODY}.*chown -R root"):
+            db.add("count")
+        monkeypatch.setattr(sys, "frozen", True, raising=False)
+        with pytest.raises(Unavailable, match="run a frozen program as that user"):
+            db.add("count")
+        assert not roots.read_bytes()
+        subprocess.run(["chown", "-R", "root", folder], check=True)
+        assert db.add("count") == 1
 
 
 def test_a_copy_does_not_reach_the_originals_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
