@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import subprocess
 import tempfile
+from unittest import mock
 
 import pytest
 
 from raftkv_client import Client, NoSpace
+from raftkv_client.connections import attempts, local
 from raftkv_core import system
 from raftkv_server.node import closed_time
 from raftkv_server.node.environment import SystemClock
@@ -120,8 +122,12 @@ def test_a_small_disk_takes_writes_until_it_is_nearly_full(tmp_path, monkeypatch
     try:
         with Client(address.format(tmp_path)) as db:
             db.put("a", "1")
-            with pytest.raises(NoSpace):
+            no_retries = mock.patch.object(attempts, "_pause", return_value=3_600)  # the last one could time out
+            with no_retries, pytest.raises(NoSpace):
                 db.put_many((str(number), bytes(1_000)) for number in range(20_000))
             assert db.delete("a")
     finally:
+        if shared := local._STORES.pop(address, None):  # `memory:` would fail during a later test
+            shared.store._node.stop()
+            shared.store.at_exit()
         subprocess.run(["umount", "--lazy", tmp_path], check=True)
