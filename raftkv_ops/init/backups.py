@@ -81,19 +81,20 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     return written
 
 
-def recover_retired_keys(source: BackupSource) -> Files:
-    """Return the record of former keys for a folder that begins with these backups. The order of a key file does not
-    tell, as a former key may have been appended to read older backups."""
+def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
+    """Return the record of former keys for a folder that begins with these backups. The folder and the key file may
+    be from before a rotation, and a former key may have been appended to read older backups."""
     if not (source.address and source.key_file):
         return {}
-    keys = api.find_replaced_keys(source.address, source.key_file, source.credentials_file)
-    return {RETIRED_KEYS: "".join(f"{each}\n" for each in keys).encode()} if keys else {}
+    known = [*api.public_keys(source.key_file), *filter(None, [draft.cluster.choices.backup_recipient])]
+    keys = api.find_replaced_keys(source.address, known, source.credentials_file)
+    return _retire(draft, keys) if keys else {}
 
 
 def replace_key(draft: Draft, new: str, retired: Collection[str]) -> Files:
     """Return the files that record the `retired` public keys, and that list the `new` one in their place. Other
     recipients stay."""
-    files = {RETIRED_KEYS: "".join(f"{each}\n" for each in dict.fromkeys([*_retired_keys(draft), *retired])).encode()}
+    files = _retire(draft, retired)
     if listed := draft.options(CONFIGURATION).get(RECIPIENTS):
         recipients = [new, *(each for each in listed if each not in (new, *retired))]
         files[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", {RECIPIENTS: recipients})
@@ -133,7 +134,13 @@ def print_key_advice(draft: Draft, former: str, key_file: Path | None) -> None:
     """Say which file reads the backups of a saved draft, and how to keep it. `former` was the key before."""
     cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
     reader = next((file for file in (own_key, key_file) if _reads_uploads(file, draft)), None)
-    if reader is None:
+    if cluster.choices.backup_recipient in _retired_keys(draft):
+        warn(
+            f"the nodes would encrypt backups for {cluster.choices.backup_recipient}, which was replaced: the folder "
+            f"or its key is from before a rotation. Before you start them, run `raftkv init {cluster.argument('')} "
+            f"--rotate-backup-key`. Replace no other copy of {BACKUP_KEY}: the newest backups need another key"
+        )
+    elif reader is None:
         warn(
             f"{own_key} is missing or cannot read what the nodes will upload; replace no other copy with it. Make "
             "sure that somebody has the key of their `recipients`. If that is lost, append one from `age-keygen` to "
@@ -174,6 +181,10 @@ def _reads_uploads(file: Path | None, draft: Draft) -> bool:
     except ConfigError:  # it may be locked away on purpose
         return False
     return all(held.intersection(options.get(RECIPIENTS) or ()) for options in draft.nodes.values())
+
+
+def _retire(draft: Draft, keys: Collection[str]) -> Files:
+    return {RETIRED_KEYS: "".join(f"{each}\n" for each in dict.fromkeys([*_retired_keys(draft), *keys])).encode()}
 
 
 def _retired_keys(draft: Draft) -> list[str]:

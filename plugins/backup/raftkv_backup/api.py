@@ -91,13 +91,12 @@ def find_unreadable(
     return describe_unreadable(Target(address, credentials_file, silence_s=silence_s), cluster, key_file)
 
 
-def find_replaced_keys(address: str, key_file: Path, credentials_file: Path | None) -> list[str]:
-    """Return the public keys of the file that the backups had before they got another of its keys."""
-    keys = public_keys(key_file)
+def find_replaced_keys(address: str, keys: Sequence[str], credentials_file: Path | None) -> list[str]:
+    """Return those of these public keys that the backups have given up."""
     from raftkv_backup.target import Target
     from raftkv_backup.unreadable import replaced_keys
 
-    return replaced_keys(Target(address, credentials_file), keys) if len(keys) > 1 else []
+    return replaced_keys(Target(address, credentials_file), keys)
 
 
 def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:

@@ -39,13 +39,12 @@ def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[st
 
 
 def replaced_keys(target: Target, public_keys: Sequence[str]) -> list[str]:
-    """Return those of these keys that a cluster's backups had, and have given up for another of them."""
+    """Return those of these keys that a cluster's backups had, and that no cluster's newest backup has."""
     cuts = sorted((cut for epoch in epoch_ids(target) for cut in full_cuts(target, epoch)), key=time_of)
     with ThreadPoolExecutor(READERS) as pool:
         manifests = [*filter(None, pool.map(partial(find_manifest, target), cuts))]
-    held = {*map(fingerprint, public_keys)}
-    newest = {each.cluster: each.recipients & held for each in manifests}
-    used = {key for each in manifests if newest[each.cluster] for key in each.recipients}
+    newest = {each.cluster: each.recipients for each in manifests if each.recipients}
+    used = {key for each in manifests for key in each.recipients}
     return [key for key in public_keys if fingerprint(key) in used.difference(*newest.values())]
 
 

@@ -6,7 +6,7 @@ import asyncio
 import os
 import re
 import shlex
-from datetime import date
+from datetime import date, datetime, timezone
 from pathlib import Path
 from typing import Any
 
@@ -177,6 +177,32 @@ def test_a_restore_without_the_folder_takes_no_former_key(tmp_path: Path, order:
     rig.key_file.write_text("".join(keys[name][0] for name in order.split()))
     init(tmp_path / "c", "--restore", rig.target, "--key-file", rig.key_file, "--hosts", "kv1")
     assert recipients(tmp_path / "c/node1") == [keys["unused" if "unused" in order else "new"][1]]
+
+
+@pytest.mark.parametrize("stale", ["key file", "folder"])
+@pytest.mark.long
+def test_a_restore_warns_of_a_key_that_the_backups_have_given_up(tmp_path: Path, stale: str) -> None:
+    """A copy from before a rotation does not bring its key back in silence, and the advised rotation replaces it."""
+    init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", tmp_path / "target")
+    old_key, [old], (new_key, new) = (folder / "backup.key").read_text(), recipients(folder / "node1"), api.make_key()
+
+    async def back_up() -> tuple[Rig, str]:
+        rig, times = Rig(tmp_path), []
+        for key in (old, new):
+            async with rig.service(recipients=(key,)):
+                await rig.put(key)
+                await rig.full()
+            times.append(datetime.now(timezone.utc).isoformat())
+        return rig, times[0]
+
+    rig, before = asyncio.run(back_up())
+    rig.key_file.write_text(old_key + new_key * (stale == "folder"))
+    folder, at = (folder, ()) if stale == "folder" else (tmp_path / "d", ("--at", before))
+    said = init(folder, "--restore", rig.target, "--key-file", rig.key_file, "--hosts", "kv2", *at)
+    assert f"{old}, which was replaced" in said.stderr
+    assert "keep a copy" not in said.stdout
+    init(folder, "--rotate-backup-key")
+    assert recipients(max(folder.glob("node*"))) == api.public_keys(folder / "backup.key")[-1:] != [old]
 
 
 @pytest.mark.long
