@@ -32,6 +32,9 @@ _LOCAL_GRACE_S: Final = 0.5
 THREADS_MAX: Final = 8
 """For each event loop and node, as thousands of tasks may connect at once."""
 _THREADS: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, Node], FifoSemaphore]] = WeakValueDictionary()
+_LOOK_UPS: Final[WeakValueDictionary[tuple[int, Node, int], Future[Addresses]]] = WeakValueDictionary()
+"""By process, node and the second of their start. Tasks share them, so that no renewal queues behind the look-ups of a
+lock's waiters, and a lost answer delays only the tasks of that second."""
 
 
 class AsyncConnection(asyncio.Protocol):
@@ -176,26 +179,31 @@ class AsyncPool:
 async def in_own_thread(node: Node, function: Callable[..., T], *arguments: object) -> T:
     """Call a function that may wait for a node. The loop's executor would not do: the program may keep it busy until
     a lock has expired, and it refuses work once the main thread has ended."""
-    result: Future[T] = Future()
-    result.set_running_or_notify_cancel()
-
-    def call() -> None:
-        try:
-            result.set_result(function(*arguments))
-        except BaseException as error:  # noqa: BLE001 - handed to the task that waits
-            result.set_exception(error)
-
     threads = _THREADS.setdefault((asyncio.get_running_loop(), node), FifoSemaphore(THREADS_MAX))
     if not await threads.acquire(ATTEMPT_MAX_S):
         raise TimeoutError("timed out")
     try:
-        threading.Thread(target=call).start()
+        result = _start_thread(function, *arguments)
         return await asyncio.wrap_future(result)
     except asyncio.CancelledError:
         result.add_done_callback(_close_unused_socket)
         raise
     finally:
         threads.release()
+
+
+def _start_thread(function: Callable[..., T], *arguments: object) -> Future[T]:
+    result: Future[T] = Future()
+    result.set_running_or_notify_cancel()
+
+    def call() -> None:
+        try:
+            result.set_result(function(*arguments))
+        except BaseException as error:  # noqa: BLE001 - handed to the tasks that wait
+            result.set_exception(error)
+
+    threading.Thread(target=call).start()
+    return result
 
 
 def _close_unused_socket(done: Future[Any]) -> None:
@@ -251,7 +259,10 @@ async def _look_up(node: Node) -> Addresses:
     try:  # an IP address needs no look-up in a thread
         return socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        return await in_own_thread(node, socket.getaddrinfo, node.host, node.port, 0, socket.SOCK_STREAM)
+        key = os.getpid(), node, int(time.monotonic())
+    if (found := _LOOK_UPS.get(key)) is None or found.done():
+        found = _LOOK_UPS[key] = _start_thread(socket.getaddrinfo, node.host, node.port, 0, socket.SOCK_STREAM)
+    return await asyncio.wrap_future(found)
 
 
 async def _writable(numbers: list[int], wait: float) -> None:

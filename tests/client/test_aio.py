@@ -295,6 +295,29 @@ def test_a_busy_executor_delays_no_call(store_url):
     asyncio.run(scenario())
 
 
+def test_tasks_that_connect_at_once_share_a_look_up(monkeypatch):
+    """A slow resolver would otherwise delay a renewal by the look-ups of all the lock's waiters."""
+    real, asked, go = socket.getaddrinfo, [], threading.Event()
+
+    def resolve(host, *arguments, **options):
+        if host == "localhost" and not options:
+            asked.append(go.wait(DEADLINE_S))
+        return real(host, *arguments, **options)
+
+    async def scenario():
+        node = Node("", "localhost", 1, None)
+        first, *others = (asyncio.ensure_future(async_pool._look_up(node)) for _ in range(100))
+        await asyncio.sleep(0)
+        first.cancel()
+        await asyncio.wait([first])
+        go.set()
+        assert all(await asyncio.gather(*others))
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    asyncio.run(scenario())
+    assert 0 < len(asked) < 20
+
+
 def test_tasks_that_connect_at_once_share_a_few_threads():
     """The sockets of cancelled ones are closed."""
     go, sockets_made = threading.Event(), []
