@@ -77,20 +77,28 @@ def from_plain(plain: Any, kind: Any, place: str = "the value") -> Any:
 
 
 def _to_member(plain: Any, union: Any, place: str) -> Any:
-    """Prefer a member that would be stored as the same JSON: a class with fewer fields would drop the others."""
+    """Take the member that keeps most of the JSON: a class with fewer fields would drop the others."""
     kinds, fitting = get_args(union), []
     for kind in kinds:
         try:
-            value = from_plain(plain, kind, place)
+            value, kept = from_plain(plain, kind, place), 0
         except ValueError:  # the error below names all of them
             continue
         with suppress(TypeError, ValueError):  # it cannot be stored
-            if {*kinds} <= {kind, NoneType} or json.loads(json.dumps(to_plain(value))) == plain:
+            if {*kinds} <= {kind, NoneType} or (again := json.loads(json.dumps(to_plain(value)))) == plain:
                 return value
-        fitting.append(value)
+            kept = _count_kept(plain, again)
+        fitting.append((kept, value))
     if not fitting:
         raise _misfit(plain, union, place)
-    return fitting[0]
+    return max(fitting, key=lambda each: each[0])[1]
+
+
+def _count_kept(plain: Any, again: Any) -> int:
+    """Return how many fields of `plain` are also in `again`, at any depth."""
+    if isinstance(plain, dict) and isinstance(again, dict):
+        return sum(1 + _count_kept(plain[name], again[name]) for name in plain.keys() & again.keys())
+    return sum(map(_count_kept, plain, again)) if isinstance(plain, list) and isinstance(again, list) else 0
 
 
 def _to_dataclass(plain: dict[str, Any], kind: Any, place: str) -> Any:

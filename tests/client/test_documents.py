@@ -88,6 +88,14 @@ def test_nothing_is_lost_on_the_way_back(value, kind):
     assert entry(value_of(None, value)).json(kind) == value
 
 
+@pytest.mark.parametrize("more", ["", ', "size": [1.5, "cm"], "newer": 1'], ids=["older", "newer"])
+def test_a_union_keeps_the_fields_that_another_release_wrote(more):
+    """No member has exactly these fields, so it takes the one that knows most of them."""
+    text = f'[{{"id": "{ID}", "colour": "red"{more}}}]'
+    for kind in (list[Box | Item], list[Box] | list[Item]):
+        assert entry(text.encode()).json(kind) == [Item(ID, Colour.RED)]
+
+
 def test_a_dataclass_reads_what_other_programs_wrote():
     """Unknown fields are ignored, missing ones get their defaults, and Z means UTC."""
     text = b'{"day": "2026-01-02", "items": [], "newer": 1, "times": {"1": "2026-01-02T00:00:00Z"}}'
