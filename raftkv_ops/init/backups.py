@@ -54,6 +54,8 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     `key_file`, else a new one. A first key is none of the retired ones."""
     cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
     address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, Files()
+    if not recipient and own_key.is_symlink() and not own_key.exists():
+        raise ConfigError(f"{own_key} links to a missing file; nothing was changed. Provide it, or remove the link")
     if not recipient and (file := own_key if own_key.exists() else key_file):
         held, written[BACKUP_KEY] = api.public_keys(file), api.read_secret(file)
         recipient = ([each for each in held if each not in _retired_keys(draft)] or held)[-1]
@@ -150,6 +152,11 @@ def print_key_advice(draft: Draft, former: str, key_file: Path | None) -> None:
         warn(
             f"{own_key} lacked the key {former}, so later backups get its last key instead. The kept backups need "
             "the former key: append this file to every other copy, and replace none"
+        )
+    elif reader == own_key and not {*_keys_in(key_file)} <= {*_keys_in(own_key)}:
+        warn(
+            f"backups go to {cluster.choices.backup}, and {own_key} can read the later ones. It lacks a key of "
+            f"{key_file}, which kept backups may need: keep a copy of both, and replace neither with the other"
         )
     else:
         typer.echo(

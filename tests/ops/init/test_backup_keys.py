@@ -206,6 +206,30 @@ def test_a_restore_warns_of_a_key_that_the_backups_have_given_up(tmp_path: Path,
 
 
 @pytest.mark.long
+def test_a_restore_beside_a_foreign_key_file_asks_to_keep_both(tmp_path: Path) -> None:
+    """A copy of the folder's file must not replace the only key of the kept backups."""
+
+    async def back_up() -> Rig:
+        async with (rig := Rig(tmp_path)).service():
+            await rig.put("a")
+        return rig
+
+    rig = asyncio.run(back_up())
+    (folder := tmp_path / "c").mkdir()
+    (folder / "backup.key").write_text(api.make_key()[0])
+    said = init(folder, "--restore", rig.target, "--key-file", rig.key_file, "--hosts", "kv1")
+    assert "keep a copy of both" in said.stderr
+    assert "Only" not in said.stdout
+
+
+def test_a_link_into_a_closed_vault_is_not_replaced(tmp_path: Path) -> None:
+    """A new key would take its place, and its copy later that of the vault's key."""
+    (tmp_path / "backup.key").symlink_to("vault/key")
+    assert "links to a missing file" in said_here("init", tmp_path, "--hosts", "kv1", "--backup", "/mnt/b").stderr
+    assert (tmp_path / "backup.key").is_symlink()
+
+
+@pytest.mark.long
 def test_a_lost_key_is_replaced_beside_a_colleagues_key(tmp_path: Path) -> None:
     """After the manual's steps for a lost key, the nodes encrypt for the new key and the colleague's."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
