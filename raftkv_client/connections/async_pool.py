@@ -33,8 +33,8 @@ THREADS_MAX: Final = 8
 """For each event loop and node, as thousands of tasks may connect at once."""
 _THREADS: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, Node], FifoSemaphore]] = WeakValueDictionary()
 _LOOK_UPS: Final[WeakValueDictionary[tuple[int, Node, int], Future[Addresses]]] = WeakValueDictionary()
-"""By process, node and the second of their start. Tasks share them, so that no renewal queues behind the look-ups of a
-lock's waiters, and a lost answer delays only the tasks of that second."""
+"""By process, node and the second of their start. Tasks share them, so that no renewal queues behind the look-ups of
+a lock's waiters, and a lost answer delays only the tasks of that second."""
 
 
 class AsyncConnection(asyncio.Protocol):
