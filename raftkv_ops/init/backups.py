@@ -54,6 +54,8 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     `key_file`, else a new one. A first key is none of the retired ones."""
     cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
     address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, Files()
+    if not recipient and own_key.is_symlink() and not own_key.exists():
+        raise ConfigError(f"{own_key} links to a missing file; nothing was changed. Provide it, or remove the link")
     if not recipient and (file := own_key if own_key.exists() else key_file):
         held, written[BACKUP_KEY] = api.public_keys(file), api.read_secret(file)
         recipient = ([each for each in held if each not in _retired_keys(draft)] or held)[-1]
@@ -81,19 +83,20 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     return written
 
 
-def recover_retired_keys(source: BackupSource) -> Files:
-    """Return the record of former keys for a folder that begins with these backups. The order of a key file does not
-    tell, as a former key may have been appended to read older backups."""
+def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
+    """Return the record of former keys for a folder that begins with these backups. The folder and the key file may
+    be from before a rotation, and a former key may have been appended to read older backups."""
     if not (source.address and source.key_file):
         return {}
-    keys = api.find_replaced_keys(source.address, source.key_file, source.credentials_file)
-    return {RETIRED_KEYS: "".join(f"{each}\n" for each in keys).encode()} if keys else {}
+    known = [*api.public_keys(source.key_file), *filter(None, [draft.cluster.choices.backup_recipient])]
+    keys = api.find_replaced_keys(source.address, known, source.credentials_file)
+    return _retire(draft, keys) if keys else {}
 
 
 def replace_key(draft: Draft, new: str, retired: Collection[str]) -> Files:
     """Return the files that record the `retired` public keys, and that list the `new` one in their place. Other
     recipients stay."""
-    files = {RETIRED_KEYS: "".join(f"{each}\n" for each in dict.fromkeys([*_retired_keys(draft), *retired])).encode()}
+    files = _retire(draft, retired)
     if listed := draft.options(CONFIGURATION).get(RECIPIENTS):
         recipients = [new, *(each for each in listed if each not in (new, *retired))]
         files[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", {RECIPIENTS: recipients})
@@ -133,7 +136,13 @@ def print_key_advice(draft: Draft, former: str, key_file: Path | None) -> None:
     """Say which file reads the backups of a saved draft, and how to keep it. `former` was the key before."""
     cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
     reader = next((file for file in (own_key, key_file) if _reads_uploads(file, draft)), None)
-    if reader is None:
+    if cluster.choices.backup_recipient in _retired_keys(draft):
+        warn(
+            f"the nodes would encrypt backups for {cluster.choices.backup_recipient}, which was replaced: the folder "
+            f"or its key is from before a rotation. Before you start them, run `raftkv init {cluster.argument('')} "
+            f"--rotate-backup-key`. Replace no other copy of {BACKUP_KEY}: the newest backups need another key"
+        )
+    elif reader is None:
         warn(
             f"{own_key} is missing or cannot read what the nodes will upload; replace no other copy with it. Make "
             "sure that somebody has the key of their `recipients`. If that is lost, append one from `age-keygen` to "
@@ -143,6 +152,11 @@ def print_key_advice(draft: Draft, former: str, key_file: Path | None) -> None:
         warn(
             f"{own_key} lacked the key {former}, so later backups get its last key instead. The kept backups need "
             "the former key: append this file to every other copy, and replace none"
+        )
+    elif reader == own_key and not {*_keys_in(key_file)} <= {*_keys_in(own_key)}:
+        warn(
+            f"backups go to {cluster.choices.backup}, and {own_key} can read the later ones. It lacks a key of "
+            f"{key_file}, which kept backups may need: keep a copy of both, and replace neither with the other"
         )
     else:
         typer.echo(
@@ -174,6 +188,10 @@ def _reads_uploads(file: Path | None, draft: Draft) -> bool:
     except ConfigError:  # it may be locked away on purpose
         return False
     return all(held.intersection(options.get(RECIPIENTS) or ()) for options in draft.nodes.values())
+
+
+def _retire(draft: Draft, keys: Collection[str]) -> Files:
+    return {RETIRED_KEYS: "".join(f"{each}\n" for each in dict.fromkeys([*_retired_keys(draft), *keys])).encode()}
 
 
 def _retired_keys(draft: Draft) -> list[str]:
