@@ -69,16 +69,13 @@ class _Runtime(NodeRuntime):
 
     def __init__(self, config: Config, registry: Registry, data: DataDirectory, *, listens: bool) -> None:
         super().__init__(_fit_to_disk(config, data), registry, data, logger=_Logger())
-        self._env = replace(self._env, is_guest=True)
+        self._env = replace(self._env, is_guest=True, make_checks=selected_checks(config, registry))
         self._listens = listens
         if reserve_bytes := config.storage.settings.get("reserve_bytes"):
             fitting = growing_segment_bytes(config.log, self._env.used_bytes(data.path))
             config.storage.settings["reserve_bytes"] = min(reserve_bytes, fitting // 2)
 
     async def _start_transports(self) -> None:
-        store = self.parts.store  # only now, as a check may use it from its constructor; nothing has wrapped it yet
-        store.checks = selected_checks(self._env.config, self._env.registry)(store, store.propose)
-        store.propose = store.checks.propose
         self.http = InProcessHttp(self.store, self._env.config, listens=self._listens)
         await self.http.start()
         self._transports.append(self.http)

@@ -1,7 +1,7 @@
 """The last link in the chain of a write: the store's write checks, which send on what they accept.
 
-A store makes its checks in its constructor, and takes their `propose` as its own; a store inside a program gets them
-once its node has started. `LimitedStore` puts rights and rates in front of them.
+A store makes its checks in its constructor, and takes their `propose` as its own. `LimitedStore` puts rights and
+rates in front of them.
 """
 
 from __future__ import annotations

@@ -16,7 +16,6 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_core.values import LeaderState, Standing
 from raftkv_server._util.pause_detector import PauseDetector
-from raftkv_server.auth.checks import NoChecks
 from raftkv_server.ipc.calls import Calls
 from raftkv_server.node.assembly.consensus import (
     ConsensusParts,
@@ -178,7 +177,7 @@ class Assembly:
             users=self.reads.users,
             waivers=Waivers(self.machine, env.clock.boottime, admission.recall, self.proposer.is_waiting),
             audit=state.audit,
-            make_checks=NoChecks,
+            make_checks=env.make_checks,
             pause_detector=self.pause_detector,
             now_s=env.now_s,
             timeout_s=env.config.limits.request_timeout_s,

@@ -22,6 +22,7 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.registry import Registry
+from raftkv_server.auth.checks import MakeChecks, NoChecks
 from raftkv_server.node.environment import SystemClock, SystemNetwork, one_thread
 from raftkv_server.node.storage.notes_file import NotesFile
 from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
@@ -62,6 +63,8 @@ class NodeEnvironment:
     is_guest: bool = False
     """Whether the node runs inside another program. It then changes nothing in its process, starts no other, and has
     no node socket; its log starts small, and grows with the data directory."""
+    make_checks: MakeChecks = NoChecks
+    """The write checks of the node's own store. Only a guest needs them, as it has no workers."""
     notes: Callable[[Path], Notes] = NotesFile
     begin_snapshot: SpoolSnapshot = SnapshotSender.begin
     free_bytes: Callable[[Path], int] = free_bytes

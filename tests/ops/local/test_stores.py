@@ -93,46 +93,6 @@ def test_write_checks_apply(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_write_check_may_use_the_store_from_its_constructor(tmp_path: Path, monkeypatch: Any) -> None:
-    """Its first read and write are answered, in a new store and in one that is opened again."""
-    (plugin := tmp_path / "early.py").write_text(
-        """if True:
-        import asyncio
-        from raftkv_core import WriteCheck, WriteCheckPlugin, commands, hookimpl
-
-        class Early(WriteCheck):
-            prefixes = (b"early",)
-
-            def __init__(self, store, settings):
-                super().__init__(store, settings)
-                self.first = asyncio.gather(store.get(b"a"), store.propose(commands.put(b"early", b"own")))
-
-            async def check(self, _caller, _key, _value):
-                (record, _info), _outcome = await self.first
-                return f"it found {record and record.value}"
-
-        @hookimpl
-        def raftkv_register_write_check(register):
-            register(WriteCheckPlugin("early", load="early:Early"))
-        """
-    )
-    [node] = lay_out(tmp_path / "store", ClusterOptions(nodes=1), Registry.discover(), {})
-    node.config_file.write_text(node.config_file.read_text() + '[write_check]\nuse = ["early"]\n')
-    monkeypatch.setenv("RAFTKV_PLUGINS__FILES", str(plugin))
-    code = """if True:
-        import sys, raftkv_client
-        for _ in range(2):
-            with raftkv_client.Client(sys.argv[1], timeout=3_600) as db:
-                try:
-                    db.put("early", "0")
-                except raftkv_client.RequestError as error:
-                    print(str(error).partition("it found ")[2], db.get("early").text)
-                db.put("a", "1")
-    """
-    assert python("-c", code, f"file:{tmp_path}/store") == (0, "None own\nb'1' own\n", "")
-
-
-@pytest.mark.long
 def test_it_is_a_good_guest(tmp_path: Path) -> None:
     """It changes nothing in the process. A forked child shares `file:`, and is refused a `memory:` in use."""
     code = """if True:

@@ -6,6 +6,7 @@ import json
 import runpy
 from collections import defaultdict
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
@@ -302,7 +303,7 @@ def test_a_wrapped_store_sees_every_command(run, prepared):
 
 
 def test_a_check_may_keep_propose_in_its_constructor(run, prepared, layout):
-    """Its own writes then pass no check."""
+    """Its own writes then pass no check, in a worker and in a node that is its own worker."""
     kept = []
 
     def make_checks(store, send):
@@ -311,12 +312,14 @@ def test_a_check_may_keep_propose_in_its_constructor(run, prepared, layout):
 
     async def scenario():
         async with prepared() as node:
-            store = SocketStore(node.parts.env.config, layout, make_checks)
-            await store.start()
-            await until(lambda: store._client.connected)
-            assert (await refusal_of(store, example_of(Add))).code == "check_refused"
-            assert (await kept[0](commands.add(KEY, 1))).status == Status.OK
-            await store.close()
+            node.parts.env = replace(node.parts.env, make_checks=make_checks)
+            stores = node.parts._make_store(), SocketStore(node.parts.env.config, layout, make_checks)
+            await stores[1].start()
+            await until(lambda: stores[1]._client.connected)
+            for store, propose in zip(stores, kept, strict=True):
+                assert (await refusal_of(store, example_of(Add))).code == "check_refused"
+                assert (await propose(commands.add(KEY, 1))).status == Status.OK
+                await store.close()
 
     run(scenario())
 
