@@ -53,6 +53,9 @@ class StoreFolder:
         `node1`, for example by a link to something of root's."""
         return other_owner(self.node) or other_owner(self.path)
 
+    def has_links(self) -> bool:
+        return any(each.is_symlink() for each in self.path.rglob("*"))
+
     def drop_inherited_locks(self) -> None:
         """Call this in a child that was forked while another thread opened the store. Its copies of that thread's
         descriptors would keep the folder locked after the parent's end, and no object may know them yet."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import stat
 import subprocess
 import sys
 import threading
@@ -15,7 +16,7 @@ from typing import Any, Final
 from raftkv_core import system
 from raftkv_ops.local.folder import StoreFolder
 
-__all__ = ["STARTED", "find_python", "launch_server"]
+__all__ = ["STARTED", "find_python", "is_closed_to_others", "launch_server"]
 
 STARTED: Final = b"started\n"
 """What a new server prints last, once it or another one listens."""
@@ -39,6 +40,12 @@ def find_python() -> str | None:
         return sys.executable
     beside = Path(sys.exec_prefix, "bin", f"python{sys.version_info.major}.{sys.version_info.minor}")
     return str(beside) if beside.exists() else None
+
+
+def is_closed_to_others(*paths: str | Path) -> bool:
+    """Return whether a folder of root's keeps other users from one of the paths. They cannot bring that about."""
+    parents = {parent for path in map(Path, paths) for parent in (*path.absolute().parents, *path.resolve().parents)}
+    return any((found := each.stat()).st_uid == 0 and not found.st_mode & stat.S_IXOTH for each in parents)
 
 
 def launch_server(python: str, folder: StoreFolder) -> Future[None]:

@@ -21,7 +21,7 @@ from raftkv_core.system import IS_LINUX, boottime
 from raftkv_ops.local.folder import FolderId, StoreFolder
 from raftkv_ops.local.handshake import Purpose, dial, is_served, remove_dead_address
 from raftkv_ops.local.host import Host, cannot_share
-from raftkv_ops.local.launch import find_python, launch_server
+from raftkv_ops.local.launch import find_python, is_closed_to_others, launch_server
 from raftkv_ops.local.memory_lock import MemoryLock
 from raftkv_ops.local.node import NodeThread
 from raftkv_ops.local.session import Session
@@ -104,7 +104,10 @@ class FileStore:
         self._host = self._session = self._launch = self._folder_id = None
 
     def at_exit(self) -> None:
-        """Do nothing: the log has every acknowledged write, and the server notices the end of a session."""
+        """Leave root's files to the folder's owner. Nothing needs closing: the log has every acknowledged write, and
+        the server notices the end of a session."""
+        if self._host is not None and (owner := self._folder.other_owner()):
+            owner.give_back()
 
     def _try_to_connect(self, until: float) -> socket.socket | None:
         """Take one step towards an open store. Returns None if more are needed."""
@@ -131,6 +134,8 @@ class FileStore:
             return
         folder.create()
         python, owner = find_python(), folder.other_owner()
+        if owner and (python is None or is_closed_to_others(python, folder.path)) and not folder.has_links():
+            owner = None  # as in a container whose Python lies below /root
         if owner and python is None:
             raise OSError(f"it belongs to user {owner.uid}; run a frozen program as that user, not as root")
         if self._may_host and not owner and not (self._is_shared and python):

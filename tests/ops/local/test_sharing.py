@@ -318,8 +318,10 @@ def test_a_link_to_roots_folder_gives_the_server_no_rights(tmp_path: Path, monke
 
 
 @pytest.mark.needs("root")
-def test_root_does_not_open_a_store_in_its_owners_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the owner cannot run the server, root follows none of the owner's links, and the error has a remedy."""
+def test_root_opens_a_store_in_its_owners_place_only_without_links(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If the owner cannot run the server, root opens the store itself, but follows none of the owner's links."""
     (roots := tmp_path / "roots").touch()
     (folder := tmp_path / "store").mkdir()  # pytest's own folders are closed to other users
     (folder / "lock").symlink_to(roots)
@@ -331,8 +333,10 @@ def test_root_does_not_open_a_store_in_its_owners_place(tmp_path: Path, monkeypa
         with pytest.raises(Unavailable, match="run a frozen program as that user"):
             db.add("count")
         assert not roots.read_bytes()
-        subprocess.run(["chown", "-R", "root", folder], check=True)
+        (folder / "lock").unlink()
+        monkeypatch.undo()
         assert db.add("count") == 1
+    assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
 
 
 def test_a_copy_does_not_reach_the_originals_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
