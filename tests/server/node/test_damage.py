@@ -46,7 +46,7 @@ async def running(folder, passes, others=(), *, lacking=0, is_repairing=False):
     triage = SimpleNamespace(files=files, met="", is_repairing=is_repairing, is_unusable=False, scans_crash=False)
     committer = SimpleNamespace(run_in_writer=mock.AsyncMock(side_effect=lambda work: work()), logged_bytes=0)
     scrubber = Scrubber(mock.MagicMock(), None, committer, triage, **shared)
-    engine = mock.Mock(members=lambda: [Member(str(number), "") for number in range(len(others))])
+    engine = mock.Mock(members=lambda: [Member(str(number), "") for number in range(len(others))], observers=list)
     engine.status().leader, engine.connected_peers = None, list
     engine.ask_description = mock.AsyncMock(side_effect=lambda name, _s: msgspec.json.encode(others[int(name)]))
     engine.ask_member = mock.AsyncMock(side_effect=Unavailable("no answer"))

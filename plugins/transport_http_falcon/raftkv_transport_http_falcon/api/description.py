@@ -214,6 +214,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`faulty`: [its data is damaged](../run/damage.md), so use another node; "
         "`no_leader`: the node is [cut off](../use/consistency.md#watches), so wait at another node; "
         "`no_data`: the node is new or has lost its disk, so read at another; "
+        "`superseded`: the node's epoch is in the request's `Raftkv-Refused-Epochs`; "
         "`names_unconfirmed`: the node has no leader to confirm [names](#names-and-rights); "
         "`check_late`: a write check did not answer in time; "
         "`read_too_long`: read less at once, or allow more time; `too_far_behind`: the node cannot confirm "

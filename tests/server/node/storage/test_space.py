@@ -538,3 +538,16 @@ def test_a_note_says_when_shrinking_is_worth_it(
         assert [each.command for each in bench.space.file_findings()] == ["raftkv shrink --config FILE"] * is_worth_it
 
     virtual(work())
+
+
+def test_an_observer_keeps_its_full_disk_to_itself(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """It refuses growth, and reports nothing that would make the voters refuse it."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.members, bench.storage.free = ["node2"], 999
+        bench.space.poll()
+        assert await bench.apply() == [[Op.REPORT, None, "node1", REPORTED, False, False]]
+        assert bench.space.growth_refused()
+
+    virtual(work())
