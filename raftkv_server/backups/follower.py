@@ -223,6 +223,8 @@ def _raise_for_gap(request: PageRequest, page: Page) -> None:
             f"{request.epoch}",
             "epoch",
         )
+    if not page.cursor and page.is_moving:
+        raise BackupGap("`raftkv etcd move` has copied keys, which leaves no history", "compacted")
     if not page.cursor:
         assert request.cursor is not None
         raise BackupGap(

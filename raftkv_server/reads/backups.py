@@ -48,8 +48,8 @@ def open_backup(store: Store, *, stale: bool = False) -> AbstractAsyncContextMan
     """Begin a backup with every write that was acknowledged before, as `raftkv restore` reads it.
 
     Raises Unavailable if the node cannot confirm that with a majority. With `stale` it then gives the data that it
-    has, and the backup says since when it may lack writes. A `LimitedStore` needs the right `backup`, and audits the
-    request.
+    has, and the backup says since when it may lack writes. Without `stale`, it also raises Unavailable while a move
+    copies keys. A `LimitedStore` needs the right `backup`, and audits the request.
     """
     return open_stream(partial(store.get_many, []), store.status, store.backup, stale=stale)
 
@@ -60,6 +60,10 @@ async def open_stream(
 ) -> AsyncIterator[BackupStream]:
     """Like `open_backup`, for a caller that has no whole `Store`."""
     label = await _confirm(barrier, status, stale=stale)
+    if not stale and ((await status()).get("move") or {}).get("phase") == "copying":
+        raise Unavailable(
+            "the store has only a part of etcd's keys, so no backup was made. Let `raftkv etcd move` finish its copy"
+        )
     snapshot = await begin()
     try:
         async with aclosing(_with_label(snapshot, label)) as chunks:

@@ -87,6 +87,8 @@ class Page(msgspec.Struct, array_like=True):
     end: End | None = None
     keys_digest: str = ""
     """Empty if the revision is compacted, or still to come."""
+    is_moving: bool = False
+    """Whether the store follows another one, whose copy drops the history."""
 
 
 decode_request: Final = msgspec.msgpack.Decoder(PageRequest).decode
@@ -104,6 +106,7 @@ def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
     if not meta.identity.history_id:
         raise Unavailable("this node has none of the cluster's data yet; retry later", code="no_data")
     page = Page(meta.identity.history_id.hex(), meta.state.compacted, contents_of(meta))
+    page.is_moving = meta.identity.move is not None and meta.identity.move.phase != "ended"
     if request.digest_at is not None:
         if page.compacted <= request.digest_at <= meta.state.revision:
             page.keys_digest = _keys_digest_at(txn, meta, request.digest_at)

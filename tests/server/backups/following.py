@@ -36,7 +36,8 @@ class DrivenStore:
         """Stands for the barrier."""
 
     async def status(self):
-        return {}
+        move = self.node.machine.identity.move
+        return {"move": move and move._asdict()}
 
     async def backup(self):
         self.meanwhile()

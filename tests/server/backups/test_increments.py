@@ -168,6 +168,18 @@ async def test_a_gap_is_an_error(node, store):
     assert gap.value.reason == "epoch"
 
 
+async def test_half_a_copy_from_etcd_is_not_backed_up(node, store):
+    """A restore could not tell that keys are missing. The gap names its cause."""
+    follower, _full = await begin(store)
+    do(node, c.format_8(), c.move_copy("etcd", 5, [c.MovedKey(b"a", b"", 0, 2, 2, 1)], is_last=False))
+    with pytest.raises(BackupGap, match="etcd move` has copied"):
+        await take_increment(follower)
+    with pytest.raises(Unavailable, match="only a part"):
+        await take_full(Follower(store))
+    do(node, c.move_copy("etcd", 5, [], is_last=True))
+    assert (await take_full(Follower(store)))[0].revision == 5
+
+
 async def test_after_a_restore_leases_end_and_tokens_are_new(node, store, tmp_path):
     """A lock from an increment gets its whole time and then ends, and no lost revision is used again."""
     do(node, c.format_5(), c.put(b"old", b"", lease=6, ttl_ms=2_000))
