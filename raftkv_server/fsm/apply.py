@@ -607,8 +607,10 @@ class Applier:
 
     def _current_move(self, command: moves.Move) -> MoveState:
         move = self.identity.move
-        if move is None or move.phase == "ended" or move.source != command.source:
+        if move is None or move.source != command.source:
             raise CommandRefused(Status.INVALID, f"the store does not follow {command.source}; use a new cluster")
+        if move.phase == "ended":
+            raise CommandRefused(Status.INVALID, "another run has ended the move, and the store takes writes")
         return move
 
     @_applies(moves.MoveCopy)

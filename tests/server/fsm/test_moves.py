@@ -99,6 +99,12 @@ def test_a_later_copy_wins_and_must_be_complete(node):
     assert statuses(node, copy(80)) == [Status.INVALID]
 
 
+def test_a_second_run_is_told_that_the_move_has_ended(node):
+    """It must not advise a new cluster, as this one has the clients' writes."""
+    node.do(c.move_end("etcd", 50))
+    assert "has ended the move" in node.do(c.move_leases("etcd", {LEASE: 0}))[0].payload
+
+
 def test_a_move_needs_a_store_without_keys(storages):
     """It takes one whose keys are gone, unless that has used later revisions."""
     node = Node(storages)
