@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -172,15 +173,55 @@ def test_only_one_store_takes_writes(tmp_path: Path, stack: ExitStack) -> None:
     """A failed cut, and a writer that goes on, leave RaftKV read-only. A later write is reported."""
     site = Site(tmp_path, stack, has_users=False)
     assert "stays read-only" in site.move("--cut=false", status=1)
-    writer = f'until [ -e stop ]; do curl -s {site.url}/v3/kv/put -d \'{{"key": "YQ=="}}\' >/dev/null; done'
-    with subprocess.Popen(["sh", "-c", writer], cwd=tmp_path):
-        try:
-            assert "clients still write" in site.move("--cut=true", status=1)
-        finally:
-            (tmp_path / "stop").touch()
+    mover = site.start("--cut=true")
+    while mover.poll() is None:
+        site.etcd.call("KV/Put", pb.PutRequest(key=b"a"), pb.PutResponse)
+        time.sleep(0.01)
+    assert "clients still write" in mover.stdout.read()
     assert site.nodes[0].status()["move"]["phase"] == "following"
     assert "changes 'late'" in site.move("--cut=true", "--switch=etcdctl put late 1", status=1)
     assert not site.raftkv.range(key=b"late").kvs
+    site.shell(f"etcdctl compact {site.etcd.header().revision}")
+    assert "changes 'late'" in site.move("--switch=touch switched", status=1)
+    assert not (tmp_path / "switched").exists()
+
+
+def test_a_repeated_command_switches_the_clients(tmp_path: Path, stack: ExitStack) -> None:
+    """The first run has ended the move, but failed to switch."""
+    site = Site(tmp_path, stack, has_users=False)
+    assert "send the clients there" in site.move("--cut=true", "--switch=false", status=1)
+    site.move("--cut=true", "--switch=touch switched")
+    assert (tmp_path / "switched").exists()
+
+
+def test_a_large_newest_revision_is_converted_and_its_move_has_a_remedy(tmp_path: Path, stack: ExitStack) -> None:
+    """It puts more keys than one command holds."""
+    site = Site(tmp_path, stack, has_users=False, options=("--max-txn-ops=2000",))
+    puts = [{"request_put": {"key": b"%d" % n}} for n in range(1_500)]
+    site.etcd.call("KV/Txn", pb.TxnRequest(success=puts), pb.TxnResponse)
+    assert "1,500 keys" in site.shell("etcdctl snapshot save snapshot.db; raftkv etcd convert snapshot.db backup")
+    assert "Put any key in etcd" in site.move("--cut=true", status=1)
+    site.shell("etcdctl put any 1")
+    site.move("--cut=true")
+    site.wait_equal()
+
+
+def test_the_cut_downloads_no_snapshot_while_the_users_are_the_same(tmp_path: Path, stack: ExitStack) -> None:
+    """Clients wait meanwhile. etcd 3.4 tells this only in its metrics."""
+    site = Site(tmp_path, stack, has_users=True)
+    site.move("--cut=true")
+    assert (tmp_path / "old/etcd.log").read_text().count("sending database snapshot to client") == 1
+
+
+def test_wrong_addresses_and_logins_get_a_remedy(tmp_path: Path, stack: ExitStack) -> None:
+    """admin.env sets etcdctl's variables for RaftKV, whose token must not reach etcd."""
+    site = Site(tmp_path, stack, has_users=False)
+    assert "everything can come along" in site.move("--check", "--user=root:unused")
+    assert "same cluster" in site.move(f"--from={site.nodes[0].url}", status=2)
+    assert "pass --cert too" in site.move("--key=token", status=2)
+    site.shell(USERS)
+    site.environ["ETCDCTL_USER"] = f"admin:{TOKEN}"
+    assert "pass --user" in site.move("--check", status=1)
 
 
 def test_the_cut_reads_leases_and_users_again(tmp_path: Path, stack: ExitStack) -> None:

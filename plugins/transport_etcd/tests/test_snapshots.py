@@ -48,7 +48,7 @@ def test_a_backup_has_the_keys_with_their_numbers(tmp_path, release):
     assert (records[b"app/empty"].value, records[b"app/large"].value) == (b"", bytes(20_000))
     assert records[b"app/leased"].lease
     (tmp_path / "store").mkdir()
-    assert verify_backup(backup, tmp_path / "store").revision == REVISION
+    assert verify_backup(backup, tmp_path / "store").revision == REVISION + 1
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -88,6 +88,13 @@ def test_a_members_file_is_read_with_a_warning_once_etcd_has_stopped(tmp_path, c
             convert(path, tmp_path / "backup", remedy="", accept=True)
     convert(path, tmp_path / "backup", remedy="", accept=True)
     assert "may lack acknowledged writes" in capsys.readouterr().err
+
+
+@pytest.mark.lmdb
+def test_a_conversion_warns_that_the_login_depends_on_the_cluster(tmp_path, capsys):
+    """`raftkv up --restore` would otherwise open a store with passwords to everybody, without a word."""
+    convert(unpack(tmp_path), tmp_path / "backup", remedy="", accept=True)
+    assert 'only with access = "names"' in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("end", [0, 20, 100, 4096, 8192, 20_000, 8192 + 32, -33, -1])

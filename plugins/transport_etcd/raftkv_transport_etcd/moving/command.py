@@ -93,6 +93,10 @@ def move_command(
 
     own_cert = os.environ.get("RAFTKV_CERT_FILE")
     token = read_tokens(token_file)[0].decode() if token_file else ""
+    if user == f"admin:{token}":  # admin.env has set it for RaftKV, and etcd would write it to its log
+        user = None
+    if key and not cert:
+        raise ConfigError("--key needs its certificate; pass --cert too")
     theirs, ours = (
         Credentials(cacert, cert, key, _login(user)),
         Credentials(ca_file, Path(own_cert) if own_cert else None, token=token),

@@ -10,7 +10,7 @@ from typing import Final
 import typer
 
 from raftkv_core import commands, system
-from raftkv_core.commands import MovedKey, MovedName
+from raftkv_core.commands import MovedName
 from raftkv_core.errors import ConfigError
 from raftkv_server.backups import build_backup
 from raftkv_transport_etcd.moving.check import check_snapshot, find_obstacle
@@ -39,16 +39,22 @@ def convert(path: Path, to: Path, *, remedy: str, accept: bool = False, with_sub
                 )
             findings = check_snapshot(snapshot, with_subjects=with_subjects)
             findings.show()
+            if snapshot.has_auth:
+                typer.echo(
+                    'warning: etcd asks for a login. RaftKV does so only with access = "names", which `raftkv init` '
+                    "sets and `raftkv up` does not",
+                    err=True,
+                )
             findings.confirm(accept=accept, remedy=remedy)
             build_backup(_fill(snapshot, findings.names), to)
 
 
 def _fill(snapshot: Snapshot, names: list[MovedName]) -> Iterator[bytes]:
     keys = ((key, False) for key in snapshot.keys() if not find_obstacle(key))  # noqa: SIM118 - no mapping
-    newest: list[MovedKey] = []
-    yield from copy_commands(_SOURCE, snapshot.revision, keys, newest)
-    yield commands.move_copy(_SOURCE, snapshot.revision, newest, is_last=True)
+    revision = snapshot.revision + 1  # the keys of etcd's newest revision may be too many for the last part
+    yield from copy_commands(_SOURCE, revision, keys, [])
+    yield commands.move_copy(_SOURCE, revision, [], is_last=True)
     yield from lease_commands(_SOURCE, ((each.ID, each.TTL) for each in snapshot.leases()))
     if names:
         yield commands.move_names(_SOURCE, names, int(time.time()))
-    yield commands.move_end(_SOURCE, snapshot.revision)
+    yield commands.move_end(_SOURCE, revision)

@@ -72,7 +72,7 @@ def cut_over(etcd: Server, raftkv: Server, follower: Follower, sync_users: Calla
 def report_later_writes(etcd: Server, revision: int) -> None:
     """Raise RaftkvError if a client has written to etcd after `revision`."""
     writes = 0
-    for number, key in _client_writes(etcd, revision, etcd.header().revision):
+    for number, key in _later_writes(etcd, revision):
         if (writes := writes + 1) <= _WRITES_SHOWN:
             say(f"only in etcd: revision {number} changes {quoted(key)}")
     if writes:
@@ -81,6 +81,17 @@ def report_later_writes(etcd: Server, revision: int) -> None:
             f"that client off; `etcdctl watch '' --prefix --rev {revision + 1}` shows them all"
         )
     say(f"no client has written to etcd after revision {revision}")
+
+
+def _later_writes(etcd: Server, revision: int) -> Iterator[tuple[int, bytes]]:
+    try:
+        yield from _client_writes(etcd, revision, etcd.header().revision)
+    except CallFailed as error:
+        if not error.is_compacted:
+            raise
+        say("etcd has compacted its history since the cut, so only keys that still exist can be checked")
+        changed = etcd.range(**ALL_KEYS, keys_only=True, min_mod_revision=revision + 1).kvs
+        yield from ((each.mod_revision, each.key) for each in changed)
 
 
 def _find_last_write(etcd: Server) -> int:

@@ -82,7 +82,14 @@ class Follower:
         self.propose([commands.move_copy(self.source, snapshot.revision, [], is_last=False)])
         newest: list[MovedKey] = []
         self.propose(copy_commands(self.source, snapshot.revision, self._differences(snapshot), newest))
-        self.propose([commands.move_copy(self.source, snapshot.revision, newest, is_last=True)])
+        try:
+            last = commands.move_copy(self.source, snapshot.revision, newest, is_last=True)
+        except InvalidRequest:
+            raise RaftkvError(
+                f"etcd's newest revision puts {len(newest):,} keys, which is too much to end a copy. Put any key in "
+                "etcd, and repeat this command"
+            ) from None
+        self.propose([last])
         self.revision = snapshot.revision
         say(f"copied revision {self.revision}; earlier revisions count as compacted here")
 
@@ -94,7 +101,9 @@ class Follower:
         if revisions:
             try:
                 self.propose(map(self._replay_command, revisions))
-            except (InvalidRequest, CallFailed) as error:
+            except InvalidRequest:
+                self._copy_again("a revision is too large to be replayed")
+            except CallFailed as error:
                 self._copy_again(f"a revision cannot be replayed ({error})")
             else:
                 self.revision = revisions[-1][0]

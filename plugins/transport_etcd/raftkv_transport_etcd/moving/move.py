@@ -46,11 +46,15 @@ class Move:
         """Raises RaftkvError or OSError."""
         header, state = self.etcd.header(), self._read_state()
         source = f"etcd {header.cluster_id:x}"
+        if header.cluster_id == state.header.cluster_id:
+            raise ConfigError("--from and --to lead to the same cluster; pass etcd's own members as --from")
         if state.source and state.source != source:
             raise ConfigError(f"RaftKV has the keys of {state.source}, and this is {source}; use a new cluster")
         if state.phase == "ended":
-            say(f"the move has ended at revision {state.revision}")
+            say(f"the move has ended at revision {state.revision}, and RaftKV takes writes")
             report_later_writes(self.etcd, state.revision)
+            if self.switch and not self.only_checks:  # the last run may have ended just before it
+                _run("--switch", self.switch)
             return
         if state.header.revision > self.etcd.header().revision or (not state.source and self._has_keys(state)):
             raise ConfigError("RaftKV has keys of its own, or later revisions than etcd; use a new cluster")
@@ -115,7 +119,8 @@ class Move:
         except CallFailed as error:
             if not error.is_unknown_method:
                 raise
-            has_changed = had_auth  # etcd 3.4 cannot tell
+            # etcd 3.4 lacks that call. Clients wait meanwhile, so a needless download would lengthen their pause.
+            has_changed = had_auth and self.etcd.metric("etcd_debugging_auth_revision") != auth_revision
 
         def is_accepted(difference: str) -> bool:
             if difference not in accepted.differences:

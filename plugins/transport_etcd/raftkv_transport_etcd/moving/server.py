@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import re
+import ssl
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import closing
+from dataclasses import dataclass, replace
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, Final, TypeVar
-from urllib.parse import unquote, urlsplit
+from urllib.parse import SplitResult, unquote, urlsplit
 
 import grpc
 from google.protobuf.message import Message
@@ -31,6 +35,8 @@ _PASSING: Final = (
     grpc.StatusCode.CANCELLED,
 )
 _OLD_TOKEN: Final = ("invalid auth token", "revision of auth store is old")
+_NEEDS_ROOT: Final = ("user name is empty", "permission denied")
+_METRICS_S: Final = 2.0
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
     ("grpc.enable_http_proxy", 0),
@@ -59,6 +65,12 @@ class Credentials:
     def for_tls(self) -> grpc.ChannelCredentials:
         files = (self.ca_file, self.key_file or self.cert_file, self.cert_file)
         return grpc.ssl_channel_credentials(*(file.read_bytes() if file else None for file in files))
+
+    def for_https(self) -> ssl.SSLContext:
+        context = ssl.create_default_context(cafile=self.ca_file)
+        if self.cert_file:
+            context.load_cert_chain(self.cert_file, self.key_file)
+        return context
 
 
 class Server:
@@ -105,6 +117,22 @@ class Server:
         listed = self.call("Lease/LeaseLeases", pb.LeaseLeasesRequest(), pb.LeaseLeasesResponse)
         return {each.ID for each in listed.leases}
 
+    def metric(self, name: str) -> float | None:
+        """Return a member's series without labels; None if it cannot be read."""
+        self.header()  # this member has then caught up
+        url = self._parse(self._urls[self._current])
+        try:
+            with closing(
+                HTTPConnection(url.netloc, timeout=_METRICS_S)
+                if url.scheme == "http"
+                else HTTPSConnection(url.netloc, timeout=_METRICS_S, context=self._credentials.for_https())
+            ) as connection:
+                connection.request("GET", "/metrics")
+                found = re.search(rb"\n%b (\S+)\n" % name.encode(), connection.getresponse().read())
+                return float(found[1]) if found else None
+        except (OSError, HTTPException, ValueError):
+            return None
+
     def repeat(self, attempt: Callable[[], T]) -> T:
         """Call `attempt` until it does not fail for a reason that may pass."""
         began, failures, logins = time.monotonic(), 0, 0
@@ -112,6 +140,9 @@ class Server:
             try:
                 result = attempt()
             except grpc.RpcError as error:
+                if self._credentials.login and "authentication is not enabled" in str(error.details()):
+                    self._credentials = replace(self._credentials, login=None)  # as etcdctl does
+                    continue
                 if (
                     self._credentials.login
                     and logins < 3
@@ -133,7 +164,7 @@ class Server:
         """Go on with the next member."""
         self._current = (self._current + 1) % len(self._channels)
 
-    def _open(self, url: str) -> grpc.Channel:
+    def _parse(self, url: str) -> SplitResult:
         parts = urlsplit(url if "://" in url else f"{'https' if self._credentials.ca_file else 'http'}://{url}")
         if (
             parts.scheme not in ("http", "https")
@@ -141,6 +172,10 @@ class Server:
             or not parts.netloc.rpartition(":")[2].isdigit()
         ):
             raise ConfigError(f"an address of {self._name} must read like https://HOST:2379, without a user")
+        return parts
+
+    def _open(self, url: str) -> grpc.Channel:
+        parts = self._parse(url)
         if parts.scheme == "http":
             return grpc.insecure_channel(parts.netloc, _OPTIONS)
         return grpc.secure_channel(parts.netloc, self._credentials.for_tls(), _OPTIONS)
@@ -156,6 +191,8 @@ class Server:
 
     def _failure(self, error: Any) -> CallFailed:
         why = unquote(dict(error.trailing_metadata() or ()).get("raftkv-detail", "")) or str(error.details())
+        if why == error.details() and why.endswith(_NEEDS_ROOT):
+            why += "; pass --user with a user that has the role root"
         failure = CallFailed(f"{self._name} at {self._urls[self._current]}: {why}")
         failure.is_compacted = "has been compacted" in str(error.details())
         failure.is_unknown_method = error.code() == grpc.StatusCode.UNIMPLEMENTED
