@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from raftkv_transport_etcd.moving.bolt import Bolt, Row
 from raftkv_transport_etcd.moving.convert import convert
 from raftkv_transport_etcd.moving.snapshot import open_snapshot
 from raftkv_transport_etcd.moving.users import plan_names
@@ -70,6 +71,14 @@ def test_a_right_is_widened_only_with_consent(tmp_path, release, widens):
         said, ("'no name' is left out", "all of 'logs/*'", "read it too", "no password"), strict=True
     ):
         assert part in line
+
+
+def test_a_bumped_revision_is_no_damage(tmp_path, monkeypatch):
+    """`etcdutl snapshot restore --bump-revision` leaves a row without a key."""
+    rows, bump = Bolt.rows, Row((5_000).to_bytes(8, "big") + b"_" + bytes(8), b"", 0)
+    monkeypatch.setattr(Bolt, "rows", lambda bolt, bucket: [*rows(bolt, bucket), *[bump] * (bucket == b"key")])
+    with open_snapshot(unpack(tmp_path)) as snapshot:
+        assert (snapshot.revision, [each.key for each in snapshot.keys()]) == (5_000, KEYS)  # noqa: SIM118 - no mapping
 
 
 def test_differences_need_consent(tmp_path):

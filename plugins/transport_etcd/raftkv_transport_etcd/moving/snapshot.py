@@ -62,10 +62,11 @@ class Snapshot:
             nonlocal revision
             for row in self._bolt.rows(b"key"):
                 record, changed_at = self._parse(pb.KeyValue, row.value), int.from_bytes(row.key[:8], "big")
-                is_put = len(row.key) == _PLACE_BYTES
+                is_put, revision = len(row.key) == _PLACE_BYTES, max(revision, changed_at)
+                if not row.value:  # from `etcdutl snapshot restore --bump-revision`; no compaction removes it
+                    continue
                 if not record.key or (is_put and not 0 < record.create_revision <= record.mod_revision == changed_at):
                     raise self._bolt.damaged(f"the key at byte {row.offset} has wrong revisions")
-                revision = max(revision, changed_at)
                 yield record.key, row.offset, len(row.value) * is_put
 
         self._index.executescript(
