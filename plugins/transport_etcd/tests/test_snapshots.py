@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from raftkv_transport_etcd.moving.bolt import Bolt, Row
 from raftkv_transport_etcd.moving.convert import convert
 from raftkv_transport_etcd.moving.snapshot import open_snapshot
 from raftkv_transport_etcd.moving.users import plan_names
@@ -48,7 +49,7 @@ def test_a_backup_has_the_keys_with_their_numbers(tmp_path, release):
     assert (records[b"app/empty"].value, records[b"app/large"].value) == (b"", bytes(20_000))
     assert records[b"app/leased"].lease
     (tmp_path / "store").mkdir()
-    assert verify_backup(backup, tmp_path / "store").revision == REVISION
+    assert verify_backup(backup, tmp_path / "store").revision == REVISION + 1
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -72,6 +73,14 @@ def test_a_right_is_widened_only_with_consent(tmp_path, release, widens):
         assert part in line
 
 
+def test_a_bumped_revision_is_no_damage(tmp_path, monkeypatch):
+    """`etcdutl snapshot restore --bump-revision` leaves a row without a key."""
+    rows, bump = Bolt.rows, Row((5_000).to_bytes(8, "big") + b"_" + bytes(8), b"", 0)
+    monkeypatch.setattr(Bolt, "rows", lambda bolt, bucket: [*rows(bolt, bucket), *[bump] * (bucket == b"key")])
+    with open_snapshot(unpack(tmp_path)) as snapshot:
+        assert (snapshot.revision, [each.key for each in snapshot.keys()]) == (5_000, KEYS)  # noqa: SIM118 - no mapping
+
+
 def test_differences_need_consent(tmp_path):
     """Without it, no file is written."""
     with pytest.raises(ConfigError, match=r"nothing was changed\. Say so"):
@@ -88,6 +97,13 @@ def test_a_members_file_is_read_with_a_warning_once_etcd_has_stopped(tmp_path, c
             convert(path, tmp_path / "backup", remedy="", accept=True)
     convert(path, tmp_path / "backup", remedy="", accept=True)
     assert "may lack acknowledged writes" in capsys.readouterr().err
+
+
+@pytest.mark.lmdb
+def test_a_conversion_warns_that_the_login_depends_on_the_cluster(tmp_path, capsys):
+    """`raftkv up --restore` would otherwise open a store with passwords to everybody, without a word."""
+    convert(unpack(tmp_path), tmp_path / "backup", remedy="", accept=True)
+    assert 'only with access = "names"' in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("end", [0, 20, 100, 4096, 8192, 20_000, 8192 + 32, -33, -1])
