@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from typing import Any, Final, NamedTuple
@@ -63,21 +64,29 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
                 f"with `raftkv init {cluster.argument('')} --remove HOST`. {lost}"
             )
         recorded = [choice for choice in on_all(lambda host: _read_choice(cluster, host), reached) if choice]
-        if inside == hosts and (own := [each for each in recorded if each.node_id in cluster.current]):
-            choice = own[0]
+        is_rewritten = inside == hosts and cluster.choices.observers == []
+        if is_rewritten:
+            choice = next((each for each in recorded if each.node_id in cluster.current), None)
+        else:
+            choice = _find_recovered(cluster, reached, recorded)
+        if choice:
             say(f"{zone} has begun to take over with the data of {choice.node_id}; this finishes it")
         else:
             _refuse_live_cluster(cluster, hosts, reached)
-            check_authority(cluster, authority := trusted_authority(cluster, None, None))
             _show_plan(zone, hosts, inside)
-            if dry_run:
-                return
-            confirm_by_name(cluster.choices.name, yes=yes)
-            _host_of(choice := _choose(reached, recorded), reached)
-            on_all(lambda host: _record_choice(cluster, host, choice), reached)
-            _rewrite_folder(cluster, authority, zone, inside, choice.node_id)
+        authority = None
+        if not (choice and is_rewritten):
+            check_authority(cluster, authority := trusted_authority(cluster, None, None))
         if dry_run:
             return
+        confirm_by_name(cluster.choices.name, yes=yes)
+        if not choice:
+            on_all(Host.ask, [host for host in hosts if not host.obstacle])  # the question may have taken long
+            _refuse_live_cluster(cluster, hosts, reached)
+            _host_of(choice := _choose(inside, recorded), reached)
+            on_all(lambda host: _record_choice(cluster, host, choice), reached)
+        if authority:
+            _rewrite_folder(cluster, authority, zone, inside, choice.node_id)
         _recover(_host_of(choice, reached), choice.epoch)
     for host in hosts:
         if host not in inside and not host.obstacle:
@@ -87,10 +96,18 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
 def _reach(draft: Draft, host: Host) -> None:
     try:
         host.ssh.lock()
-    except CommandFailed as error:
-        host.obstacle = f"it cannot be reached as root ({error})"
-    else:
         inspect_host(draft, host)
+    except CommandFailed as error:
+        host.obstacle = f"it cannot be reached or read as root ({error})"
+
+
+def _find_recovered(cluster: Cluster, reached: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice | None:
+    """Return the choice of a run from another copy of the folder, if its node runs and is still the only member."""
+    for host in reached:
+        choice = _Choice(host.status.get("succeeds", ""), host.id)
+        if choice in recorded and len(host.status["members"]) == 1 and cluster.observes(host.id) is not False:
+            return choice
+    return None
 
 
 def _refuse_live_cluster(cluster: Cluster, hosts: Sequence[Host], reached: Sequence[Host]) -> None:
@@ -111,7 +128,7 @@ def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host]) -> None
         plan = "becomes a voter of a new cluster" if host in inside else "is given up"
         say(f"{host.id} on {host.place}: {plan}{f'; {host.obstacle}' if host.obstacle else ''}")
     if answers := [host.status for host in inside if host.status]:
-        reach = f"revision {max(each['revision'] for each in answers):,}"
+        reach = f"revision {max(each['revision'] for each in answers)}"
         if behind_s := [each["behind_s"] for each in answers if each["behind_s"] is not None]:
             moment = time.gmtime(time.time() - min(behind_s))
             reach += f", and all that were acknowledged before {time.strftime('%Y-%m-%d %H:%M:%S UTC', moment)}"
@@ -119,7 +136,7 @@ def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host]) -> None
     say(_WARNING)
 
 
-def _choose(reached: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice:
+def _choose(inside: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice:
     """Stop the zone's nodes, and return an earlier choice for their epoch, or else the newest of them."""
 
     def survey(host: Host) -> dict[str, Any] | None:
@@ -130,10 +147,20 @@ def _choose(reached: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice:
             say(error, f"{host.id} is left out: ")
             return None
 
+    reached = [host for host in inside if not host.obstacle]
     found = [each for each in on_all(survey, reached) if each and each["history_id"]]
     epochs = {each["history_id"] for each in found}
-    if earlier := [choice for choice in recorded if choice.epoch in epochs]:
-        return earlier[0]
+    if earlier := Counter(choice for choice in recorded if choice.epoch in epochs).most_common():
+        # A run recovers its node only after most hosts have its choice. The hosts that are away may have any.
+        away = len(inside) - len(reached)
+        possible = [choice.node_id for choice, count in earlier if 2 * (count + away) > len(inside)]
+        if len(possible) > 1:
+            raise ConfigError(
+                f"earlier take-overs chose {' and '.join(possible)}, and one may be a cluster by now. Repeat this "
+                "when all hosts of the zone can be reached, or forget those that are lost for good with `raftkv init "
+                "--remove`"
+            )
+        return earlier[0][0]
     if len(epochs) != 1:
         raise RaftkvError(
             "the zone's nodes are stopped, and have no data or that of several epochs; see `raftkv recover`"
@@ -183,7 +210,7 @@ def _recover(host: Host, epoch: str) -> None:
         host.control("stop")
         if (found := _survey(host)) and found["history_id"] == epoch:
             done = json.loads(host.recover("--json", "--force-new-cluster", "--yes"))
-            say(f"{host.id} begins the new cluster with the writes up to revision {done['revision']:,}")
+            say(f"{host.id} begins the new cluster with the writes up to revision {done['revision']}")
         host.control("start")
     if not wait_until(lambda: [host.ask()], lambda: bool(host.status.get("ready"))):
         raise RaftkvError(f"{host.id} was recovered, but {host.describe_trouble()}; read its log, and repeat this")

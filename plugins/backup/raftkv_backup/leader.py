@@ -307,7 +307,8 @@ class Leader:
     async def _inspect(self) -> None:
         """Check that the target still has what was saved, and delete what has expired."""
         saved, full, status = self.saved, self.full, await self._store.status()
-        others = [each["node_id"] for each in status["members"] if each["node_id"] != status["node_id"]]
+        voters = [each for each in status["members"] if each.get("role") != "observer"]  # an observer never leads
+        others = [each["node_id"] for each in voters if each["node_id"] != status["node_id"]]
         waiting_since_s = self._uploaded.complete_s if self._uploaded else self._began_s  # no queued upload is older
         if self.is_making_full:
             waiting_since_s = min(waiting_since_s, self._full_began_s)

@@ -85,12 +85,16 @@ def test_a_stores_own_past_is_no_divergence(play: Any) -> None:
 
 
 def test_nothing_is_deleted_while_members_disagree(play: Any, monkeypatch: Any, caplog: Any) -> None:
-    """After a day that is a finding. Once they agree, each deletion is logged."""
+    """After a day that is a finding. Once they agree, each deletion is logged. An observer has no say."""
     caplog.set_level(logging.INFO, "raftkv.backup")
     keep, now_s = "monthly for a year", time.time
 
     async def scenario(rig: Rig) -> None:
-        rig.store.facts["members"] = [{"node_id": "node1"}, {"node_id": "node2"}]
+        rig.store.facts["members"] = [
+            {"node_id": "node1"},
+            {"node_id": "node2"},
+            {"node_id": "far", "role": "observer"},
+        ]
         Target(str(rig.target)).put(f"{EPOCH}/members/node2", retention.marker_of("all for a year"))
         async with rig.service(keep=keep, full_interval_s=0.01):
             await rig.saved()

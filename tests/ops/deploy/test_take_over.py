@@ -1,0 +1,169 @@
+"""A take-over that is interrupted, repeated or run from another copy of the folder, on hosts in memory."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.deploy import rollout, take_over
+from raftkv_ops.deploy.host import Host
+from raftkv_ops.deploy.rollout import CommandFailed
+from raftkv_ops.deploy.ssh import Ssh
+from raftkv_ops.init.cluster import Cluster
+from tests.ops.init.folders import init
+
+pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb]
+
+WEST = ("node2", "node3", "node4")
+
+
+class Sites:
+    """node1 on kv1 was the voter. Of its observers on kv2 to kv4, node3 has the newest data."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.unreachable = {"kv1"}
+        self.running = {*WEST}
+        self.recovered: list[str] = []
+        self.records: dict[str, bytes] = {}
+
+    def take_over(self, folder: Path | None = None, *, yes: bool = True) -> None:
+        take_over.take_over(Cluster.read(folder or self.folder), "west", "", dry_run=False, yes=yes)
+
+    def is_finished(self, folder: Path | None = None) -> bool:
+        cluster = Cluster.read(folder or self.folder)
+        has_new_nodes = cluster.current == {"node3": "kv3", "node5": "kv2", "node6": "kv4"}
+        return has_new_nodes and cluster.choices.observers == [] and self.recovered == ["node3"]
+
+    def lock(self, ssh: Ssh) -> None:
+        if ssh._host in self.unreachable:
+            raise CommandFailed("no route to host")
+
+    def read_status(self, host: Host) -> bytes:
+        if host.id not in self.running:
+            raise CommandFailed("no node runs")
+        is_new = host.id in self.recovered
+        roles = {host.id: "leader"} if is_new else {"node1": None} | dict.fromkeys(WEST, "observer")
+        status = {
+            **{"node_id": host.id, "revision": 1_234, "applied_index": 1, "behind_s": 9, "reasons": []},
+            **{"history_id": "new" if is_new else "old", "succeeds": "old" * is_new},
+            **{"ready": is_new, "leader": host.id if is_new else None},
+            "members": [{"node_id": each, "role": role, "reachable": bool(role)} for each, role in roles.items()],
+        }
+        return json.dumps(status).encode()
+
+    def control(self, host: Host, verb: str) -> None:
+        (self.running.add if verb == "start" else self.running.discard)(host.id)
+
+    def recover(self, host: Host, *options: str) -> bytes:
+        assert host.id not in self.running
+        found = {"node_id": host.id, "history_id": "new" if host.id in self.recovered else "old", "revision": 1_234}
+        if "--force-new-cluster" in options:
+            self.recovered.append(host.id)
+        return json.dumps(found | {"log_term": 1, "log_index": 9 if host.id == "node3" else 8}).encode()
+
+
+@pytest.fixture
+def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sites:
+    made = Sites(tmp_path / "folder")
+    init(made.folder, "--hosts", "kv1")
+    for host in ("kv2", "kv3", "kv4"):
+        init(made.folder, "--add", host, "--observer", "--zone", "west")
+    methods: dict[tuple[type, str], Any] = {
+        (Ssh, "lock"): lambda ssh: made.lock(ssh),  # noqa: PLW0108 - a bound method would not get the instance
+        (Ssh, "run"): lambda ssh, _script: made.records.get(ssh._host, b""),
+        (Host, "inspect"): lambda host, _data_dir: host.ask(),
+        (Host, "write"): lambda host, _file, content: made.records.update({host.place: content}),
+        **{
+            (Host, name): lambda *arguments, name=name: getattr(made, name)(*arguments)
+            for name in ("read_status", "control", "recover")
+        },
+    }
+    for (owner, name), method in methods.items():
+        monkeypatch.setattr(owner, name, method)
+    monkeypatch.setattr(take_over, "retire", Mock())
+    monkeypatch.setattr(rollout, "PATIENCE_S", 1)
+    return made
+
+
+@pytest.mark.parametrize("step", ["_record_choice", "_rewrite_folder", "_recover", "wait_until"])
+@pytest.mark.parametrize("is_forgotten", [False, True], ids=["old site in the folder", "old site removed"])
+def test_an_interrupted_take_over_is_finished(sites: Sites, step: str, is_forgotten: bool) -> None:
+    """The same command finishes it, and only one node is recovered."""
+    if is_forgotten:
+        init(sites.folder, "--remove", "kv1")
+    with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patched.setattr(take_over, step, Mock(side_effect=KeyboardInterrupt))
+        sites.take_over()
+    sites.take_over()
+    assert sites.is_finished()
+
+
+def test_another_admin_finishes_it(sites: Sites, tmp_path: Path) -> None:
+    """The first admin's changes to the folder are lost, and the recovered node leads already."""
+    shutil.copytree(sites.folder, other := tmp_path / "other")
+    sites.take_over()
+    sites.take_over(other)
+    assert sites.is_finished(other)
+
+
+def test_a_choice_that_only_one_host_got_founds_no_third_cluster(sites: Sites) -> None:
+    """The first run recorded node2 on one host. The second did not reach that host, and recovered node3."""
+    sites.records = {"kv2": b"old node2", "kv3": b"old node3", "kv4": b"old node3"}
+    sites.recovered, sites.running = ["node3"], set()
+    sites.unreachable.add("kv3")
+    with pytest.raises(ConfigError, match="chose node2 and node3"):
+        sites.take_over()
+    sites.unreachable.remove("kv3")
+    sites.take_over()
+    assert sites.is_finished()
+
+
+def test_the_record_of_an_earlier_disaster_is_ignored(sites: Sites) -> None:
+    """The zone took over once, and has given the votes back since."""
+    sites.records = dict.fromkeys(("kv2", "kv3", "kv4"), b"older node2")
+    init(sites.folder, "--remove", "kv1")
+    sites.take_over()
+    assert sites.is_finished()
+
+
+def test_a_broken_host_of_the_old_site_is_no_obstacle(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It takes the lock, but its files cannot be read."""
+
+    def inspect(host: Host, _data_dir: str) -> None:
+        if host.id == "node1":
+            raise CommandFailed("Input/output error")
+        host.ask()
+
+    sites.unreachable.clear()
+    monkeypatch.setattr(Host, "inspect", inspect)
+    sites.take_over()
+    assert sites.is_finished()
+
+
+def test_voters_that_return_during_the_question_end_it(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No node is stopped."""
+    sites.unreachable.clear()
+    monkeypatch.setattr(take_over, "confirm_by_name", lambda _name, yes: sites.running.add("node1"))
+    with pytest.raises(ConfigError, match="a majority of the voters answers"):
+        sites.take_over()
+    assert sites.running == {"node1", *WEST}
+
+
+def test_a_repeat_asks_again(sites: Sites) -> None:
+    """The deployment that follows it asks nothing, not even before an outage."""
+    sites.take_over()
+    with pytest.raises(ConfigError, match="no terminal"):
+        sites.take_over(yes=False)
+
+
+def test_the_revision_is_printed_as_watch_takes_it(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
+    """It has no commas."""
+    sites.take_over()
+    assert capsys.readouterr().out.count("up to revision 1234") == 2
