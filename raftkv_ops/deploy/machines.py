@@ -64,7 +64,8 @@ def deploy_machines(
         reached = [host for host in hosts if not host.obstacle]
         if reached:
             draft.changes[_USER] = login.encode() or None
-        on_all(lambda host: inspect_host(draft, host), reached)
+        on_all(lambda host: _inspect_or_skip(draft, host), reached)
+        reached = [host for host in reached if not host.obstacle]
         for host in reached:
             if host.installed == host.id:
                 adopt_edits(draft, host, machines.generated(host.id))
@@ -149,6 +150,16 @@ def inspect_host(draft: Draft, host: Host) -> None:
         )
     if host.installed not in ("", *cluster.hosts, *cluster.removed):
         raise ConfigError(f"{host.place} has {host.installed}, which this folder does not know; update your copy")
+
+
+def _inspect_or_skip(draft: Draft, host: Host) -> None:
+    """An observer's broken host must not block a deployment."""
+    try:
+        inspect_host(draft, host)
+    except CommandFailed as error:
+        if not host.observes:
+            raise
+        host.obstacle = f"it cannot be read ({error}); mend that, or use `raftkv init --remove`"
 
 
 def _has_begun(draft: Draft, node_id: str) -> bool:
@@ -247,8 +258,11 @@ def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str,
     for host in changing:
         say(f"{host.id}: checking")
         host.uploads[f"{host.id}/deployment"] = deployment
-    if not all(on_all(Host.check, changing)):
+    failed = [host for host, is_good in zip(changing, on_all(Host.check, changing), strict=True) if not is_good]
+    if failed and (failed == changing or any(host.id not in rollout.observers for host in failed)):
         raise ConfigError("the check failed, so no node was stopped or changed")
+    for host in failed:  # the others have passed, so the fault is probably its host's, such as a full disk
+        host.obstacle = "its check failed, as shown above"
     _record_secrets(history, hosts)
     draft.changes[_DEPLOYMENTS] = (draft.get(_DEPLOYMENTS) or b"") + deployment
     _record_members(draft, rollout, hosts)

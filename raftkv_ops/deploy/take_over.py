@@ -65,17 +65,14 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
             )
         recorded = [choice for choice in on_all(lambda host: _read_choice(cluster, host), reached) if choice]
         is_rewritten = inside == hosts and cluster.choices.observers == []
-        if is_rewritten:
-            choice = next((each for each in recorded if each.node_id in cluster.current), None)
-        else:
-            choice = _find_recovered(cluster, reached, recorded)
-        if choice:
+        own = next((each for each in recorded if is_rewritten and each.node_id in cluster.current), None)
+        if choice := own or _find_recovered(cluster, reached, recorded):
             say(f"{zone} has begun to take over with the data of {choice.node_id}; this finishes it")
         else:
             _refuse_live_cluster(cluster, hosts, reached)
             _show_plan(zone, hosts, inside)
         authority = None
-        if not (choice and is_rewritten):
+        if not own:
             check_authority(cluster, authority := trusted_authority(cluster, None, None))
         if dry_run:
             return

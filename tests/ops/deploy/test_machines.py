@@ -11,7 +11,7 @@ import pytest
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_ops.deploy.host import Host
 from raftkv_ops.deploy.machines import deploy_machines
-from raftkv_ops.deploy.rollout import CommandFailed
+from raftkv_ops.deploy.rollout import CommandFailed, Rollout
 from raftkv_ops.deploy.ssh import Ssh
 from raftkv_ops.init.cluster import Cluster, Files
 from raftkv_ops.init.options import parse
@@ -101,6 +101,38 @@ def test_fingerprints_stay_as_they_are_while_no_host_is_reached(
     with pytest.raises(RaftkvError, match="Permission denied"):
         deploy_machines(Cluster.read(tmp_path), [], "", [], dry_run=False, yes=True)
     assert contents(tmp_path / "hosts").get("fingerprints") == record
+
+
+@pytest.mark.parametrize("step", ["inspect", "check"])
+def test_only_a_voters_broken_host_blocks_a_deployment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], step: str
+) -> None:
+    """The host takes the lock, but its files cannot be read, or the new ones cannot be tried."""
+    init(tmp_path, "--hosts", "kv1")
+    init(tmp_path, "--add", "kv2", "--observer")
+    (wheel := tmp_path / "raftkv-1-any.whl").touch()
+    members = [{"node_id": "node1", "role": "leader"}, {"node_id": "node2", "role": "observer"}]
+    changed: list[str] = []
+
+    def inspect(host: Host, _data_dir: str) -> None:
+        if (step, host.id) == ("inspect", broken):
+            raise CommandFailed("Input/output error")
+        host.processor, host.running, host.has_data = "x86_64", host.id, True
+        host.files = contents(tmp_path / host.id)
+        host.status = {"leader": "node1", "ready": True, "members": members}
+
+    monkeypatch.setattr(Ssh, "lock", Mock())
+    monkeypatch.setattr(Host, "inspect", inspect)
+    monkeypatch.setattr(Host, "check", lambda host: host.id != broken)
+    monkeypatch.setattr(Host, "keep_history", Mock())
+    monkeypatch.setattr(Rollout, "carry_out", lambda rollout: changed.extend(each.id for each in rollout.changing))
+    broken = "node1"
+    with pytest.raises(RaftkvError, match=r"Input/output error|the check failed"):
+        deploy_machines(Cluster.read(tmp_path), [wheel], "", [], dry_run=False, yes=True)
+    broken = "node2"
+    deploy_machines(Cluster.read(tmp_path), [wheel], "", [], dry_run=False, yes=True)
+    assert changed == ["node1"]
+    assert "is up to date, except for node2" in capsys.readouterr().out
 
 
 @pytest.mark.backup
