@@ -64,7 +64,7 @@ class LeafSizes:
             if [*pick(self._numbers)[:-1]] == numbers:
                 ends = pick(self._ends)[:-1]
                 if min(ends) > _PAGE.size and max(ends) < self._page_bytes // 2:
-                    return (sum(ends) - _PAGE.size * len(ends)) // 2
+                    return int(sum(ends) - _PAGE.size * len(ends)) // 2
         raise _damaged(f"a leaf near page {numbers[0]} is implausible")
 
 
