@@ -19,6 +19,9 @@ const (
 	pipedBytesMax = 2 * slowestBytesPerSecond
 	// pipelineRest is the time between two pipelines to a member, as each takes a connection with it.
 	pipelineRest = time.Second
+	// observerPause is the longest that entries gather for a member without a vote. No commit waits for it, and fewer
+	// messages cost the leader less.
+	observerPause = 20 * time.Millisecond
 )
 
 // pipeline sends entries and commit indexes to a distant member that keeps up. A failure or a backlog ends it, and
@@ -107,6 +110,9 @@ func (p *pipeline) AppendEntries(request *raft.AppendEntriesRequest, _ *raft.App
 		p.sending.Unlock()
 		// The member syncs each message. Entries gather here meanwhile, instead of queueing up there.
 		p.awaitBelow(1, time.After(time.Duration(p.work.Load())*3/2))
+		if !p.transport.standing.Load().Votes(p.id) {
+			p.awaitBelow(0, time.After(min(observerPause, p.transport.trip(p.id)/5)))
+		}
 	case p.inFlight.Load() > 0: // a repetition; during a transfer of leadership, Raft makes them without a pause
 		p.awaitBelow(1, time.After(time.Millisecond))
 	case p.transport.isKnown(p.id, request): // the transport answers it itself

@@ -31,7 +31,10 @@ func entry(index uint64, bytes int) *raft.AppendEntriesRequest {
 func near(t *testing.T) *link {
 	l := &link{T: t}
 	l.caller, l.called, l.address = pair(t)
-	l.caller.Ask(peers.Standing{Leads: func(uint64) bool { return !l.deposed.Load() }, Last: func() uint64 { return 7 }})
+	l.caller.Ask(peers.Standing{
+		Leads: func(uint64) bool { return !l.deposed.Load() }, Last: func() uint64 { return 7 },
+		Votes: func(raft.ServerID) bool { return true },
+	})
 	go l.hear("6 1 0", true)
 	must(t, l.caller.AppendEntries("n2", l.address, entry(7, 1), &raft.AppendEntriesResponse{}))
 	return l
