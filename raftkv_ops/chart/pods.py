@@ -11,15 +11,13 @@ from raftkv_client.cli.asking import CliClient
 from raftkv_client.errors import ClientError
 from raftkv_core.errors import RaftkvError
 from raftkv_ops.chart.api import OwnNamespace
-from raftkv_ops.deploy.pod import REVISION, Pod, is_ready
+from raftkv_ops.deploy.pod import CHART_JOB, REVISION, Pod, is_ready
 from raftkv_ops.deploy.rollout import CommandFailed, on_all, run, say
 from raftkv_ops.init.cluster import Ports
 from raftkv_ops.init.kubernetes import members_domain
 
 __all__ = ["ChartPod", "StatefulSet"]
 
-_JOB: Final = "raftkv/job"
-"""Annotation of the StatefulSet: the name of the Job that was rendered with it."""
 _ANSWER_S: Final = 5.0
 _PORTS: Final = Ports()
 
@@ -81,7 +79,7 @@ class StatefulSet:
         self.namespace.wait_observed(self._object)
 
     def _is_ours(self, found: dict[str, Any]) -> bool:
-        return bool(found.get("metadata", {}).get("annotations", {}).get(_JOB) == self._job)
+        return bool(found.get("metadata", {}).get("annotations", {}).get(CHART_JOB) == self._job)
 
 
 class ChartPod(Pod):

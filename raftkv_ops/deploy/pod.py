@@ -12,8 +12,10 @@ from typing import Any, Final
 
 from raftkv_ops.deploy.rollout import POLL_INTERVAL_S, CommandFailed, Node, say
 
-__all__ = ["REVISION", "Namespace", "Pod", "is_ready"]
+__all__ = ["CHART_JOB", "REVISION", "Namespace", "Pod", "is_ready"]
 
+CHART_JOB: Final = "raftkv/job"
+"""Annotation of the chart's StatefulSet: the name of the Job that was rendered with it."""
 REVISION: Final = "controller-revision-hash"
 """Label of a pod: the version of the StatefulSet that it was made from."""
 _WAIT_S: Final = 600.0
@@ -46,7 +48,9 @@ class Namespace(ABC):
         deadline = time.monotonic() + _WAIT_S
         while not ((found := self.get(name)) and is_done(found)):
             state = json.dumps(found.get("status"))
-            if time.monotonic() > deadline or re.search("ImagePullBackOff|InvalidImageName", state):
+            is_ending = "deletionTimestamp" in found.get("metadata", {})  # its successor may have another image
+            lacks_image = not is_ending and re.search("ImagePullBackOff|InvalidImageName", state)
+            if lacks_image or time.monotonic() > deadline:
                 raise CommandFailed(f"{name} does not get on: {state}")
             time.sleep(POLL_INTERVAL_S)
         return found

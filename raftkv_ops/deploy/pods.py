@@ -17,7 +17,7 @@ import yaml
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.differences import check_peers, check_rolling, describe_changes
 from raftkv_ops.deploy.dry_run import check_options
-from raftkv_ops.deploy.pod import REVISION, Namespace, Pod, is_ready
+from raftkv_ops.deploy.pod import CHART_JOB, REVISION, Namespace, Pod, is_ready
 from raftkv_ops.deploy.rollout import CommandFailed, Node, Rollout, on_all, run, say
 from raftkv_ops.deploy.secret_history import SecretHistory
 from raftkv_ops.init.backups import RETIRED_KEYS, refuse_retired_keys
@@ -84,7 +84,8 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
     restarting = sorted((file, _BOOTSTRAP.sub(b"", each)) for file, each in new.items() if file not in CERTIFICATES)
     stamp = sha256(repr((template, restarting)).encode()).hexdigest()[:16]
     template["metadata"].setdefault("annotations", {})[_STAMP] = stamp
-    live, old = kubectl.get(name), certificates | _live_files(kubectl, objects)
+    _refuse_chart(live := kubectl.get(name))
+    old = certificates | _live_files(kubectl, objects)
     _refuse_stale_folder(cluster, old)
     record = f"{cluster.choices.name}-fingerprints"
     recorded = _files([kubectl.get(f"secret/{record}")])
@@ -116,6 +117,12 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
         workload["spec"]["template"] = template
         draft.save()
         kubectl("apply", document=_list([kept, *objects]))
+
+
+def _refuse_chart(live: dict[str, Any]) -> None:
+    """The folder would drop the pods that the chart has added, and does not know the ids of those it has replaced."""
+    if CHART_JOB in live.get("metadata", {}).get("annotations", {}):
+        raise ConfigError("the Helm chart runs this cluster now; nothing was changed. Change it with `helm upgrade`")
 
 
 def _refuse_stale_folder(cluster: Cluster, live: Files) -> None:

@@ -183,3 +183,14 @@ def test_an_older_recipient_is_refused(site):
     (first / "cluster.toml").write_bytes(older)
     with pytest.raises(ConfigError, match="which was replaced"):
         deploy(first)
+
+
+def test_a_folder_is_refused_once_the_chart_has_taken_over(site):
+    """A second admin may not know of that, and the folder does not know the members that have joined since."""
+    kubernetes, _first, second = site
+    kubernetes.objects["statefulset/c"]["metadata"]["annotations"] = {"raftkv/job": "c-rollout-1"}
+    del kubernetes.objects["configmap/c-nodes"]
+    before = deepcopy(kubernetes.objects)
+    with pytest.raises(ConfigError, match="helm upgrade"):
+        deploy(second)
+    assert kubernetes.objects == before
