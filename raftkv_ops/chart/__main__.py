@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from contextlib import redirect_stderr
 from pathlib import Path
 
 from raftkv_core.config import load_config
@@ -60,7 +61,8 @@ def main() -> int:
     try:
         given.action(given)
     except RaftkvError as error:
-        return report(error)
+        with redirect_stderr(sys.stdout):  # Kubernetes merges the two out of order, and this must be the last line
+            return report(error)
     return 0
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from raftkv_core.errors import RaftkvError
 from raftkv_ops.chart.beginning import begin_once
@@ -11,6 +12,11 @@ from raftkv_ops.chart.pods import ChartPod, StatefulSet
 from raftkv_ops.deploy.rollout import Node, Rollout, on_all, say, wait_until
 
 __all__ = ["roll_out"]
+
+_NO_LEADER: Final = (
+    "The cluster has no leader. If most volumes are lost for good, run `raftkv recover` on a survivor, as "
+    'docs/run/kubernetes.md says under "A lost majority"'
+)
 
 
 def roll_out(workload: StatefulSet, replicas: int, find_objection: Callable[[], str]) -> None:
@@ -21,7 +27,7 @@ def roll_out(workload: StatefulSet, replicas: int, find_objection: Callable[[], 
         on_all(ChartPod.apply, [pod for pod in pods if pod.changes])
         on_all(ChartPod.wait_started, pods[:replicas])
     begin_once(workload, pods, find_objection)
-    workload.grow(_pods_with_members(workload, pods))  # after an uninstall, Kubernetes makes one pod
+    workload.grow(_pods_with_members(workload, pods))  # after an uninstall or `kubectl scale`, some have none
     pods = workload.survey()
     rollout = _ChartRollout(workload, pods[:replicas], pods[replicas:])
     rollout.carry_out()
@@ -29,10 +35,9 @@ def roll_out(workload: StatefulSet, replicas: int, find_objection: Callable[[], 
 
 
 def _pods_with_members(workload: StatefulSet, pods: Sequence[ChartPod]) -> int:
-    """Return how many pods the members need to elect a leader; 0 if they have one."""
-    if any(pod.status.get("leader") for pod in pods):
-        return 0
-    numbers = (workload.number_of(each["address"]) for pod in pods for each in pod.status.get("members", ()))
+    """Return how many pods it takes to run all members. Even one that must leave may be needed for the majority."""
+    asked = [pod for pod in pods if pod.status.get("role") == "leader"] or pods
+    numbers = (workload.number_of(each["address"]) for pod in asked for each in pod.status.get("members", ()))
     return max((number + 1 for number in numbers if number is not None), default=0)
 
 
@@ -85,7 +90,8 @@ class _ChartRollout(Rollout):
             unwell = next(pod for pod in pods if not pod.status.get("ready"))
             say(f"the log of {unwell.place}:")
             unwell.give_up()
-            raise RaftkvError(f"{consequence}. {unwell.place}: {unwell.describe_trouble()}")
+            remedy = "" if any(pod.status.get("leader") for pod in pods) else f". {_NO_LEADER}"
+            raise RaftkvError(f"{consequence}. {unwell.place}: {unwell.describe_trouble()}{remedy}")
 
 
 def _is_joining(pod: ChartPod) -> bool:
