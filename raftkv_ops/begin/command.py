@@ -43,6 +43,8 @@ def begin(
     """
     resolved = load_config(config, registry=Registry.discover()).config
     own, layout = resolved.node, Layout(resolved.node.data_dir)
+    if not own.auto_join and config is None:
+        raise ConfigError("the environment does not set node.auto_join; pass the node's file with --config")
     if not own.auto_join:
         raise ConfigError("this is for nodes with node.auto_join; others begin a cluster by node.bootstrap = true")
     if node not in (None, own.id):

@@ -167,3 +167,8 @@ def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) ->
     assert not node.data.exists()
     assert begin(node, "--anew").returncode == 0
     assert (node.data / "beginning").exists()
+
+
+def test_begin_without_the_file_asks_for_it() -> None:
+    """A waiting node's log names the command without `--config`."""
+    assert "pass the node's file with --config" in raftkv("begin", "--yes").stderr
