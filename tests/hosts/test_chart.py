@@ -190,8 +190,8 @@ def test_the_cluster_serves_through_every_change(site: Lab) -> None:
 
 
 def reinstall(lab: Lab) -> None:
-    lab.run("helm uninstall store --wait --cascade foreground")
-    lab.run(f"helm install store charts/raftkv {IMAGE} -f small.yaml --wait")
+    """The install follows at once. Helm 4.2 may end `uninstall --wait` too early, and then fails."""
+    lab.run(f"helm uninstall store; helm install store charts/raftkv {IMAGE} -f small.yaml --wait")
 
 
 def two_lost_volumes(lab: Lab) -> None:
@@ -214,8 +214,7 @@ def all_lost(lab: Lab) -> None:
     assert "records an earlier cluster" in lab.run(f"! {UPGRADE}")
     assert "has backups of an earlier cluster" in lab.run(f"kubectl delete configmap store-begun; ! {UPGRADE}")
     check_waiting(lab, *pods(lab))
-    lab.run(f"find {TARGET} -mindepth 1 -maxdepth 1 ! -name {epoch} -exec rm -r {{}} +")  # or `fetch` would ask which
-    lab.environ["RAFTKV_BACKUP_TARGET"] = TARGET
+    lab.environ |= {"RAFTKV_BACKUP_TARGET": TARGET, "EPOCH": epoch}
     follow(lab, "Everything lost")
 
 
