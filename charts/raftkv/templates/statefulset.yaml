@@ -19,7 +19,7 @@ spec:
         {{- include "raftkv.labels" . | nindent 8 }}
       annotations:
         {{- range $key, $value := .Values.podAnnotations }}
-        {{ quote $key }}: {{ quote $value }}
+        {{ quote $key }}: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} {{- /* a large number would become 1e+09 */}}
         {{- end }}
         raftkv/config: |
           {{- include "raftkv.config" . | nindent 10 }}

@@ -87,6 +87,14 @@ def test_scaling_leaves_the_pods_as_they_are():
 
 
 @needs_helm
+def test_a_number_in_an_annotation_keeps_its_digits():
+    """Helm reuses a time from `--set` as a float, and another spelling would restart all pods."""
+    assert pod_template({"podAnnotations": {"at": 1798629795}}) == pod_template(
+        {"podAnnotations": {"at": "1798629795"}}
+    )
+
+
+@needs_helm
 @pytest.mark.sidecar
 @pytest.mark.lmdb
 @pytest.mark.etcd
