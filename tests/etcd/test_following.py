@@ -213,6 +213,18 @@ def test_the_cut_downloads_no_snapshot_while_the_users_are_the_same(tmp_path: Pa
     assert (tmp_path / "old/etcd.log").read_text().count("sending database snapshot to client") == 1
 
 
+def test_only_the_metrics_of_a_member_that_has_caught_up_count(tmp_path: Path, stack: ExitStack) -> None:
+    """One name may lead to several members, and another one may not know of a new password yet."""
+    url = stack.enter_context(real_etcd(tmp_path / "old", program=ETCD))
+    etcd = stack.enter_context(closing(Server("etcd", url, Credentials())))
+    subprocess.run(
+        ["etcdctl", f"--endpoints={url}", "--dial-timeout=60s", "--command-timeout=60s", "get", "a"], check=True
+    )
+    assert etcd.metric("etcd_debugging_auth_revision") is not None
+    etcd.header = lambda: pb.ResponseHeader(member_id=1)
+    assert etcd.metric("etcd_debugging_auth_revision") is None
+
+
 def test_wrong_addresses_and_logins_get_a_remedy(tmp_path: Path, stack: ExitStack) -> None:
     """admin.env sets etcdctl's variables for RaftKV, whose token must not reach etcd."""
     site = Site(tmp_path, stack, has_users=False)
@@ -222,6 +234,10 @@ def test_wrong_addresses_and_logins_get_a_remedy(tmp_path: Path, stack: ExitStac
     site.shell(USERS)
     site.environ["ETCDCTL_USER"] = f"admin:{TOKEN}"
     assert "pass --user" in site.move("--check", status=1)
+    (tmp_path / "token").write_text(tokens := f"# while it is replaced\n{TOKEN}\nthe-next-token")
+    site.environ |= {"ETCDCTL_USER": f"admin:{tokens}", "ETCDCTL_PASSWORD": "secret"}
+    assert "pass --user" in site.move("--check", status=1)
+    assert TOKEN not in (tmp_path / "old/etcd.log").read_text()
 
 
 def test_the_cut_reads_leases_and_users_again(tmp_path: Path, stack: ExitStack) -> None:

@@ -93,8 +93,8 @@ def move_command(
 
     own_cert = os.environ.get("RAFTKV_CERT_FILE")
     token = read_tokens(token_file)[0].decode() if token_file else ""
-    if user == f"admin:{token}":  # admin.env has set it for RaftKV, and etcd would write it to its log
-        user = None
+    if user and user.startswith("admin:") and token in user.removeprefix("admin:").split():
+        user = None  # admin.env has put the whole token file there, and etcd would write it to its log
     if key and not cert:
         raise ConfigError("--key needs its certificate; pass --cert too")
     theirs, ours = (

@@ -119,7 +119,7 @@ class Server:
 
     def metric(self, name: str) -> float | None:
         """Return a member's series without labels; None if it cannot be read."""
-        self.header()  # this member has then caught up
+        member = self.header().member_id  # it has then caught up; its name may also lead to one that has not
         url = self._parse(self._urls[self._current])
         try:
             with closing(
@@ -128,8 +128,9 @@ class Server:
                 else HTTPSConnection(url.netloc, timeout=_METRICS_S, context=self._credentials.for_https())
             ) as connection:
                 connection.request("GET", "/metrics")
-                found = re.search(rb"\n%b (\S+)\n" % name.encode(), connection.getresponse().read())
-                return float(found[1]) if found else None
+                page = connection.getresponse().read()
+                found = re.search(rb"\n%b (\S+)\n" % name.encode(), page)
+                return float(found[1]) if found and b'etcd_server_id{server_id="%x"}' % member in page else None
         except (OSError, HTTPException, ValueError):
             return None
 
