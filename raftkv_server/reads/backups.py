@@ -62,7 +62,8 @@ async def open_stream(
     label = await _confirm(barrier, status, stale=stale)
     if not stale and ((await status()).get("move") or {}).get("phase") == "copying":
         raise Unavailable(
-            "the store has only a part of etcd's keys, so no backup was made. Let `raftkv etcd move` finish its copy"
+            "the store has only a part of etcd's keys, so no backup was made. Let `raftkv etcd move` finish its "
+            "copy. If etcd is lost, pass --stale to `raftkv backup` to back up that part"
         )
     snapshot = await begin()
     try:

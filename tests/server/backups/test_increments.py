@@ -174,7 +174,7 @@ async def test_half_a_copy_from_etcd_is_not_backed_up(node, store):
     do(node, c.format_8(), c.move_copy("etcd", 5, [c.MovedKey(b"a", b"", 0, 2, 2, 1)], is_last=False))
     with pytest.raises(BackupGap, match="etcd move` has copied"):
         await take_increment(follower)
-    with pytest.raises(Unavailable, match="only a part"):
+    with pytest.raises(Unavailable, match=r"only a part.*--stale"):
         await take_full(Follower(store))
     do(node, c.move_copy("etcd", 5, [], is_last=True))
     assert (await take_full(Follower(store)))[0].revision == 5
