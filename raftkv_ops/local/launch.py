@@ -16,7 +16,7 @@ from typing import Any, Final
 from raftkv_core import system
 from raftkv_ops.local.folder import StoreFolder
 
-__all__ = ["STARTED", "find_python", "is_closed_to_others", "launch_server"]
+__all__ = ["STARTED", "find_python", "is_closed_to_owner", "launch_server"]
 
 STARTED: Final = b"started\n"
 """What a new server prints last, once it or another one listens."""
@@ -42,10 +42,18 @@ def find_python() -> str | None:
     return str(beside) if beside.exists() else None
 
 
-def is_closed_to_others(*paths: str | Path) -> bool:
-    """Return whether a folder of root's keeps other users from one of the paths. They cannot bring that about."""
-    parents = {parent for path in map(Path, paths) for parent in (*path.absolute().parents, *path.resolve().parents)}
-    return any((found := each.stat()).st_uid == 0 and not found.st_mode & stat.S_IXOTH for each in parents)
+def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
+    """Return whether a folder keeps the store's owner from Python, this package or the store. The owner's own folders
+    do not count, so that the owner cannot bring it about."""
+    if not (account := _account(folder)):
+        return False
+    own, groups = {account["user"], folder.path.stat().st_uid} - {0}, {account["group"], *account["extra_groups"]}
+    paths = (Path(python), Path(__file__), folder.path)
+    parents = {parent for path in paths for parent in (*path.absolute().parents, *path.resolve().parents)}
+    return any(
+        each.st_uid not in own and not each.st_mode & (stat.S_IXGRP if each.st_gid in groups else stat.S_IXOTH)
+        for each in map(Path.stat, parents)
+    )
 
 
 def launch_server(python: str, folder: StoreFolder) -> Future[None]:

@@ -21,7 +21,7 @@ from raftkv_core.system import IS_LINUX, boottime
 from raftkv_ops.local.folder import FolderId, StoreFolder
 from raftkv_ops.local.handshake import Purpose, dial, is_served, remove_dead_address
 from raftkv_ops.local.host import Host, cannot_share
-from raftkv_ops.local.launch import find_python, is_closed_to_others, launch_server
+from raftkv_ops.local.launch import find_python, is_closed_to_owner, launch_server
 from raftkv_ops.local.memory_lock import MemoryLock
 from raftkv_ops.local.node import NodeThread
 from raftkv_ops.local.session import Session
@@ -134,7 +134,7 @@ class FileStore:
             return
         folder.create()
         python, owner = find_python(), folder.other_owner()
-        if owner and (python is None or is_closed_to_others(python, folder.path)) and not folder.has_links():
+        if owner and (python is None or is_closed_to_owner(python, folder)) and not folder.has_links():
             owner = None  # as in a container whose Python lies below /root
         if owner and python is None:
             raise OSError(f"it belongs to user {owner.uid}; run a frozen program as that user, not as root")

@@ -25,7 +25,7 @@ import pytest
 
 from raftkv_client import AsyncClient, Client, Unavailable
 from raftkv_core import system
-from raftkv_ops.local import stores
+from raftkv_ops.local import launch, stores
 from raftkv_ops.local.folder import StoreFolder
 from raftkv_ops.local.handshake import Listener, Purpose, dial
 from raftkv_ops.local.launch import launch_server
@@ -337,6 +337,22 @@ def test_root_opens_a_store_in_its_owners_place_only_without_links(
         monkeypatch.undo()
         assert db.add("count") == 1
     assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize(
+    ("uid", "gid", "is_closed"), [(0, 0, True), (1234, 1234, True), (0, NOBODY, False), (NOBODY, 0, False)]
+)
+def test_a_folder_above_the_package_can_keep_the_owner_out(
+    monkeypatch: pytest.MonkeyPatch, uid: int, gid: int, is_closed: bool
+) -> None:
+    """As after `pip install --user`, by root or by the user of `sudo`. The owner's group is let in."""
+    with tempfile.TemporaryDirectory() as store, tempfile.TemporaryDirectory() as home:
+        os.chown(store, NOBODY, NOBODY)
+        os.chown(home, uid, gid)
+        Path(home).chmod(0o750)
+        monkeypatch.setattr(launch, "__file__", f"{home}/launch.py")
+        assert launch.is_closed_to_owner("/usr/bin/env", StoreFolder(Path(store))) == is_closed
 
 
 def test_a_copy_does_not_reach_the_originals_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
