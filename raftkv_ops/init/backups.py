@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -89,6 +90,8 @@ def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
     if not (source.address and source.key_file):
         return {}
     known = [*api.public_keys(source.key_file), *filter(None, [draft.cluster.choices.backup_recipient])]
+    with suppress(ConfigError):  # it may be locked away on purpose
+        known += _keys_in(draft.cluster.folder / BACKUP_KEY)
     keys = api.find_replaced_keys(source.address, known, source.credentials_file)
     return _retire(draft, keys) if keys else {}
 

@@ -179,7 +179,7 @@ def test_a_restore_without_the_folder_takes_no_former_key(tmp_path: Path, order:
     assert recipients(tmp_path / "c/node1") == [keys["unused" if "unused" in order else "new"][1]]
 
 
-@pytest.mark.parametrize("stale", ["key file", "folder"])
+@pytest.mark.parametrize("stale", ["key file", "folder", "key in a new folder"])
 @pytest.mark.long
 def test_a_restore_warns_of_a_key_that_the_backups_have_given_up(tmp_path: Path, stale: str) -> None:
     """A copy from before a rotation does not bring its key back in silence, and the advised rotation replaces it."""
@@ -198,6 +198,11 @@ def test_a_restore_warns_of_a_key_that_the_backups_have_given_up(tmp_path: Path,
     rig, before = asyncio.run(back_up())
     rig.key_file.write_text(old_key + new_key * (stale == "folder"))
     folder, at = (folder, ()) if stale == "folder" else (tmp_path / "d", ("--at", before))
+    if stale == "key in a new folder":
+        folder.mkdir()
+        (folder / "backup.key").write_text(old_key)
+        rig.key_file.write_text(new_key)
+        at = ()
     said = init(folder, "--restore", rig.target, "--key-file", rig.key_file, "--hosts", "kv2", *at)
     assert f"{old}, which was replaced" in said.stderr
     assert "keep a copy" not in said.stdout
