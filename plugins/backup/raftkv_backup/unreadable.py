@@ -39,13 +39,19 @@ def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[st
 
 
 def replaced_keys(target: Target, public_keys: Sequence[str]) -> list[str]:
-    """Return those of these keys that a cluster's backups had, and that no cluster's newest backup has."""
+    """Return those of these keys that a cluster's backups have given up, and that no later backup has.
+
+    A restore into a new folder renames the cluster, so the last backup under a former name proves nothing."""
     cuts = sorted((cut for epoch in epoch_ids(target) for cut in full_cuts(target, epoch)), key=time_of)
     with ThreadPoolExecutor(READERS) as pool:
         manifests = [*filter(None, pool.map(partial(find_manifest, target), cuts))]
-    newest = {each.cluster: each.recipients for each in manifests if each.recipients}
-    used = {key for each in manifests for key in each.recipients}
-    return [key for key in public_keys if fingerprint(key) in used.difference(*newest.values())]
+    newest: dict[str, frozenset[int]] = {}
+    given_up: set[int] = set()
+    for each in manifests:
+        if each.recipients:
+            given_up = given_up.union(newest.get(each.cluster, ())) - each.recipients
+            newest[each.cluster] = each.recipients
+    return [key for key in public_keys if fingerprint(key) in given_up]
 
 
 def _lacks_key(target: Target, cluster: str, identities: Sequence[Any], cut: Cut) -> bool:

@@ -7,11 +7,13 @@ import os
 import re
 import shlex
 from datetime import date, datetime, timezone
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-from raftkv_backup import api
+from raftkv_backup import api, service
+from raftkv_backup.leader import Leader
 
 from plugins.backup.tests.rig import Rig
 from tests.ops.init.folders import BACKUP, configuration, contents, init
@@ -208,6 +210,41 @@ def test_a_restore_warns_of_a_key_that_the_backups_have_given_up(tmp_path: Path,
     assert "keep a copy" not in said.stdout
     init(folder, "--rotate-backup-key")
     assert recipients(max(folder.glob("node*"))) == api.public_keys(folder / "backup.key")[-1:] != [old]
+
+
+@pytest.mark.parametrize(
+    ("history", "is_retired"),
+    [("c:old", False), ("c:old d:old", False), ("c:old d:old d:new", True), ("d:old d:new c:old", False)],
+)
+@pytest.mark.long
+def test_a_key_is_given_up_also_under_another_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, history: str, is_retired: bool
+) -> None:
+    """A restore into a new folder renames the cluster. A key that is still in use can be deployed."""
+    keys = {name: api.make_key() for name in ("old", "new")}
+
+    def named_leader(name: str, *args: Any, **options: Any) -> Leader:
+        return Leader(*args, **options | {"cluster": name})
+
+    async def back_up() -> Rig:
+        rig = Rig(tmp_path)
+        for step in history.split():
+            name, key = step.split(":")
+            monkeypatch.setattr(service, "Leader", partial(named_leader, name))
+            async with rig.service(recipients=(keys[key][1],)):
+                await rig.put(step)
+                await rig.full()
+        return rig
+
+    rig = asyncio.run(back_up())
+    assert api.find_replaced_keys(str(rig.target), [keys["old"][1]], None) == [keys["old"][1]] * is_retired
+    rig.key_file.write_text(keys["new"][0] + keys["old"][0])
+    for host in ("kv1", "kv2"):  # a new folder, and then the same
+        init(folder := tmp_path / "e", "--restore", rig.target, "--key-file", rig.key_file, "--hosts", host)
+        [recipient] = recipients(max(folder.glob("node*")))
+        assert (recipient == keys["old"][1]) != is_retired
+        record = folder / "hosts/retired-backup-keys"
+        assert not (record.exists() and recipient in record.read_text())
 
 
 @pytest.mark.long
