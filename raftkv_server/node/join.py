@@ -113,7 +113,9 @@ class Joiner:
     async def _ask(self, address: str) -> str:
         """Send one request. Returns why the node was not added, or "" if it was."""
         try:
-            answer = await asyncio.wait_for(self._request(address), ANSWER_S)
+            if len(self._node.join_addresses) > 1:  # one that hangs must not keep this node from the others
+                await asyncio.wait_for(self._request(address, "/livez"), CONNECT_S)
+            answer = await asyncio.wait_for(self._request(address, self._join_path()), ANSWER_S)
         except (OSError, EOFError, asyncio.TimeoutError, ValueError, ConfigError) as error:
             return self._explained(error)
         if answer.status == NOT_FOUND:
@@ -136,12 +138,15 @@ class Joiner:
             return f"{text}; if it speaks TLS, set node.join_ca_file to the CA of its certificate"
         return text
 
-    async def _request(self, address: str) -> _Answer:
-        host, port = Address.parse(address)
+    def _join_path(self) -> str:
         replace = {"replace": "true"} if self._node.auto_join else {}
         role = {"role": "observer"} if self._node.join_as_observer else {}  # older members refuse the parameter
         query = urlencode({**self._parameters, "clusterID": self._data.identity.cluster_id, **replace, **role})
-        lines = [f"GET /join?{query} HTTP/1.1", f"Host: {address}", "Connection: close"]
+        return f"/join?{query}"
+
+    async def _request(self, address: str, path: str) -> _Answer:
+        host, port = Address.parse(address)
+        lines = [f"GET {path} HTTP/1.1", f"Host: {address}", "Connection: close"]
         # Older members would refuse these as parameters.
         lines += [f"Raftkv-Key-Bytes: {self._held['key_bytes']}", f"Raftkv-Value-Bytes: {self._held['value_bytes']}"]
         if token := join_token(self._node):  # read each time, because the token file may have been replaced

@@ -60,6 +60,8 @@ def part(text: str, title: str) -> str:
 def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
     """The tables list exactly the metrics that nodes show, with their types."""
     shown = {"raftkv_node_behind_s": "gauge"}  # only a node with peers shows it
+    shown["raftkv_node_move_revision"] = "gauge"  # only after a move from etcd
+    shown |= {"raftkv_node_observer_lag": "gauge", "raftkv_node_observer_reachable": "gauge"}
     etcd = f'[transport.etcd]\nbind = "127.0.0.1:{free_ports(1)[0]}"\nworkers = 1'
     both = {"RAFTKV_TRANSPORT__USE": "http,etcd"}
     with Deployment(tmp_path, storage="lmdb", extra=etcd, environ=both).started() as node:

@@ -381,3 +381,20 @@ def test_a_missing_token_is_told_with_its_option(run: Run, config_of: Any, logge
         assert "TLS" not in joiner._explained(ConnectionRefusedError("Connection refused"))
 
     run(work())
+
+
+def test_a_member_that_hangs_is_passed_over(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node asks the next of its addresses, without waiting as long as a join may take."""
+    monkeypatch.setattr(join, "CONNECT_S", 0.5)
+
+    async def work() -> None:
+        hanging, member = Member(b""), Member(JOINED)
+        config = joining(config_of(tmp_path), f"{await hanging.start()}, {await member.start()}")
+        with DataDirectory.open(config, environ={}) as data:
+            assert await asyncio.wait_for(Joiner(config, data, logger).run(), 30)
+        await hanging.close()
+        await member.close()
+
+    run(work())
