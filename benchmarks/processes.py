@@ -38,7 +38,9 @@ def members(root: int) -> dict[str, int]:
     named: dict[str, int] = {}
     workers: dict[str, list[int]] = {}
     for pid in processes(root):
-        environ = dict(entry.partition("=")[::2] for entry in _text(pid, "environ").split("\0"))
+        environ = {}
+        with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+            environ = dict(entry.partition("=")[::2] for entry in _text(pid, "environ").split("\0"))
         if "RAFTKV_RESOLVED" not in environ:
             continue
         node = Path(environ["RAFTKV_RESOLVED"]).parents[2].name
