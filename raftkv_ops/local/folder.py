@@ -39,6 +39,8 @@ class StoreFolder:
             for path in (self.path, self.host.path):
                 if not path.exists():
                     owner = other_owner(path)
+                    if not owner and (owner := other_owner(self.node)):  # a user's store in a folder of root's
+                        owner = owner._replace(top=path)
                     make_folder(path)
                     if owner:
                         owner.give_back()

@@ -52,7 +52,7 @@ def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
     parents = {parent for path in paths for parent in (*path.absolute().parents, *path.resolve().parents)}
     return any(
         each.st_uid not in own and not each.st_mode & (stat.S_IXGRP if each.st_gid in groups else stat.S_IXOTH)
-        for each in map(Path.stat, parents)
+        for each in map(Path.stat, filter(Path.is_dir, parents))  # the package may lie in a zip file
     )
 
 

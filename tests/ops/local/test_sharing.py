@@ -355,6 +355,26 @@ def test_a_folder_above_the_package_can_keep_the_owner_out(
         assert launch.is_closed_to_owner("/usr/bin/env", StoreFolder(Path(store))) == is_closed
 
 
+@pytest.mark.needs("root")
+def test_a_package_in_a_zip_file_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The archive and the paths inside it are no folders."""
+    with tempfile.TemporaryDirectory() as store, tempfile.NamedTemporaryFile(suffix=".zip") as archive:
+        os.chown(store, NOBODY, NOBODY)
+        Path(archive.name).chmod(0o644)
+        monkeypatch.setattr(launch, "__file__", f"{archive.name}/raftkv_ops/local/launch.py")
+        assert not launch.is_closed_to_owner("/usr/bin/env", StoreFolder(store))
+
+
+@pytest.mark.needs("root")
+def test_root_does_not_lock_a_user_out_of_a_store_in_roots_folder(tmp_path: Path) -> None:
+    """As on a volume that a group may write. A store of 0.1.5 has no folder for sharing yet."""
+    folder = StoreFolder(str(tmp_path))
+    folder.node.mkdir()
+    os.chown(folder.node, NOBODY, NOBODY)
+    folder.create()
+    assert (folder.path.stat().st_uid, folder.host.path.stat().st_uid) == (0, NOBODY)
+
+
 def test_a_copy_does_not_reach_the_originals_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has the same address file, with both secrets."""
     monkeypatch.setattr(system, "unix_socket", Mock(side_effect=OSError))
