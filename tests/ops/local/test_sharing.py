@@ -375,6 +375,15 @@ def test_root_does_not_lock_a_user_out_of_a_store_in_roots_folder(tmp_path: Path
     assert (folder.path.stat().st_uid, folder.host.path.stat().st_uid) == (0, NOBODY)
 
 
+@pytest.mark.needs("root")
+def test_the_stores_own_folder_can_keep_the_owner_out() -> None:
+    """As after a user's store was copied into a private folder of root's."""
+    with tempfile.TemporaryDirectory() as store:
+        (folder := StoreFolder(store)).node.mkdir()
+        os.chown(folder.node, NOBODY, NOBODY)
+        assert launch.is_closed_to_owner("/usr/bin/env", folder)
+
+
 def test_a_copy_does_not_reach_the_originals_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has the same address file, with both secrets."""
     monkeypatch.setattr(system, "unix_socket", Mock(side_effect=OSError))
