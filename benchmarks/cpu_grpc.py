@@ -10,7 +10,6 @@ comes from etcd's Go client. Each figure is the time of all processes of a clust
 from __future__ import annotations
 
 import argparse
-import statistics
 import sys
 import tempfile
 from collections import defaultdict
@@ -22,6 +21,7 @@ from typing import Final
 
 from benchmarks.cpu import Cluster
 from benchmarks.peers import GRPC, etcd_grpc, etcd_urls, raftkv
+from benchmarks.report import format_spread
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block
 from tools.go.programs import run_program
@@ -79,10 +79,7 @@ def main() -> None:
                         ratios[work].append([new / old for old, new in zip(before, now, strict=True)])
     print("| now, as a multiple of before | callers | processor time: median (range) | rate |\n|---|---|---|---|")
     for (operation, callers), rounds in ratios.items():
-        cells = (
-            f"{statistics.median(each):.2f} ({min(each):.2f} to {max(each):.2f})"
-            for each in zip(*rounds, strict=True)
-        )
+        cells = map(format_spread, zip(*rounds, strict=True))
         print(f"| {operation} | {callers} | {' | '.join(cells)} |")
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
-import statistics
 import sys
 import tempfile
 import time
@@ -19,6 +18,7 @@ from pathlib import Path
 
 from benchmarks.peers import etcd, etcd_urls, leader_first, raftkv, running, wait_until_answered
 from benchmarks.processes import cpu_seconds, processes
+from benchmarks.report import format_spread
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_http_port
 from tests.kubernetes.api import CONFIGMAPS, Api
@@ -70,7 +70,7 @@ def measure(name: str, idle_s: float, configmaps: int, *, keeps_up: bool) -> tup
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--engines", default="pysyncobj,sidecar")
-    parser.add_argument("--rounds", type=int, default=3, help="the median counts")
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--idle-seconds", type=float, default=30.0)
     parser.add_argument("--configmaps", type=int, default=2_000, help="of 1 KiB, from four clients")
     parser.add_argument("--up", action="store_true", help="run `raftkv up`, which polls them, not `raftkv serve`")
@@ -84,9 +84,8 @@ def main() -> None:
             measured.append(measure(name, arguments.idle_seconds, arguments.configmaps, keeps_up=arguments.up))
     works = f"idle for {arguments.idle_seconds:g} s", f"{arguments.configmaps:,} ConfigMaps"
     for column, work in enumerate(works):
-        medians = {name: statistics.median(each[column] for each in measured) for name, measured in rounds.items()}
-        for name, seconds in medians.items():
-            print(f"{work:20} {name:10} {seconds:6.2f} processor seconds, {seconds / medians['etcd']:.2f} of etcd's")
+        for name, measured in rounds.items():
+            print(f"{work:20} {name:10} {format_spread([each[column] for each in measured])} processor seconds")
 
 
 if __name__ == "__main__":

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 from math import log2
 from typing import Final
 
-__all__ = ["RATE", "Result", "Sections", "draw_chart", "format_table"]
+__all__ = ["RATE", "Result", "Sections", "draw_chart", "format_spread", "format_table"]
 
 RATE: Final = "/s"
 """The unit of which more is better. All others are costs."""
@@ -32,6 +33,8 @@ class Result:
     other_name: str = "etcd"
     before: float | None = None
     """The figure of an older RaftKV."""
+    ratios: Sequence[float] = ()
+    """The ratio in each round, if both sides were measured in it."""
 
     @property
     def ratio(self) -> float:
@@ -46,11 +49,16 @@ class Result:
 Sections = Mapping[str, Sequence[Result]]
 
 
+def format_spread(rounds: Sequence[float]) -> str:
+    """Return the median, with the lowest and the highest figure."""
+    return f"{statistics.median(rounds):.2f} ({min(rounds):.2f} to {max(rounds):.2f})"
+
+
 def format_table(sections: Sections) -> str:
     """Return Markdown, with columns that line up on a terminal too."""
-    rows = [["work", "RaftKV", "compared with", "ratio", "ratio before"]]
+    rows = [["work", "RaftKV", "compared with", "ratio", "range of the rounds", "ratio before"]]
     for title, results in sections.items():
-        rows += [[f"**{title}**", *[""] * 4], *map(_cells, results)]
+        rows += [[f"**{title}**", *[""] * 5], *map(_cells, results)]
     if not any(row[-1] for row in rows[1:]):
         rows = [row[:-1] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
@@ -67,6 +75,7 @@ def _cells(result: Result) -> list[str]:
         figure(result.own),
         f"{result.other_name}: {figure(result.other)}",
         f"{result.ratio:.2f}",
+        f"{min(result.ratios):.2f} to {max(result.ratios):.2f}" if result.ratios else "",
         "" if result.before is None else f"{result.before / result.other:.2f}",
     ]
 

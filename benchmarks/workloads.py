@@ -2,7 +2,7 @@
 
     python -m benchmarks.workloads [--chart FILE.svg] [--only WORDS] [--before TREE]
 
-It prints one table in Markdown, after about four minutes. Each server has default settings, 50,000 keys of 1 KiB for
+It prints one table in Markdown, in about 15 minutes. Each server has default settings, 50,000 keys of 1 KiB for
 the lists, and 10,000 of 256 bytes for puts and gets. They take turns, and each figure is the median of the rounds.
 etcd's Go client sends the requests to the leader and checks the answers (`etcd_grpc/workloads.go`). The rows "HTTP"
 compare RaftKV's own API with etcd's JSON gateway; those answers are read but not decoded. Memory is the proportional
@@ -24,6 +24,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from operator import truediv
 from pathlib import Path
 from typing import Final
 
@@ -137,7 +138,8 @@ def measure_work(work: Work, servers: Sequence[Server], rounds: int, seconds: fl
         for server in reversed(servers) if number % 2 else servers:  # each leaves some work behind
             found[server.name].append(work.measure_rate(server, seconds))
     rates = {name: statistics.median(each) for name, each in found.items()}
-    return Result(title_of(work), rates["RaftKV"], rates["etcd"], before=rates.get("before"))
+    ratios = [*map(truediv, found["RaftKV"], found["etcd"])]
+    return Result(title_of(work), rates["RaftKV"], rates["etcd"], before=rates.get("before"), ratios=ratios)
 
 
 def measure_watched(server: Server, rounds: int, seconds: float) -> Result:
@@ -148,7 +150,7 @@ def measure_watched(server: Server, rounds: int, seconds: float) -> Result:
         watched.append(WATCHED.measure_rate(server, seconds))
         time.sleep(SETTLE_S)
     medians = statistics.median(watched), statistics.median(alone)
-    return Result(WATCHED.title, *medians, other_name="no watches")
+    return Result(WATCHED.title, *medians, other_name="no watches", ratios=[*map(truediv, watched, alone)])
 
 
 def measure_client(server: Server, rounds: int, seconds: float) -> Iterator[Result]:
@@ -164,8 +166,8 @@ def main() -> None:
     parser.add_argument("--before", type=Path, metavar="TREE", help="an older copy of the repository, to measure too")
     parser.add_argument("--chart", type=Path, metavar="FILE", help="also draw the ratios, as SVG")
     parser.add_argument("--only", default="", metavar="WORDS", help="only rows with these words, or under them")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=0.5, help="duration of each measurement")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
     arguments = parser.parse_args()
     need("wrk")
     timing = arguments.rounds, arguments.seconds

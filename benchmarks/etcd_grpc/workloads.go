@@ -196,7 +196,6 @@ func renew(client *clientv3.Client, _ int) request {
 	}
 }
 
-// lock takes and releases the one mutex that all workers share.
 func putThenGet(ctx context.Context, client *clientv3.Client, key string) error {
 	if err := put(ctx, client, key); err != nil {
 		return err
@@ -204,6 +203,7 @@ func putThenGet(ctx context.Context, client *clientv3.Client, key string) error 
 	return get(ctx, client, key)
 }
 
+// lock takes and releases the one mutex that all workers share.
 func lock(client *clientv3.Client, _ int) request { return lockNamed(client, "mutex") }
 
 // ownLock has no rivals.

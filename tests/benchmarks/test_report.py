@@ -8,7 +8,7 @@ from benchmarks.report import Result, draw_chart, format_table
 
 SECTIONS = {
     "one node": [
-        Result("quick", 2_000, 1_000),
+        Result("quick", 2_000, 1_000, ratios=(2.0, 2.5, 1.75)),
         Result("slow", 500, 1_000),
         Result("cheap", 2, 1, unit=" ms", other_name="a put"),
         Result("dear", 4, 1, unit=" ms", other_name="a put"),
@@ -17,13 +17,13 @@ SECTIONS = {
 
 
 def test_a_row_has_both_figures_and_their_ratio() -> None:
-    """Rates and costs have their units."""
+    """Rates and costs have their units, and a ratio has the range of its rounds."""
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in format_table(SECTIONS).splitlines()]
     assert rows[3:] == [
-        ["quick", "2,000/s", "etcd: 1,000/s", "2.00"],
-        ["slow", "500/s", "etcd: 1,000/s", "0.50"],
-        ["cheap", "2 ms", "a put: 1 ms", "2.00"],
-        ["dear", "4 ms", "a put: 1 ms", "4.00"],
+        ["quick", "2,000/s", "etcd: 1,000/s", "2.00", "1.75 to 2.50"],
+        ["slow", "500/s", "etcd: 1,000/s", "0.50", ""],
+        ["cheap", "2 ms", "a put: 1 ms", "2.00", ""],
+        ["dear", "4 ms", "a put: 1 ms", "4.00", ""],
     ]
 
 
