@@ -1,7 +1,7 @@
 """Recognises plain puts: those that set a short key to a value of ordinary size, and do nothing else.
 
 Nearly all commands are plain puts, so building, checking and applying them takes short cuts. Each function here
-accepts only what `typed.keys.Put` accepts, and tests hold it to that.
+accepts only what the typed operations accept, and tests hold it to that.
 """
 
 from __future__ import annotations
@@ -13,10 +13,17 @@ from msgspec import Meta, MsgspecError
 from msgspec.msgpack import Decoder
 
 from raftkv_core import limits
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.operations import Op, Operator, Target
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 
-__all__ = ["are_plain", "columns_of_plain_puts", "decode_put", "decode_sequenced_put", "is_plain_put"]
+__all__ = [
+    "are_plain",
+    "columns_of_plain_puts",
+    "decode_conditional_put",
+    "decode_put",
+    "decode_sequenced_put",
+    "is_plain_put",
+]
 
 _KEY_BYTES_MAX: Final = limits.KEY_BYTES_MAX
 _VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX
@@ -26,12 +33,19 @@ _PUT_HEAD: Final = bytes((0x97, Op.PUT))
 """An array of seven elements: PUT, an idempotency key or nil, and its arguments."""
 _PLAIN_PUT_HEAD: Final = _PUT_HEAD + b"\xc0"
 _INNER_END: Final = INNER_OFFSET + len(_PUT_HEAD)
+_TXN_HEAD: Final = bytes((0x95, Op.TXN, 0xC0, 0x91))
+"""A transaction with one compare, and without an idempotency key."""
+_CONDITIONAL_PUT: Final = (Target.MOD, Operator.EQUAL, Op.PUT, False)
 
 _Name = Annotated[bytes, Meta(max_length=limits.IDEMPOTENCY_KEY_BYTES_MAX)]
 _Key = Annotated[bytes, Meta(min_length=1, max_length=_KEY_BYTES_MAX)]
 _Value = Annotated[bytes, Meta(max_length=_VALUE_BYTES_MAX)]
 _plain_put: Final = Decoder(tuple[int, None, _Key, _Value, Literal[0], None, bool]).decode
 _sequenced_put: Final = Decoder(tuple[int, tuple[int, _Name, _Key, _Value, Literal[0], None, bool]]).decode
+_Compares = tuple[tuple[_Key, int, int, Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]]]
+_Puts = tuple[tuple[int, _Key, _Value, Literal[0], None, bool]]
+_Gets = Annotated[list[tuple[int, _Key, None, Literal[0]]], Meta(max_length=1)]
+_conditional_put: Final = Decoder(tuple[int, None, _Compares, _Puts, _Gets]).decode
 
 
 def is_plain_put(key: bytes, value: bytes, lease: int, attributes: Any, want_previous: bool) -> bool:
@@ -69,6 +83,20 @@ def decode_sequenced_put(data: bytes) -> tuple[bytes, bytes, bytes] | None:
     except MsgspecError:
         return None
     return None if want else (idempotency_key, key, value)
+
+
+def decode_conditional_put(data: bytes) -> tuple[bytes, bytes, int] | None:
+    """Return key, value and revision of a compare-and-set, as Kubernetes writes: a plain put if its key was last
+    changed at that revision, and otherwise at most a get. Returns None for any other command."""
+    if data[:4] != _TXN_HEAD:
+        return None
+    try:
+        _op, _none, ((compared, target, operator, revision),), (put,), gets = _conditional_put(data)
+    except MsgspecError:
+        return None
+    op, key, value, _lease, _attributes, want = put
+    is_plain = (target, operator, op, want) == _CONDITIONAL_PUT and (not gets or gets[0][0] == Op.GET)
+    return (key, value, revision) if is_plain and compared == key else None
 
 
 def columns_of_plain_puts(operations: Sequence[Any]) -> tuple[Sequence[bytes], Sequence[bytes]] | None:

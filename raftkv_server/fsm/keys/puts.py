@@ -2,7 +2,8 @@
 
 `apply_put_run` gives exactly the same bytes as calling `Applier.execute` for each command, but skips steps that a
 plain put never needs. Only a quota can refuse it, before anything is written, so no undo information is kept. Every
-member applies every write, so a cluster of three saves the work three times.
+member applies every write, so a cluster of three saves the work three times. A compare-and-set whose condition holds
+counts as a plain put.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final
 
 import xxhash
 
-from raftkv_core.commands.plain_puts import decode_put
+from raftkv_core.commands.plain_puts import decode_conditional_put, decode_put
 from raftkv_core.commands.principal import LABELS_FORMAT, PRINCIPAL_HEAD, PRINCIPAL_OFFSET, is_label, split_principal
 from raftkv_core.commands.records import (
     CHANGE_HEAD,
@@ -73,23 +74,30 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     """Execute the encoded commands from position `start` up to the first that is not a plain put, or that a quota
     refuses. Returns their outcomes. `idempotency` is None if the format has no sequence numbers, and `principals`
     empty if it has no users."""
-    puts = _plain_puts(commands, start, state, settings, idempotency, principals)
+    conditional: list[int] = []
+    puts = _plain_puts(commands, start, buffer, state, settings, idempotency, principals, conditional)
     if (put := next(puts, None)) is None:
         return []
     first = state.revision + 1
     _put_keys(chain((put,), puts), buffer, state, leases, bound, settings, quotas)
-    return [new(Outcome, (_OK, revision, None, False)) for revision in range(first, state.revision + 1)]
+    outcomes = [new(Outcome, (_OK, revision, None, False)) for revision in range(first, state.revision + 1)]
+    for revision in conditional:
+        outcomes[revision - first] = new(Outcome, (_OK, revision, [True, [None]], False))
+    return outcomes
 
 
 def _plain_puts(  # noqa: PLR0917 - a single call for a run
     commands: Sequence[bytes],
     start: int,
+    buffer: WriteBuffer,
     state: State,
     settings: dict[str, int],
     idempotency: IdempotencyTable | None,
     principals: Mapping[bytes, Principal],
+    conditional: list[int],
 ) -> Iterator[tuple[bytes, bytes, bytes]]:
-    """Yield key, value and the principal's tag of each put. A put counts as executed once the next is asked for."""
+    """Yield key, value and the principal's tag of each put. A put counts as executed once the next is asked for.
+    The revision of each compare-and-set is then appended to `conditional`."""
     for place in range(start, len(commands)):
         data = commands[place]
         scope = tag = b""
@@ -107,10 +115,19 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
             key, value, client_id, last_write = sequenced
             yield key, value, tag
             idempotency.sequences[client_id] = last_write
-        elif (put := decode_put(data)) is None:
-            return
-        else:
+        elif (put := decode_put(data)) is not None:
             yield put[0], put[1], tag
+        elif (swap := decode_conditional_put(data)) is not None and _changed_at(buffer, swap[0]) == swap[2]:
+            yield swap[0], swap[1], tag
+            conditional.append(state.revision)
+        else:
+            return
+
+
+def _changed_at(buffer: WriteBuffer, key: bytes) -> int:
+    """Return the key's `mod_revision`; 0 if it does not exist."""
+    row = buffer.get("kv", KEY_PREFIX + key)
+    return 0 if row is None else _unpack_record(row)[3]
 
 
 def _put_keys(  # noqa: PLR0917 - a single call for many keys

@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import runpy
 
+import msgpack
 import pytest
+from msgspec.structs import astuple
 
-from raftkv_core.commands import Op, typed
+from raftkv_core.commands import Op, Operator, Target, typed
 from raftkv_core.commands.decode import BadCommand, decode_command
-from raftkv_core.commands.plain_puts import columns_of_plain_puts, decode_put, decode_sequenced_put
+from raftkv_core.commands.plain_puts import (
+    columns_of_plain_puts,
+    decode_conditional_put,
+    decode_put,
+    decode_sequenced_put,
+)
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.commands.typed import TYPES
 from raftkv_core.commands.typed.base import TypedOperation, describes
-from raftkv_core.commands.typed.keys import KeyWrite, Put
+from raftkv_core.commands.typed.keys import Get, KeyWrite, Put
 from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.support.operations import KEY, encode, example_of
 
@@ -84,3 +91,35 @@ def test_the_short_cuts_for_puts_agree_with_the_description(arguments, is_plain)
         assert decode_put(encode(put)) == (columns[0][-1], columns[1][-1]) == (put.key, put.new_value())
     else:
         assert decode_put(encode(put)) is columns is sequenced is None
+
+
+UNCHANGED, PUT, GET = (KEY, 2, 1, 7), (1, KEY, b"new", 0, None, False), (int(Op.GET), KEY, None, 0)
+
+
+def variants(part):
+    """Yield the part with one field replaced, for each field and several values."""
+    for place in range(len(part)):
+        for other in (None, True, False, -1, 0, 1, 2, 3, 1.0, 1 << 63, "key", b"", b"other", {}):
+            yield (*part[:place], other, *part[place + 1 :])
+
+
+def test_short_cut_for_compare_and_set_takes_only_what_it_can_apply():
+    """A command that it takes is valid, compares the revision of its key, and has a plain put and at most a get."""
+    shapes = [
+        *(([each], [PUT], [GET]) for each in variants(UNCHANGED)),
+        *(([UNCHANGED], [each], [GET]) for each in variants(PUT)),
+        *(([UNCHANGED], [PUT], [each]) for each in variants(GET)),
+        *(([UNCHANGED] * a, [PUT] * b, [GET] * c) for a in range(3) for b in range(3) for c in range(3)),
+        ([UNCHANGED], [PUT], [PUT]),
+    ]
+    taken = set()
+    for shape in shapes:
+        data = msgpack.packb((int(Op.TXN), None, *shape))
+        if found := decode_conditional_put(data):
+            key, value, revision = found
+            txn = decode_command(data).operation
+            assert [astuple(each) for each in txn.compares] == [(key, Target.MOD, Operator.EQUAL, revision, None)]
+            assert txn.then == [Put(key, value, 0, None, False)]
+            assert [type(each) for each in txn.otherwise] in ([], [Get])
+            taken.add((revision, len(txn.otherwise)))
+    assert taken == {(7, 0), (7, 1), (0, 1), (1, 1), (2, 1), (3, 1)}

@@ -409,3 +409,11 @@ def long_lists(of: st.SearchStrategy[Any], most: int = 60) -> st.SearchStrategy[
     shrinking.
     """
     return st.one_of(st.lists(of, min_size=most // 2, max_size=most), st.lists(of, max_size=10))
+
+
+def compare_and_set(key: bytes, revision: int, value: bytes, *, gets: bool = True) -> bytes:
+    unchanged = commands.compare(key, commands.Target.MOD, commands.Operator.EQUAL, revision)
+    return commands.txn([unchanged], [commands.op_put(key, value)], [commands.op_get(key)] * gets)
+
+
+compare_and_sets = st.builds(compare_and_set, st.just(b"a"), st.integers(0, 4), st.just(b"new"), gets=st.booleans())

@@ -22,6 +22,8 @@ from tests.server.fsm.strategies import (
     Command,
     Sender,
     actions,
+    compare_and_set,
+    compare_and_sets,
     examples,
     long_lists,
     small_model,
@@ -37,6 +39,7 @@ interruptions = weighted(
     (1, st.tuples(st.sampled_from(["restart", "install"]), st.integers(0, 5))),
 )
 puts_and_others = weighted(
+    (8, compare_and_sets),
     (8, st.builds(commands.put, st.sampled_from([b"a", b"b", b"cc"]), st.binary(max_size=40))),
     (1, st.builds(commands.delete, st.sampled_from([b"a", b"b"]))),
     (1, st.just(commands.put(b"a", b"1", want_previous=True))),
@@ -196,3 +199,26 @@ def test_puts_of_a_transaction_come_to_the_same_at_once(storages: Storages, sent
                 alone.commit()
         assert logical(Pending(together.machine)) == logical(Pending(alone.machine))
         assert together.machine.pending_bytes == alone.machine.pending_bytes
+
+
+def test_compare_and_sets_in_a_run_of_puts_get_their_own_outcomes(storages: Storages) -> None:
+    """One that holds, one that fails and one that a quota refuses end as they do when applied alone."""
+    sent = [
+        commands.put(b"b", b""),
+        compare_and_set(b"a", 0, b"1"),
+        compare_and_set(b"a", 2, b"2"),
+        compare_and_set(b"a", 2, b"3"),
+        commands.put(b"b", b""),
+        compare_and_set(b"a", 3, bytes(100)),
+        compare_and_set(b"a", 3, b"4"),
+    ]
+    with Node(storages) as together, Node(storages) as alone:
+        for node in (together, alone):
+            node.begin({})
+            node.do(commands.format_6(), commands.quota_set(b"a", bytes_max=50), commands.quota_count(b"a"))
+        outcomes = together.do(*sent)
+        with one_by_one():
+            assert alone.do(*sent) == outcomes
+        assert [outcomes[place].payload[0] for place in (1, 2, 3, 6)] == [True, True, False, True]
+        assert outcomes[5].status == commands.Status.QUOTA_EXCEEDED
+        assert logical(Pending(together.machine)) == logical(Pending(alone.machine))

@@ -12,6 +12,7 @@ from raftkv_server.fsm import users as names
 from raftkv_server.fsm.storage.meta import USERS_KEY
 from raftkv_server.fsm.storage.scrub import find_damage
 from tests.server.fsm.harness import Node
+from tests.server.fsm.strategies import compare_and_sets
 
 RED, BLUE, GONE = (principal_head(encode_principal(*each)) for each in (("red", 1), ("blue", 2), ("red", 9)))
 TEAMS = (c.name_add("red", write=["*"]), c.name_add("blue", write=["*"]))
@@ -19,6 +20,7 @@ TEAMS = (c.name_add("red", write=["*"]), c.name_add("blue", write=["*"]))
 _KEYS = st.sampled_from([b"a", b"b"])
 _ONCE = st.sampled_from([None, None, b"x", *(b"me;turn=%d" % turn for turn in range(1, 5))])
 _COMMANDS = st.one_of(
+    compare_and_sets,
     st.builds(c.put, _KEYS, st.just(b"1"), idempotency_key=_ONCE),
     st.builds(c.put, _KEYS, st.just(b"2"), idempotency_key=_ONCE),
     st.builds(c.put, _KEYS, st.just(b"3"), lease=st.just(7), ttl_ms=st.sampled_from([0, 900])),
