@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import suppress
+import asyncio
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 from raftkv_backup import api
 
-from raftkv_client.cli.asking import CliClient, document
-from raftkv_client.errors import OutcomeUnknown, Unavailable
-from raftkv_core.config import Config, NodeSettings, load_config
+from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_ops.backup_source import SERVICE
 from raftkv_server.cli.terminal import confirm_by_name
+from raftkv_server.node.join import find_member
 from raftkv_server.process.datadir import Layout
 
 __all__ = ["begin", "describe_backups"]
-
-_ANSWER_S: Final = 5.0
 
 
 def begin(
@@ -53,7 +49,7 @@ def begin(
         raise ConfigError(
             f"{own.id} has the data of a cluster; nothing was changed. If its majority is lost, use `raftkv recover`"
         )
-    for address in _addresses_with_members(own):
+    if address := asyncio.run(find_member(own)):
         raise ConfigError(
             f"a member of a cluster answers at {address}; nothing was changed. This node joins it once a majority "
             "runs. If that is lost, run `raftkv recover` on a survivor"
@@ -78,15 +74,3 @@ def describe_backups(config: Config) -> str:
             if epochs := api.list_epoch_ids(target, Path(credentials) if credentials else None):
                 return f"{target} has backups of an earlier cluster (epoch {', '.join(each[:8] for each in epochs)})"
     return ""
-
-
-def _addresses_with_members(node: NodeSettings) -> Iterator[str]:
-    scheme = "https" if node.join_ca_file or node.join_cert_file else "http"
-    token_file, ca_file = (Path(file) if file else None for file in (node.join_token_file, node.join_ca_file))
-    for address in node.join_addresses:
-        with (
-            suppress(Unavailable, OutcomeUnknown),
-            CliClient(f"{scheme}://{address}", token_file, ca_file, _ANSWER_S) as db,
-        ):
-            if document(db.ask_once("GET", "/v1/members"))["members"]:
-                yield address

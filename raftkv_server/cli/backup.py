@@ -149,7 +149,7 @@ def restore(
         how = ", with the same options," if short_revisions or min_revision is not None else ""
         typer.echo(f"Restore the same file on {', '.join(others)} too{how} before you start the nodes.")
     if resolved.node.auto_join:
-        typer.echo("Start this node; it begins the cluster, and nodes with empty data directories join it.")
+        typer.echo("Start this node; it begins the cluster. Restore no other node: the empty ones join it.")
         return
     if not resolved.node.bootstrap:
         unless = " If another member has it, change nothing here." if others else ""

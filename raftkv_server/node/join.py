@@ -20,13 +20,13 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
 from raftkv_core.addresses import Address
-from raftkv_core.config import Config
+from raftkv_core.config import Config, NodeSettings
 from raftkv_core.errors import ConfigError
 from raftkv_server.fsm.sizes import largest
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.join_credentials import join_tls, join_token
 
-__all__ = ["Joiner"]
+__all__ = ["Joiner", "find_member"]
 
 RETRY_INTERVAL_S: Final = 2.0
 CONNECT_S: Final = 5.0
@@ -36,6 +36,7 @@ ANSWER_BYTES_MAX: Final = 64 << 10
 CLUSTER_ID: Final = "raftkv-cluster-id"
 DONE: Final = 200
 NOT_FOUND: Final = 404
+_DENIED: Final = (401, 403)
 _JOINING: Final = "it is joining the cluster"
 AUTO_JOIN_REMEDY: Final = (
     "It joins once a majority of the members runs. If that is lost, run `raftkv recover` on a survivor; if all are "
@@ -70,7 +71,8 @@ class Joiner:
         self._is_member = is_member
         self._parameters = {"peerID": node.id, "peerAddress": node.raft_advertise or node.raft_bind}
         self._node = node
-        self._held = largest(held_sizes)
+        held = largest(held_sizes)  # in headers, as older members would refuse them as parameters
+        self._headers = f"Raftkv-Key-Bytes: {held['key_bytes']}", f"Raftkv-Value-Bytes: {held['value_bytes']}"
         self._tls = join_tls(node)
         join_token(node)
         self.refusal = _JOINING if node.auto_join else ""
@@ -114,8 +116,10 @@ class Joiner:
         """Send one request. Returns why the node was not added, or "" if it was."""
         try:
             if len(self._node.join_addresses) > 1:  # one that hangs must not keep this node from the others
-                await asyncio.wait_for(self._request(address, "/livez"), CONNECT_S)
-            answer = await asyncio.wait_for(self._request(address, self._join_path()), ANSWER_S)
+                await asyncio.wait_for(_request(self._node, address, "/livez"), CONNECT_S)
+            answer = await asyncio.wait_for(
+                _request(self._node, address, self._join_path(), *self._headers), ANSWER_S
+            )
         except (OSError, EOFError, asyncio.TimeoutError, ValueError, ConfigError) as error:
             return self._explained(error)
         if answer.status == NOT_FOUND:
@@ -144,30 +148,46 @@ class Joiner:
         query = urlencode({**self._parameters, "clusterID": self._data.identity.cluster_id, **replace, **role})
         return f"/join?{query}"
 
-    async def _request(self, address: str, path: str) -> _Answer:
-        host, port = Address.parse(address)
-        lines = [f"GET {path} HTTP/1.1", f"Host: {address}", "Connection: close"]
-        # Older members would refuse these as parameters.
-        lines += [f"Raftkv-Key-Bytes: {self._held['key_bytes']}", f"Raftkv-Value-Bytes: {self._held['value_bytes']}"]
-        if token := join_token(self._node):  # read each time, because the token file may have been replaced
-            lines.append(f"Authorization: Bearer {token}")
-        self._tls = join_tls(self._node)  # and so may the certificates
-        reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=self._tls), CONNECT_S)
+
+async def find_member(node: NodeSettings) -> str:
+    """Return the first address in `node.join_addr` at which a node knows members; "" if there is none. Raises
+    ConfigError if one refuses the token or has an unknown certificate, as it may be a member."""
+    for address in node.join_addresses:
         try:
-            if writer.is_closing():  # writing would make uvloop raise an error that looks like a bug
-                raise ConnectionResetError("it closed the connection at once")
-            writer.write("\r\n".join([*lines, "", ""]).encode())
-            head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
-            headers = {name.lower(): text.strip() for name, _, text in (line.partition(":") for line in head[1:])}
-            length = min(int(headers.get("content-length", "0")), ANSWER_BYTES_MAX)
-            body = await reader.readexactly(length)
-            return _Answer(int(head[0].split(" ")[1]), headers, body.decode(errors="replace"))
-        except IndexError as error:
-            raise ValueError("the server at this address does not speak HTTP") from error
-        except asyncio.LimitOverrunError as error:
-            raise ValueError("the server at this address is not a RaftKV member") from error
-        finally:
-            writer.close()
+            answer = await asyncio.wait_for(_request(node, address, "/v1/members"), 2 * CONNECT_S)
+        except ssl.SSLCertVerificationError as error:
+            raise ConfigError(f"cannot tell whether a cluster runs at {address}: {error}") from error
+        except (OSError, EOFError, asyncio.TimeoutError, ValueError):
+            continue
+        if answer.status in _DENIED:
+            raise ConfigError(f"cannot tell whether a cluster runs at {address}: {_refusal(answer)}")
+        if answer.status == DONE and json.loads(answer.text)["members"]:
+            return address
+    return ""
+
+
+async def _request(node: NodeSettings, address: str, path: str, *more_headers: str) -> _Answer:
+    host, port = Address.parse(address)
+    lines = [f"GET {path} HTTP/1.1", f"Host: {address}", "Connection: close", *more_headers]
+    if token := join_token(node):  # read each time, because the token file may have been replaced
+        lines.append(f"Authorization: Bearer {token}")
+    tls = join_tls(node)  # and so may the certificates
+    reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=tls), CONNECT_S)
+    try:
+        if writer.is_closing():  # writing would make uvloop raise an error that looks like a bug
+            raise ConnectionResetError("it closed the connection at once")
+        writer.write("\r\n".join([*lines, "", ""]).encode())
+        head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
+        headers = {name.lower(): text.strip() for name, _, text in (line.partition(":") for line in head[1:])}
+        length = min(int(headers.get("content-length", "0")), ANSWER_BYTES_MAX)
+        body = await reader.readexactly(length)
+        return _Answer(int(head[0].split(" ")[1]), headers, body.decode(errors="replace"))
+    except IndexError as error:
+        raise ValueError("the server at this address does not speak HTTP") from error
+    except asyncio.LimitOverrunError as error:
+        raise ValueError("the server at this address is not a RaftKV member") from error
+    finally:
+        writer.close()
 
 
 def _refusal(answer: _Answer) -> str:
@@ -176,6 +196,4 @@ def _refusal(answer: _Answer) -> str:
         text = str(json.loads(answer.text)["detail"])
     except (ValueError, KeyError, TypeError):
         text = answer.text.strip() or f"HTTP status {answer.status}"
-    return (
-        f"{text}; set node.join_token_file to a file with an admin's token" if answer.status in (401, 403) else text
-    )
+    return f"{text}; set node.join_token_file to a file with an admin's token" if answer.status in _DENIED else text

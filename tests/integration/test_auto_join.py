@@ -153,6 +153,22 @@ def test_only_the_node_at_the_address_with_the_secret_replaces(three: list[Clust
     assert {node_id for node_id, each in first.members().items() if each["role"] != "learner"} == members
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("three", ENGINES, indirect=True)
+def test_a_stopped_node_begins_no_second_cluster(three: list[ClusterNode], tmp_path: Path) -> None:
+    """Another node has begun meanwhile. After `raftkv begin` the stopped one joins it; after a restore it ends."""
+    first, told, restored = three
+    assert begin(told).returncode == begin(first).returncode == 0
+    start(first)
+    assert raftkv("backup", file := tmp_path / "backup", "--config", first.config).returncode == 0
+    assert raftkv("restore", file, "--config", restored.config).returncode == 0
+    restored.start(wait=False)
+    assert restored.ended()
+    assert "begins no second one" in restored.output()
+    start(told)
+    check_members(first, told)
+
+
 @pytest.mark.pysyncobj
 def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) -> None:
     """A target that cannot be read, or has an epoch, leaves the directory empty; `--anew` overrules the epoch."""

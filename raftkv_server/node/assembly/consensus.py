@@ -22,6 +22,7 @@ from raftkv_core.interfaces.consensus import (
 from raftkv_core.values import Outcome
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.faults import Blame
+from raftkv_server.node.join import find_member
 from raftkv_server.node.storage.checks import (
     check_core_log,
     check_engine,
@@ -151,9 +152,22 @@ class ConsensusParts:
         """Bootstrap a cluster if the configuration or `raftkv begin` asks for it, the store has no epoch, and the
         engine agrees."""
         node, data = self._env.config.node, self._env.data
-        if self.is_new and (node.bootstrap or (node.auto_join and data.beginning_file.exists())):
+        if self.is_new and (node.bootstrap or (node.auto_join and await self._may_begin())):
             await self._bootstrap()
         data.end_beginning()
+
+    async def _may_begin(self) -> bool:
+        """Another node may have begun a cluster since this one was told to. An empty node then joins it."""
+        data = self._env.data
+        if not data.beginning_file.exists():
+            return False
+        address = await find_member(self._env.config.node)
+        if address and data.has_joined():
+            raise DataDirectoryError(
+                f"a member of a cluster answers at {address}, so this restored node begins no second one. To join "
+                f"that cluster, move {data.path} away. To keep the restored data, empty the other nodes"
+            )
+        return not address
 
     async def _bootstrap(self) -> None:
         members = configured_members(self._env.config)

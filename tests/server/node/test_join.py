@@ -19,7 +19,7 @@ from raftkv_core.errors import ConfigError, IdentityMismatch
 from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_core.registry import Registry
 from raftkv_server.node import join, runtime
-from raftkv_server.node.join import Joiner
+from raftkv_server.node.join import Joiner, find_member
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.ports import free_ports
@@ -318,6 +318,28 @@ def test_a_token_and_tls(run: Run, config_of: Any, logger: Any, tmp_path: Path) 
             await Joiner(config, data, logger).run()
         assert all("\r\nAuthorization: Bearer secret\r\n" in request for request in member.requests)
         await member.close()
+
+    run(work())
+
+
+def test_a_member_is_found_behind_nodes_without_one(run: Run, config_of: Any, tmp_path: Path) -> None:
+    """These listeners require a client certificate. One that refuses the token may be a member, so that is an error."""
+
+    async def work() -> None:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(CERTIFICATE)
+        tls.load_verify_locations(CERTIFICATE)
+        tls.verify_mode = ssl.CERT_REQUIRED
+        listed = b'HTTP/1.1 200 OK\r\nContent-Length: 16\r\n\r\n{"members":[%s]}'
+        listeners = Member(REFUSED), Member(listed % b"  "), Member(listed % b"{}", b"HTTP/1.1 401 No\r\n\r\n")
+        addresses = [await each.start(tls) for each in listeners]
+        node = joining(config_of(tmp_path), ",".join(addresses)).node
+        node.join_ca_file = node.join_cert_file = str(CERTIFICATE)
+        assert await find_member(node) == addresses[-1]
+        with pytest.raises(ConfigError, match=r"cannot tell.*join_token_file"):
+            await find_member(node)
+        for each in listeners:
+            await each.close()
 
     run(work())
 
