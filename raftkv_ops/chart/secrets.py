@@ -18,7 +18,7 @@ from raftkv_core.config.cluster_secret import fresh_secret
 from raftkv_core.errors import RaftkvError
 from raftkv_ops.chart.api import OwnNamespace
 from raftkv_ops.deploy.rollout import say
-from raftkv_ops.init.certificates import Authority, is_fresh, new_key
+from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_ops.init.cluster import CHAIN, KEY, ROOT, ROOT_KEY, TOKEN, Files
 from raftkv_ops.init.kubernetes import certified_hosts
 from raftkv_server.auth.tokens import make_token
@@ -58,9 +58,9 @@ class Secrets:
         if (roots := authority.updated_in(tls[ROOT])) is None:
             raise RaftkvError(
                 f"the nodes would refuse certificates of {self._name}-authority, as its root is not in the {ROOT} of "
-                f"{self._name}-tls; nothing was changed. Put the right authority back"
+                f"{self._name}-tls; nothing was changed. Put the right authority back, or add its root there"
             )
-        if authority.root not in tls[ROOT] or not is_fresh(tls[CHAIN], hosts, RENEW_AFTER):
+        if authority.root not in tls[ROOT] or not authority.is_fresh(tls[CHAIN], hosts, RENEW_AFTER):
             self._change("tls", {ROOT: roots, CHAIN: authority.issue(self._name, hosts, tls[KEY])})
 
     def _make_authority(self) -> Authority:

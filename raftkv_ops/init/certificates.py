@@ -26,7 +26,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from raftkv_core.errors import ConfigError
 from raftkv_ops.init.hosts import ip_of
 
-__all__ = ["Authority", "is_fresh", "new_key"]
+__all__ = ["Authority", "new_key"]
 
 NODE_LIFETIME: Final = timedelta(days=365)
 AUTHORITY_LIFETIME: Final = timedelta(days=3650)
@@ -169,19 +169,19 @@ class Authority:
             ) from error
         return chain
 
+    def is_fresh(self, chain_pem: bytes, hosts: Sequence[str], age_max: timedelta) -> bool:
+        """Return whether a certificate is this authority's, names just these hosts, and is younger than `age_max`."""
+        certificate = x509.load_pem_x509_certificate(chain_pem)
+        found = {each.value for each in certificate.extensions}
+        due = certificate.not_valid_after_utc - NODE_LIFETIME + age_max
+        return {self._key_identifier(), _alternative_names(hosts)} <= found and _now() < due
+
     def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
         """Name the signing key as its certificate does; tools differ in how they derive that name."""
         with suppress(x509.ExtensionNotFound):
             own = self.chain[0].extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
             return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
-
-
-def is_fresh(chain_pem: bytes, hosts: Sequence[str], age_max: timedelta) -> bool:
-    """Return whether a certificate from `Authority.issue` names just these hosts, and is younger than `age_max`."""
-    certificate = x509.load_pem_x509_certificate(chain_pem)
-    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    return names == _alternative_names(hosts) and _now() < certificate.not_valid_after_utc - NODE_LIFETIME + age_max
 
 
 def _alternative_names(hosts: Sequence[str]) -> x509.SubjectAlternativeName:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from copy import deepcopy
 from datetime import timedelta
 
@@ -79,3 +79,13 @@ def test_a_certificate_is_renewed_only_by_its_own_authority(is_missing):
     with pytest.raises(RaftkvError, match="c-authority"):
         run_job(namespace)
     assert namespace.get("secret/c-tls") == before
+
+
+def test_a_new_authority_signs_once_the_nodes_trust_it():
+    """The certificate is not due, but the old root can only go after it."""
+    namespace, new = made_days_ago(0), made_days_ago(0).get("secret/c-authority")
+    tls = namespace.objects["secret/c-tls"]["data"]
+    tls["ca.pem"] = b64encode(b64decode(tls["ca.pem"]) + b64decode(new["data"]["ca.pem"])).decode()
+    namespace.objects["secret/c-authority"] = new
+    assert run_job(namespace) == {"tls/node.pem"}
+    assert not run_job(namespace)
