@@ -51,7 +51,7 @@ tls:
   # A Secret with the keys tls.crt, tls.key and ca.crt, as cert-manager writes it. Empty: the chart makes NAME-tls,
   # and renews it.
   existingSecret: ""
-  # Further names or addresses for the certificate that the chart makes.
+  # Further names or IP addresses for the certificate that the chart makes: in ASCII (xn--), and without a port.
   extraHosts: []
 
 # Further Secrets, whose keys become files in /etc/raftkv, for options that name a file.

@@ -2,10 +2,13 @@
 {{- define "raftkv.config" -}}
 {{- $name := include "raftkv.name" . -}}
 {{- $given := deepCopy .Values.config -}}
-{{- range $key := list "id" "data_dir" "auto_join" "bootstrap" "join_addr" "raft_bind" "raft_advertise" -}}
+{{- range $key := list "id" "data_dir" "auto_join" "bootstrap" "join_addr" "join_as_observer" "raft_bind" "raft_advertise" -}}
 {{- if hasKey ($given.node | default dict) $key -}}
 {{- fail (printf "the chart decides node.%s; remove it from the value `config`" $key) -}}
 {{- end -}}
+{{- end -}}
+{{- if dig "transport" "http" "tls_client_ca_file" "" $given -}}
+{{- fail "Kubernetes' probes have no client certificate; remove transport.http.tls_client_ca_file from the value `config`" -}}
 {{- end -}}
 {{- $engine := dig "consensus" "use" "sidecar" $given -}}
 {{- $guarded := dict "access" "names" "token_file" "admin.token" "tls_cert_file" "node.pem" "tls_key_file" "node.key" -}}

@@ -23,6 +23,7 @@ EVERYTHING = {
     "backup": {"target": "s3://bucket/a", "recipients": [RECIPIENT], "credentialsSecret": "bucket"},
     "serviceMonitor": {"enabled": True, "tokenSecret": "prometheus", "labels": {"release": "monitoring"}},
     "networkPolicy": {"enabled": True},
+    "tls": {"extraHosts": ["kv.example.org", "*.example.org", "192.0.2.1", "2001:db8::1"]},
 }
 needs_helm = pytest.mark.needs("helm")
 
@@ -137,6 +138,10 @@ def test_each_alert_is_for_this_cluster_alone():
         ({"replicas": 2}, "replicas"),
         ({"name": "My.Store"}, "cannot name the cluster"),
         ({"config": {"node": {"data_dir": "/tmp"}}}, "the chart decides node.data_dir"),
+        ({"config": {"node": {"join_as_observer": True}}}, "the chart decides node.join_as_observer"),
+        ({"config": {"transport": {"http": {"tls_client_ca_file": "ca.pem"}}}}, "probes have no client certificate"),
+        ({"tls": {"extraHosts": ["bücher.example"]}}, "extraHosts"),
+        ({"tls": {"extraHosts": ["kv.example.org:8080"]}}, "extraHosts"),
         ({"backup": {"target": "s3://a"}}, "needs backup.recipients"),
         ({"backup": {"target": "s3://a", "recipients": ["AGE-SECRET-KEY-1X"]}}, "recipients"),
         ({"backup": {"target": "/data/b", "recipients": [RECIPIENT]}}, "backup.claim"),
