@@ -198,6 +198,8 @@ def two_lost_volumes(lab: Lab) -> None:
     lose_volume(lab, "store-1", "store-2")
     check_waiting(lab, "store-1", "store-2")
     assert "raftkv recover" in lab.run(f"! {UPGRADE}")
+    begin = "kubectl exec store-1 -- raftkv begin --config /etc/raftkv/raftkv.toml --anew --yes"
+    assert "a member of a cluster answers at store-0" in lab.run(f"! {begin}")
     follow(lab, "A lost majority")
 
 

@@ -54,9 +54,13 @@ spec:
               numbered=`ls -dv /data/node[0-9]*/ 2>/dev/null | tail -n 1`
               [ -e /data/node ] || [ -z "$numbered" ] || ln -s "$numbered" /data/node
               [ "${FIRST_NODE%-*}" != "$POD" ] || raftkv begin --config /etc/raftkv/raftkv.toml --node "$FIRST_NODE" --yes
+              [ -e /data/node/beginning ] || unset RAFTKV_NODE__JOIN_ADDR
               exec raftkv serve /etc/raftkv/raftkv.toml
           env:
             {{- include "raftkv.env" (list . "localhost") | nindent 12 }}
+            # Before a cluster begins, each pod is asked: the Service does not lead to a survivor without a majority.
+            - name: RAFTKV_NODE__JOIN_ADDR
+              value: "{{ range until 9 }}{{ if . }},{{ end }}{{ $name }}-{{ . }}.{{ $name }}-members.{{ $.Release.Namespace }}.svc:6000{{ end }}"
             - name: FIRST_NODE
               valueFrom:
                 configMapKeyRef: {name: {{ $name }}-begun, key: first_node, optional: true}
