@@ -54,6 +54,12 @@ class _ChartRollout(Rollout):
         numbers = self._surplus_members()
         return sorted(numbers, key=lambda each: (self.members[each].get("reachable") is not False, -numbers[each]))
 
+    def carry_out(self) -> None:
+        if self.changing:
+            super().carry_out()
+        else:  # without a leader, that would only wait before the next step does
+            self._remove_leaving()
+
     def finish(self) -> None:
         self._await_all("the rollout is not complete")
         super().finish()

@@ -107,9 +107,10 @@ def test_a_pod_with_a_missing_image_is_replaced(run_job):
 
 
 def test_a_lost_majority_names_its_recipe(run_job):
-    """The survivor's own status names no remedy."""
+    """The Job waits only once, in simulated time. The survivor's own status names no remedy."""
     with pytest.raises(RaftkvError, match=r"not complete.*raftkv recover.*A lost majority"):
         run_job(LostMajority(members=3, pods=3))
+    assert rollout.time.monotonic() < 2 * rollout.PATIENCE_S
 
 
 class LostMajority(Site):
