@@ -116,6 +116,30 @@ def test_nobody_is_added_where_a_member_is(served: Any) -> None:
     assert served.management.request("POST", "/v1/members?node_id=node3&address=node3:1").status == 204
 
 
+@pytest.mark.parametrize(
+    ("address", "is_reachable", "asked"),
+    [
+        ("node3:1", False, ["add new node3:1", "remove node3", "remove learner"]),
+        ("node2:1", False, ["add new node3:1", "remove node3"]),
+        ("node2:1", True, []),
+    ],
+)
+def test_only_a_live_learner_delays_a_node_that_takes_an_address(
+    served: Any, address: str, is_reachable: bool, asked: list[str]
+) -> None:
+    """A learner that was lost while it joined leaves with the member at its address."""
+    calls = _changeable(served, "node1 node2 node3", away="node3")
+    listed = served.store.members
+
+    async def members() -> list[MemberStatus]:
+        learner = MemberStatus("learner", address, "learner", reachable=is_reachable, match_index=None, lag=None)
+        return [*await listed(), learner]
+
+    served.store.members = members
+    served.management.get("/join?peerID=new&peerAddress=node3:1&replace=true")
+    assert calls == asked
+
+
 def test_nobody_goes_while_the_newcomer_is_none(served: Any) -> None:
     """If the new member does not catch up, the old one stays."""
     calls = _changeable(served, "node1 node3")

@@ -207,14 +207,16 @@ async def take_address(store: Store, node_id: str, address: str, role: str, *, t
     address changes hands: its former member still counts for the majority."""
     await _wait_for_leader(store)
     found = await _members(store)
-    addresses = [each["address"] for each in found if each["address"] != address]
+    # A learner stays in the list if it is lost together with the leader that was adding it.
+    counted = [each for each in found if each["role"] != "learner" or each["reachable"]]
+    addresses = [each["address"] for each in counted if each["address"] != address]
     is_under_way = any(each["node_id"] == node_id for each in found)
     if not is_under_way and (busy := [each for each in addresses if addresses.count(each) > 1]):
         raise Unavailable(
             f"nothing was changed: the member at {busy[0]} is being replaced. If that does not end, start its node, "
             "or remove the former member with `raftkv members remove`"
         )
-    former = {each for each, at in _addresses(found).items() if at == address} - {node_id}
+    former = {each["node_id"] for each in found if each["address"] == address} - {node_id}
     await store.add_member(_with_role(node_id, address, role, found, former), timeout_s=timeout_s)
     for each in await _members(store):
         if each["node_id"] in former:
