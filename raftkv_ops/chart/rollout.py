@@ -80,8 +80,8 @@ class _ChartRollout(Rollout):
             self._members("remove", leaving[0])
 
     def _surplus_members(self) -> dict[str, int]:
-        """Return the number of each voter's pod, if that is to go."""
-        numbers = {each: self._workload.number_of(self.members[each]["address"]) for each in self.voters}
+        """Return the number of each member's pod, if that is to go."""
+        numbers = {each: self._workload.number_of(self.members[each]["address"]) for each in self.admitted}
         return {each: number for each, number in numbers.items() if number and number >= len(self._staying)}
 
     def _await_majority(self, node: Node, *, needs_rest: bool = False) -> None:

@@ -22,6 +22,7 @@ class Site(MemoryNamespace, pod.Namespace):
         super().__init__()
         self.members, self.volumes = ([f"c-{number}" for number in range(members)] for _ in range(2))
         self.spec, self.broken, self.ending = {"replicas": pods}, set(), set()
+        self.roles = {}
 
     def get(self, name):
         kind, _, place = name.partition("/")
@@ -58,7 +59,7 @@ class Site(MemoryNamespace, pod.Namespace):
 
     def list_members(self):
         return [
-            {"node_id": each, "address": f"{each}.c-members.infra.svc:8088", "role": "follower"}
+            {"node_id": each, "address": f"{each}.c-members.infra.svc:8088", "role": self.roles.get(each, "follower")}
             for each in self.members
         ]
 
@@ -96,6 +97,14 @@ def test_surplus_members_leave_with_their_volumes_even_without_pods(run_job, pod
     run_job(site := Site(members=5, pods=pods))
     assert site.members == site.volumes == ["c-0", "c-1", "c-2"]
     assert site.spec == {"replicas": 3}
+
+
+def test_a_surplus_observer_leaves_before_its_pod(run_job):
+    """An admin has demoted it."""
+    site = Site(members=5, pods=5)
+    site.roles["c-4"] = "observer"
+    run_job(site)
+    assert site.members == ["c-0", "c-1", "c-2"]
 
 
 def test_a_pod_with_a_missing_image_is_replaced(run_job):
