@@ -101,6 +101,6 @@ class _ChartRollout(Rollout):
 
 
 def _is_joining(pod: ChartPod) -> bool:
-    """A node that was removed knows members, and is not among them."""
+    """A node that does not answer may be starting. One that was removed knows members, and is not among them."""
     members = [each["node_id"] for each in pod.status.get("members", ())]
-    return bool(pod.status) and not pod.status["ready"] and (not members or pod.id in members)
+    return not pod.status.get("ready") and (not members or pod.id in members)

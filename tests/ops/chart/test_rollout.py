@@ -107,6 +107,30 @@ def test_a_surplus_observer_leaves_before_its_pod(run_job):
     assert site.members == ["c-0", "c-1", "c-2"]
 
 
+def test_a_surplus_pod_that_is_starting_stays_until_it_has_joined(run_job):
+    """A rollback follows a resize at once. The pods would join while they end, and remain as dead members."""
+    run_job(site := Starting(members=3, pods=5))
+    assert not site.silences
+    assert site.members == site.volumes == ["c-0", "c-1", "c-2"]
+
+
+class Starting(Site):
+    """The last two pods are silent at first, and then join."""
+
+    def __init__(self, members, pods):
+        super().__init__(members, pods)
+        self.volumes += ["c-3", "c-4"]
+        self.silences = {"c-3": 5, "c-4": 5}
+
+    def read_status(self, place):
+        if self.silences.get(place):
+            self.silences[place] -= 1
+            raise rollout.CommandFailed("it is starting")
+        if self.silences.pop(place, None) == 0:
+            self.members.append(place)
+        return super().read_status(place)
+
+
 def test_a_pod_with_a_missing_image_is_replaced(run_job):
     """While that pod ends, its state still says that the image cannot be pulled."""
     site = Site(members=3, pods=3)
