@@ -136,6 +136,7 @@ def test_each_alert_is_for_this_cluster_alone():
     [
         ({"replica": 3}, "replica"),
         ({"replicas": 2}, "replicas"),
+        ({"replicas": None}, "replicas"),
         ({"name": "My.Store"}, "cannot name the cluster"),
         ({"config": {"node": {"data_dir": "/tmp"}}}, "the chart decides node.data_dir"),
         ({"config": {"node": {"join_as_observer": True}}}, "the chart decides node.join_as_observer"),
