@@ -22,6 +22,11 @@ __all__ = ["OwnNamespace"]
 
 _ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _GROUPS: Final = {"statefulset": "apis/apps/v1", "poddisruptionbudget": "apis/policy/v1"}
+_KEPT: Final = {
+    "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
+    "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
+}
+"""ArgoCD may take each object with the release's label for its own, and delete those that no manifest has."""
 _ANSWER_S: Final = 30.0
 _RETRY_S: Final = 120.0
 """How long a request is repeated while the API is away or busy, or while a disruption budget refuses it."""
@@ -52,7 +57,8 @@ class OwnNamespace(Namespace):
         A Role can limit an apply to certain names, but not a POST. With a manager of its own, an apply overwrites
         nothing."""
         labels = {"app.kubernetes.io/name": "raftkv", "app.kubernetes.io/instance": instance}
-        document = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name, "labels": labels}, "data": data}
+        metadata = {"name": name, "labels": labels, "annotations": _KEPT}
+        document = {"apiVersion": "v1", "kind": kind, "metadata": metadata, "data": data}
         path = f"{self._path(f'{kind.lower()}/{name}')}?fieldManager=raftkv-{secrets.token_hex(4)}"
         self._request("PATCH", path, document, "application/apply-patch+yaml")
 
