@@ -9,6 +9,7 @@ from typing import Final
 from raftkv_core.errors import RaftkvError
 from raftkv_ops.chart.beginning import begin_once
 from raftkv_ops.chart.pods import ChartPod, StatefulSet
+from raftkv_ops.deploy.pod import is_ready
 from raftkv_ops.deploy.rollout import Node, Rollout, on_all, say, wait_until
 
 __all__ = ["roll_out"]
@@ -16,6 +17,10 @@ __all__ = ["roll_out"]
 _NO_LEADER: Final = (
     "The cluster has no leader. If most volumes are lost for good, run `raftkv recover` on a survivor, as "
     'docs/run/kubernetes.md says under "A lost majority"'
+)
+_SHUT_OUT: Final = (
+    "The cluster serves, but not this Job. If the values name another Secret, run `helm rollback`, and see "
+    'docs/run/kubernetes.md under "Secrets"'
 )
 
 
@@ -85,7 +90,7 @@ class _ChartRollout(Rollout):
         return {each: number for each, number in numbers.items() if number and number >= len(self._staying)}
 
     def _await_majority(self, node: Node, *, needs_rest: bool = False) -> None:
-        if node.status.get("ready"):
+        if node.status.get("ready") or self._is_shut_out():
             self._await_all(f"{node.place} was not stopped")
         super()._await_majority(node, needs_rest=needs_rest)
 
@@ -96,8 +101,13 @@ class _ChartRollout(Rollout):
             unwell = next(pod for pod in pods if not pod.status.get("ready"))
             say(f"the log of {unwell.place}:")
             unwell.give_up()
-            remedy = "" if any(pod.status.get("leader") for pod in pods) else f". {_NO_LEADER}"
+            has_leader = any(pod.status.get("leader") for pod in pods)
+            remedy = "" if has_leader else f". {_SHUT_OUT if self._is_shut_out() else _NO_LEADER}"
             raise RaftkvError(f"{consequence}. {unwell.place}: {unwell.describe_trouble()}{remedy}")
+
+    def _is_shut_out(self) -> bool:
+        """Whether pods serve, but none answers this Job."""
+        return not any(pod.status for pod in self._staying) and any(is_ready(pod.found) for pod in self._staying)
 
 
 def _is_joining(pod: ChartPod) -> bool:

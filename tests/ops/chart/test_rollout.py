@@ -150,3 +150,25 @@ class LostMajority(Site):
     def read_status(self, place):
         status = json.loads(super().read_status(place)) | {"leader": "", "ready": False, "role": "follower"}
         return json.dumps(status if place == "c-0" else status | {"members": []})
+
+
+@pytest.mark.parametrize("revision", ["old", "new"])
+def test_a_cluster_that_refuses_the_job_is_not_called_lost(run_job, revision):
+    """The Job has another token or authority than the pods, and stops none."""
+    with pytest.raises(RaftkvError, match="The cluster serves, but not this Job"):
+        run_job(Refusing(revision))
+
+
+class Refusing(Site):
+    def __init__(self, revision):
+        super().__init__(members=3, pods=3)
+        self.revision = revision
+
+    def get(self, name):
+        if not name.startswith("pod/"):
+            return super().get(name)
+        status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+        return {"metadata": {"uid": 1, "labels": {pod.REVISION: self.revision}}, "status": status}
+
+    def read_status(self, _place):
+        raise rollout.CommandFailed("unknown token")
