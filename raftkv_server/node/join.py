@@ -150,18 +150,19 @@ class Joiner:
 
 
 async def find_member(node: NodeSettings) -> str:
-    """Return the first address in `node.join_addr` at which a node knows members; "" if there is none. Raises
-    ConfigError if one refuses the token or has an unknown certificate, as it may be a member."""
+    """Return the first address in `node.join_addr` at which a node knows another member than this node; "" if there
+    is none. Raises ConfigError if one refuses the token or has an unknown certificate: it may be a member."""
     for address in node.join_addresses:
         try:
             answer = await asyncio.wait_for(_request(node, address, "/v1/members"), 2 * CONNECT_S)
+            members = json.loads(answer.text)["members"] if answer.status == DONE else ()
         except ssl.SSLCertVerificationError as error:
             raise ConfigError(f"cannot tell whether a cluster runs at {address}: {error}") from error
         except (OSError, EOFError, asyncio.TimeoutError, ValueError):
             continue
         if answer.status in _DENIED:
             raise ConfigError(f"cannot tell whether a cluster runs at {address}: {_refusal(answer)}")
-        if answer.status == DONE and json.loads(answer.text)["members"]:
+        if any(each["node_id"] != node.id for each in members):
             return address
     return ""
 

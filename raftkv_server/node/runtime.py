@@ -54,6 +54,9 @@ STEP_S: Final = 3.0
 
 CANCEL_INTERVAL_S: Final = 0.5
 
+ANNOUNCE_S: Final = 5.0
+"""Time for the listeners of a node that is to begin a cluster to start, so that two such nodes find each other."""
+
 POLL_INTERVAL_S: Final = 0.1
 """Interval at which a leader's ticker checks its clock."""
 
@@ -211,12 +214,16 @@ class NodeRuntime:
         if self._triage.is_repairing:
             await self._start_for_repair(parts)
             return
+        if self._env.data.beginning_file.exists():
+            self._on_waiting()
+            await self._env.clock.sleep(ANNOUNCE_S)
         with parts.consensus.blame.refusing("start"):
             await parts.consensus.bootstrap_if_configured()
             if make_engine is None and await parts.surviving_log() is None:
                 self._logger.warning(HIDDEN_LOG.summary)
                 parts.status.findings.tell("engine", [HIDDEN_LOG])
             await parts.engine.start(parts.node_machine)
+            self._env.data.end_beginning()
             parts.reads.digest_check.begin()
         await self._wait_for_replay_commit(parts)
         if make_engine is None:

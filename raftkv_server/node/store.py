@@ -29,6 +29,7 @@ from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
 from raftkv_server.node.writes.batches import FutureSink
 from raftkv_server.node.writes.formats import check_format
+from raftkv_server.process.datadir import Layout
 from raftkv_server.rates.waivers import Waivers
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.leader import Monitor
@@ -204,7 +205,12 @@ class LocalStore(ReadingStore):
         self._status.findings.tell(source, findings)
 
     async def members(self) -> Sequence[MemberStatus]:
-        return await self._engine.ask_member_statuses(min(MEMBERS_S, self._timeout_s))
+        found = await self._engine.ask_member_statuses(min(MEMBERS_S, self._timeout_s))
+        node = self._status.config.node
+        if not found and Layout(node.data_dir).beginning_file.exists():  # so that no other node begins a cluster too
+            address = node.raft_advertise or node.raft_bind
+            return [MemberStatus(node.id, address, "learner", reachable=True, match_index=None, lag=None)]
+        return found
 
     async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
         self._admission.refuse_if_sealed()  # the members must not change between the seal and the migration

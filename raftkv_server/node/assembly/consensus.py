@@ -151,13 +151,12 @@ class ConsensusParts:
     async def bootstrap_if_configured(self) -> None:
         """Bootstrap a cluster if the configuration or `raftkv begin` asks for it, the store has no epoch, and the
         engine agrees."""
-        node, data = self._env.config.node, self._env.data
+        node = self._env.config.node
         if self.is_new and (node.bootstrap or (node.auto_join and await self._may_begin())):
             await self._bootstrap()
-        data.end_beginning()
 
     async def _may_begin(self) -> bool:
-        """Another node may have begun a cluster since this one was told to. An empty node then joins it."""
+        """Another node may have begun a cluster meanwhile, or be about to. An empty node then joins that."""
         data = self._env.data
         if not data.beginning_file.exists():
             return False

@@ -268,6 +268,31 @@ def test_a_node_whose_admission_was_lost_asks_again(
     run(work())
 
 
+@pytest.mark.pysyncobj
+def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, eventually: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So of two such nodes that start together, at least one sees the other."""
+    monkeypatch.setattr(runtime, "ANNOUNCE_S", 0.0)
+
+    async def work() -> None:
+        member, listening = Member(b""), asyncio.Event()
+        config = joining(config_of(tmp_path), await member.start())
+        config.consensus.name, config.node.bootstrap, config.node.auto_join = "pysyncobj", False, True
+        with DataDirectory.open(config, environ={}) as data:
+            data.ask_to_begin()
+            node = NodeRuntime(config, Registry.discover(), data, logger=logger)
+            starting = asyncio.ensure_future(node.start(listening.set))
+            await eventually(lambda: member.requests)
+            assert listening.is_set()
+            assert [each.node_id for each in await node.store.members()] == ["node4"]
+            starting.cancel()
+            await asyncio.gather(starting, return_exceptions=True)
+        await member.close()
+
+    run(work())
+
+
 def test_another_cluster_is_not_joined_by_mistake(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
     """A node sends its cluster's id if it knows it, and stops if another cluster admits it."""
 
@@ -323,15 +348,15 @@ def test_a_token_and_tls(run: Run, config_of: Any, logger: Any, tmp_path: Path) 
 
 
 def test_a_member_is_found_behind_nodes_without_one(run: Run, config_of: Any, tmp_path: Path) -> None:
-    """These listeners require a client certificate. One that refuses the token may be a member, so that is an error."""
+    """These listeners require a client certificate. One that refuses the token may be a member: an error."""
 
     async def work() -> None:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         tls.load_cert_chain(CERTIFICATE)
         tls.load_verify_locations(CERTIFICATE)
         tls.verify_mode = ssl.CERT_REQUIRED
-        listed = b'HTTP/1.1 200 OK\r\nContent-Length: 16\r\n\r\n{"members":[%s]}'
-        listeners = Member(REFUSED), Member(listed % b"  "), Member(listed % b"{}", b"HTTP/1.1 401 No\r\n\r\n")
+        listed = b'HTTP/1.1 200 OK\r\nContent-Length: 33\r\n\r\n{"members":[{"node_id":"node%d"}]}'
+        listeners = Member(REFUSED), Member(listed % 4), Member(listed % 1, b"HTTP/1.1 401 No\r\n\r\n")
         addresses = [await each.start(tls) for each in listeners]
         node = joining(config_of(tmp_path), ",".join(addresses)).node
         node.join_ca_file = node.join_cert_file = str(CERTIFICATE)
