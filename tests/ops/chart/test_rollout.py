@@ -22,6 +22,7 @@ class Site(MemoryNamespace, pod.Namespace):
         super().__init__()
         self.members, self.volumes = ([f"c-{number}" for number in range(members)] for _ in range(2))
         self.spec, self.broken, self.ending = {"replicas": pods}, set(), set()
+        self.roles = {}
 
     def get(self, name):
         kind, _, place = name.partition("/")
@@ -58,7 +59,7 @@ class Site(MemoryNamespace, pod.Namespace):
 
     def list_members(self):
         return [
-            {"node_id": each, "address": f"{each}.c-members.infra.svc:8088", "role": "follower"}
+            {"node_id": each, "address": f"{each}.c-members.infra.svc:8088", "role": self.roles.get(each, "follower")}
             for each in self.members
         ]
 
@@ -98,6 +99,38 @@ def test_surplus_members_leave_with_their_volumes_even_without_pods(run_job, pod
     assert site.spec == {"replicas": 3}
 
 
+def test_a_surplus_observer_leaves_before_its_pod(run_job):
+    """An admin has demoted it."""
+    site = Site(members=5, pods=5)
+    site.roles["c-4"] = "observer"
+    run_job(site)
+    assert site.members == ["c-0", "c-1", "c-2"]
+
+
+def test_a_surplus_pod_that_is_starting_stays_until_it_has_joined(run_job):
+    """A rollback follows a resize at once. The pods would join while they end, and remain as dead members."""
+    run_job(site := Starting(members=3, pods=5))
+    assert not site.silences
+    assert site.members == site.volumes == ["c-0", "c-1", "c-2"]
+
+
+class Starting(Site):
+    """The last two pods are silent at first, and then join."""
+
+    def __init__(self, members, pods):
+        super().__init__(members, pods)
+        self.volumes += ["c-3", "c-4"]
+        self.silences = {"c-3": 5, "c-4": 5}
+
+    def read_status(self, place):
+        if self.silences.get(place):
+            self.silences[place] -= 1
+            raise rollout.CommandFailed("it is starting")
+        if self.silences.pop(place, None) == 0:
+            self.members.append(place)
+        return super().read_status(place)
+
+
 def test_a_pod_with_a_missing_image_is_replaced(run_job):
     """While that pod ends, its state still says that the image cannot be pulled."""
     site = Site(members=3, pods=3)
@@ -107,12 +140,35 @@ def test_a_pod_with_a_missing_image_is_replaced(run_job):
 
 
 def test_a_lost_majority_names_its_recipe(run_job):
-    """The survivor's own status names no remedy."""
+    """The Job waits only once, in simulated time. The survivor's own status names no remedy."""
     with pytest.raises(RaftkvError, match=r"not complete.*raftkv recover.*A lost majority"):
         run_job(LostMajority(members=3, pods=3))
+    assert rollout.time.monotonic() < 2 * rollout.PATIENCE_S
 
 
 class LostMajority(Site):
     def read_status(self, place):
         status = json.loads(super().read_status(place)) | {"leader": "", "ready": False, "role": "follower"}
         return json.dumps(status if place == "c-0" else status | {"members": []})
+
+
+@pytest.mark.parametrize("revision", ["old", "new"])
+def test_a_cluster_that_refuses_the_job_is_not_called_lost(run_job, revision):
+    """The Job has another token or authority than the pods, and stops none."""
+    with pytest.raises(RaftkvError, match="The cluster serves, but not this Job"):
+        run_job(Refusing(revision))
+
+
+class Refusing(Site):
+    def __init__(self, revision):
+        super().__init__(members=3, pods=3)
+        self.revision = revision
+
+    def get(self, name):
+        if not name.startswith("pod/"):
+            return super().get(name)
+        status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+        return {"metadata": {"uid": 1, "labels": {pod.REVISION: self.revision}}, "status": status}
+
+    def read_status(self, _place):
+        raise rollout.CommandFailed("unknown token")
