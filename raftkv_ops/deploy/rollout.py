@@ -141,7 +141,9 @@ class Rollout:
 
     @property
     def _joining(self) -> list[Node]:
-        return [node for node in self._nodes if node.may_join and not node.obstacle and node.id not in self.admitted]
+        """Voters come first, so that they wait for no observer's copy."""
+        new = [node for node in self._nodes if node.may_join and not node.obstacle and node.id not in self.admitted]
+        return sorted(new, key=lambda node: bool(node.observes))
 
     @property
     def _role_changes(self) -> list[tuple[str, str]]:

@@ -157,6 +157,17 @@ def test_votes_are_given_before_they_are_taken() -> None:
     assert events == [*(f"promote node{n}" for n in (4, 5, 6)), *(f"demote node{n}" for n in (2, 3, 1))]
 
 
+def test_a_new_voter_waits_for_no_new_observer(capsys: pytest.CaptureFixture[str]) -> None:
+    """A distant observer's copy may take hours, or fail."""
+    nodes, _events = two_sites()
+    for node, observes in zip(nodes[4:], (True, False), strict=True):
+        del node.roles[node.id]
+        node.status, node.may_join, node.observes = {}, True, observes
+    nodes[0].ask()
+    Rollout("c", nodes).confirm(dry_run=True, yes=True)
+    assert "admit node6\nadmit node5 as an observer" in capsys.readouterr().out
+
+
 def test_observers_neither_block_nor_make_a_majority(capsys: pytest.CaptureFixture[str]) -> None:
     """One that cannot be reached is named. With a voter down, no other voter is stopped."""
     nodes, events = two_sites()

@@ -281,7 +281,18 @@ func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *
 	if answer.GetOutcome() != pb.Outcome_OUTCOME_DONE {
 		return answer
 	}
-	if err := e.caughtUp(ctx, running.raft, address, member.GetObserver()); err != nil {
+	if member.GetObserver() { // its copy may take hours, in which a voter may have to be replaced
+		e.changing.Unlock()
+		err = e.caughtUp(ctx, running.raft, address, true)
+		e.changing.Lock()
+		fed = 0 // other changes may have come since
+		if now, _ := find(e.servers(), address.NodeID); now.Suffrage == raft.Voter || now.Address != address.Encode() {
+			return notChanged(unavailable("another request has added or removed %s meanwhile", address.NodeID), "")
+		}
+	} else {
+		err = e.caughtUp(ctx, running.raft, address, false)
+	}
+	if err != nil {
 		// The caller's time is over, so this gets its own.
 		again, cancel := context.WithTimeout(e.ctx, time.Duration(e.config.PeerTimeoutMS)*time.Millisecond)
 		defer cancel()
@@ -359,6 +370,9 @@ func (e *Engine) caughtUp(ctx context.Context, raftNode *raft.Raft, address peer
 	for {
 		if raftNode.State() != raft.Leader || raftNode.CurrentTerm() != term {
 			return unavailable("%s leads no more; send it again", e.config.NodeID)
+		}
+		if _, isKnown := find(e.servers(), address.NodeID); !isKnown {
+			return unavailable("%s was removed", address.NodeID)
 		}
 		found, err := e.probe(ctx, address)
 		switch has := min(found.GetAppliedIndex(), e.match(found)); {

@@ -555,6 +555,41 @@ func TestNewcomerThatFails(t *testing.T) {
 	agree(t, []*member{m, absent}, "x", "y")
 }
 
+// While a new observer gets its copy, voters can be added and removed, and so can the observer itself.
+func TestSlowObserverBlocksNoChange(t *testing.T) {
+	testnode.Long(t)
+	t.Parallel()
+	c := begin(t, 1, nil)
+	leader := c.members[0]
+	leader.mustSubmit("before")
+	addSlowly := func(nodeID string) (*member, func() pb.Outcome) {
+		observer := newMember(t, nodeID, nil)
+		observer.again()
+		goOn, request, added := observer.node.Stall(), addOf(observer), make(chan *pb.ChangeResponse, 1)
+		request.GetAdd().Observer, request.TimeoutMs = true, uint64(5*patience.Milliseconds())
+		go func() { added <- leader.engine.Change(context.Background(), request) }()
+		waitFor(t, "a learner", func() bool {
+			members := leader.engine.Status().GetMembership().GetMembers()
+			return members[len(members)-1].GetNodeId() == nodeID
+		})
+		return observer, func() pb.Outcome {
+			goOn()
+			return (<-added).GetOutcome()
+		}
+	}
+	_, finishKept := addSlowly("o1")
+	leader.mustChange(removeOf(join(t, c, "n2", nil)))
+	removed, finishRemoved := addSlowly("o2")
+	leader.mustChange(removeOf(removed))
+	if kept, gone := finishKept(), finishRemoved(); kept != pb.Outcome_OUTCOME_DONE || gone == pb.Outcome_OUTCOME_DONE {
+		t.Fatal(kept, gone)
+	}
+	waitFor(t, "one observer", func() bool {
+		members := leader.engine.Status().GetMembership().GetMembers()
+		return len(members) == 2 && members[1].GetObserver()
+	})
+}
+
 // The leader waits for a new member that is still starting, and makes other changes meanwhile.
 func TestNewcomerThatStartsLate(t *testing.T) {
 	t.Parallel()
