@@ -182,16 +182,18 @@ class WriteChecks:
 
     async def _refuse_rules(self, name: str, writes: Sequence[KeyOperation]) -> RequestError | None:
         """A rule has no lease, whose end would remove it, and changes only while every member runs the check. A
-        member that is away does not prevent a delete, as a wrong rule must not outlast an outage."""
+        voter that is away does not prevent a delete, as a wrong rule must not outlast an outage. A member without a
+        vote that is away prevents nothing."""
         puts = [each for each in writes if isinstance(each, KeyWrite)]
         if leased := [each.key for each in puts if each.named_lease()]:
             message = f"{_quoted(leased[0])} holds a rule of a write check; put it without a lease or time to live"
             return InvalidRequest(message, code="check_refused")
         statuses = await self._store.statuses()
-        members = [member["node_id"] for member in next(iter(statuses.values()))["members"]]
+        members = {member["node_id"]: member.get("role") for member in next(iter(statuses.values()))["members"]}
         if not members:
             return Unavailable("this node does not know the members yet, which must all run the check; retry")
-        asked = [each for each in members if puts or statuses.get(each)]
+        voters = [each for each, role in members.items() if role not in ("observer", "learner")]
+        asked = [each for each in members if (puts and each in voters) or statuses.get(each)]
         if lacking := [each for each in asked if name not in statuses.get(each, {}).get("write_checks", ())]:
             return Refused(
                 f"the rules of the check {name!r} can change only while every member runs that check; these do not, "

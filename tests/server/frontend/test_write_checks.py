@@ -378,6 +378,18 @@ class TestRules:
         await worker.applies(commands.delete(b"", b""))
 
     @on_a_loop
+    async def test_an_absent_observer_blocks_no_rule(self) -> None:
+        """Nor does a node that is being added. An observer that answers must run the check."""
+        worker = Worker()
+        roles = {"node1": "leader", "node2": "observer", "node3": "learner"}
+        members = [{"node_id": node_id, "role": role} for node_id, role in roles.items()]
+        statuses = {"node1": {**await worker.store.status(), "members": members}}
+        worker.store.statuses = lambda: asyncio.sleep(0, statuses)  # type: ignore[method-assign]
+        await worker.applies(put(b"rules/x", b"x"))
+        statuses["node2"] = {"write_checks": {}}
+        assert "node2." in str(await worker.refusal(put(b"rules/y", b"y")))
+
+    @on_a_loop
     async def test_a_node_that_knows_no_members_changes_no_rule(self) -> None:
         """It cannot tell whether they run the check."""
         worker = Worker()
