@@ -83,6 +83,15 @@ def test_a_learner_and_a_faulty_node_are_not_ready(server, facts, check):
     assert (status, [line.split()[0] for line in text.splitlines() if "failed" in line]) == (503, [f"[-]{check}"])
 
 
+def test_an_observer_is_a_learner_that_is_ready(serve):
+    """Its status and its metrics agree with the member list, and a load balancer still sends it clients."""
+    server = serve()
+    server.store.facts |= {"role": "observer"}
+    assert server.grpc()("Maintenance/Status").isLearner
+    assert "etcd_server_is_learner 1" in get(server, "/metrics")[1]
+    assert get(server, "/readyz") == (200, "ok\n")
+
+
 def test_grpc_health_follows_the_node_process(server, etcd, monkeypatch):
     """A watch gets each change once. Only the whole server has a status."""
     monkeypatch.setattr(health, "WATCH_INTERVAL_S", 0.005)

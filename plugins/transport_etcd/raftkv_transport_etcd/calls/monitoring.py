@@ -110,7 +110,7 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
     for name, help_text, value in (
         ("server_has_leader", "Whether this node knows a leader", bool(status["leader"])),
         ("server_is_leader", "Whether this node leads", status["role"] == "leader"),
-        ("server_is_learner", "Whether this node is a learner", status["role"] == "learner"),
+        ("server_is_learner", "Whether this node is a learner", status["role"] in ("learner", "observer")),
         ("server_proposals_committed_total", "Index of the last committed entry", status["commit_index"]),
         ("server_proposals_applied_total", "Index of the last applied entry", status["applied_index"]),
         ("server_proposals_failed_total", "Commands that were refused at once, or whose outcome is unknown", failed),

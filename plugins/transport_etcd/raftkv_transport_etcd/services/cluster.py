@@ -67,7 +67,7 @@ class Cluster:
             raftTerm=status["term"],
             raftAppliedIndex=status["applied_index"],
             errors=status["reasons"] + status["alarms"],
-            isLearner=status["role"] == "learner",
+            isLearner=status["role"] in ("learner", "observer"),
             storageVersion=CLUSTER_VERSION,
             dbSizeQuota=quota_of(status),
             downgradeInfo=pb.DowngradeInfo(),
