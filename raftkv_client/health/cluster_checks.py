@@ -32,13 +32,17 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
             remedy = "Start the members that are not refused. A refused member has lost acknowledged writes"
         else:
             remedy = f"Start {listed(away)}, or repair the network. Nothing acknowledged is lost"
+        noun, last_resort = "members", "stop a surviving node and run `raftkv recover` there"
+        if survey.observers:
+            noun = "voters"
+            last_resort = f"run `raftkv deploy FOLDER --take-over ZONE`; or without a folder, {last_resort}"
         yield Finding(
             "quorum",
             "critical",
             None,
-            f"{survey.asked} reaches {up} of {len(voters)} members, and a majority is {needed}: writes and default "
+            f"{survey.asked} reaches {up} of {len(voters)} {noun}, and a majority is {needed}: writes and default "
             "reads fail",
-            f"{remedy}. Only if a majority never returns, stop a surviving node and run `raftkv recover` there",
+            f"{remedy}. Only if a majority never returns, {last_resort}",
         )
     elif not survey.leader:
         yield Finding(
@@ -80,8 +84,10 @@ def _absences(survey: Survey) -> Iterator[Finding]:
     for member in survey.members:
         node_id, address = member["node_id"], member["address"]
         if member["role"] == "learner":
-            state = "does not answer" if member["reachable"] is False else "has no vote yet"
-            remedy = "Wait until it has caught up, and check that it runs. Unless it is removed, it then votes"
+            state = "does not answer" if member["reachable"] is False else "is no member yet"
+            remedy = (
+                "Wait until it has caught up, and check that it runs. Unless it is removed, it then gets its role"
+            )
             yield Finding("joining", "warning", node_id, f"{node_id} is being added, and {state}", remedy)
         elif member["role"] == "observer" and node_id in survey.unreachable:
             summary = f"the observer {node_id} cannot be reached at {address}; the voters do not need it"
@@ -124,7 +130,7 @@ def _digests(survey: Survey) -> Iterator[Finding]:
     its members stand at the same entry, so their current digests must be equal."""
     told = (each for status in survey.answers.values() for each in status["findings"])
     found = [(each["summary"], each["member"]) for each in told if each["check"] == "digests"]
-    observers = [member["node_id"] for member in survey.members if member["role"] == "observer"]
+    observers = survey.observers
     at_index: dict[tuple[str, int], dict[str, str]] = defaultdict(dict)
     for node_id, status in survey.answers.items():
         if status.get("digest") and not status.get("scrub", {}).get("damage"):

@@ -59,6 +59,10 @@ class Survey(NamedTuple):
         return [member["node_id"] for member in self.members if member["role"] not in ("learner", "observer")]
 
     @property
+    def observers(self) -> list[str]:
+        return [member["node_id"] for member in self.members if member["role"] == "observer"]
+
+    @property
     def away(self) -> list[str]:
         """The voters that cannot be reached."""
         return [node_id for node_id in self.unreachable if node_id in self.voters]

@@ -31,10 +31,12 @@ def use_folder(report: dict[str, Any]) -> None:
     install = deploy if "\nnamespace = " in choices else f"{deploy} --wheel dist/"
     for finding in report["findings"]:
         for field in ("remedy", "command"):
-            finding[field] = finding[field].replace("raftkv init FOLDER", f"raftkv init {name}")
+            finding[field] = re.sub(r"(raftkv \w+) FOLDER", lambda found: f"{found[1]} {name}", finding[field])
         command, then = finding["command"], deploy
         if change := re.match(r"raftkv members (?:add|replace) (\S+)", command):
             command, then = f"raftkv init {name} --add {shlex.quote(hosts.get(change[1]) or 'HOST')}", install
+        elif finding["check"] == "observer_away" and not is_trial:
+            command = command.replace("raftkv members remove", f"raftkv init {name} --remove")
         if command.startswith("raftkv init ") and not is_trial:  # for a trial, `init` prints the next steps
             command += f" && {then}"
         elif not command and _OF_OPTIONS.fullmatch(finding["check"]):

@@ -72,14 +72,17 @@ def test_the_doctor_gives_the_folders_remedy(folder, monkeypatch):
     monkeypatch.setenv("RAFTKV_CA_FILE", str(folder / "ca.pem"))
     own, replace = Cluster.read(folder).choices.id, "raftkv members replace node1 NEW_ID"
     assert command(own, "member_away", replace) == "raftkv init c --add kv1 && raftkv deploy c --wheel dist/"
+    remove = "raftkv members remove node2"
+    assert command(own, "observer_away", remove) == "raftkv init c --remove node2 && raftkv deploy c"
     assert command(own, "write_checks", "") == "raftkv deploy c"
     assert command(own, "spare_members", "") == ""
     assert command(32 * "0", "member_away", replace) == replace
 
 
-def test_the_doctor_names_the_folder_in_a_remedys_text(folder, monkeypatch):
+@pytest.mark.parametrize("remedy", ["Run `raftkv init FOLDER --remove HOST`", "Run `raftkv deploy FOLDER`"])
+def test_the_doctor_names_the_folder_in_a_remedys_text(folder, monkeypatch, remedy):
     """Not only in its command."""
     monkeypatch.setenv("RAFTKV_CA_FILE", str(folder / "ca.pem"))
-    finding = {"check": "urls", "remedy": "Run `raftkv init FOLDER --remove HOST`", "command": ""}
+    finding = {"check": "urls", "remedy": remedy, "command": ""}
     use_folder({"cluster_id": Cluster.read(folder).choices.id, "findings": [finding]})
-    assert finding["remedy"] == f"Run `raftkv init {folder} --remove HOST`"
+    assert finding["remedy"] == remedy.replace("FOLDER", str(folder))

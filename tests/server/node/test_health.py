@@ -282,7 +282,7 @@ def test_members_that_check_differently(checks: dict[str, str], summary: str | N
 
 
 def test_a_lost_majority_promises_nothing_after_a_rollback(examine: Examine) -> None:
-    """Starting a refused member does not help, and it has lost writes."""
+    """Starting a refused member does not help, and it has lost writes. Only observers can take over."""
 
     async def stage(parts: Any) -> None:
         status = (await parts.store.statuses())["node1"]
@@ -296,5 +296,8 @@ def test_a_lost_majority_promises_nothing_after_a_rollback(examine: Examine) -> 
 
         assert "Nothing acknowledged is lost" in remedy()
         assert "has lost acknowledged writes" in remedy(Finding("rolled_back", "critical", "refuses", "Replace it"))
+        assert "--take-over" not in remedy()
+        members[0] = {**me, "role": "observer"}
+        assert "--take-over" in remedy()
 
     examine("", stage)
