@@ -137,10 +137,12 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
             left = min(ATTEMPT_MAX_S, max(until - call.sent, 0.001))
             is_last = len(nodes.all) == 1 or left <= 1
             attempt_timeout = left if is_last else min(left, call.waits + min(ATTEMPT_S, left / 2))
-            head = node.head
+            head, refused_epochs = node.head, nodes.refused_epochs
             request = call.request.encode(head + sequence.head if sequence else head)
             try:
                 answer: Response = yield node, request, attempt_timeout, rivals
+                if nodes.refused_epochs is not refused_epochs and "raftkv-succeeds" not in answer.headers:
+                    raise ConnectionError("another call has met a recovered cluster meanwhile")
             except Overtaken as raised:
                 nodes.leave(node, raised.winner)
                 rivals = Rivals(rivals.nodes, rivals.after_s * 2)  # a distant node may be the only one that can serve

@@ -67,6 +67,19 @@ def test_what_may_have_been_applied_is_sent_again(failure: Any) -> None:
     assert raised.value.outcome == "unknown"
 
 
+@pytest.mark.parametrize("method", ["GET", "POST"])
+def test_a_late_answer_of_the_old_site_is_dropped(method: str) -> None:
+    """A watch or a lock waits at the old site while another call meets the new one."""
+    nodes = Nodes("http://old:1,http://new:2", None, None, None)
+    steps = attempts(nodes, Call(Request(method, "/"), lambda got: got.status, timeout=10), 0.0, lambda: 0.0)
+    next(steps)
+    successor = answer(204)
+    successor.headers["raftkv-succeeds"] = "e1"
+    assert execute([AWAY, successor], nodes=nodes) == (204, ["old", "new"])
+    node, request, *_ = steps.send(DONE)
+    assert (node.host, b"raftkv-refused-epochs: e1" in request) == ("new", True)
+
+
 @pytest.mark.parametrize("failure", [SILENT, UNKNOWN, BAD_GATEWAY])
 def test_a_read_has_no_unknown_outcome(failure: Any) -> None:
     """A read changes nothing, so even a proxy's 502 only means that no node is available."""
