@@ -49,12 +49,13 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
     Machines(cluster).update(draft)
     hosts, login = make_hosts(draft, user)
     inside = [host for host in hosts if zone_of(draft, host.id) == zone]
-    if not inside:
+    if not (zone and inside):
         zones = sorted({zone_of(draft, host.id) for host in hosts} - {""})
         raise ConfigError(f"no node has node.zone = {zone!r}; the zones are: {', '.join(zones) or 'none'}")
     with ExitStack() as stack:
         for host in hosts:
             stack.enter_context(closing(host.ssh))
+        asked_s = time.time()  # dead hosts keep the next line waiting long after the others have answered
         on_all(lambda host: _reach(draft, host), hosts)
         reached = [host for host in inside if not host.obstacle]
         if 2 * len(reached) <= len(inside):
@@ -63,14 +64,17 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
                 f"nothing was changed: a take-over needs most hosts of {zone}. Forget those that are lost for good "
                 f"with `raftkv init {cluster.argument('')} --remove HOST`. {lost}"
             )
-        recorded = [choice for choice in on_all(lambda host: _read_choice(cluster, host), reached) if choice]
+        records = [choice for choice in on_all(lambda host: _read_choice(cluster, host), reached) if choice]
+        recorded = sorted(records, key=records.count, reverse=True)
         is_rewritten = inside == hosts and cluster.choices.observers == []
-        own = next((each for each in recorded if is_rewritten and each.node_id in cluster.current), None)
+        unrivalled = (each for each in recorded if is_rewritten and not _find_rivals(each, recorded, inside))
+        own = next((each for each in unrivalled if each.node_id in cluster.current), None)
         if choice := own or _find_recovered(cluster, reached, recorded):
             say(f"{zone} has begun to take over with the data of {choice.node_id}; this finishes it")
         else:
             _refuse_live_cluster(cluster, hosts, reached)
-            _show_plan(zone, hosts, inside)
+            _show_plan(zone, hosts, inside, asked_s)
+        say(_WARNING)
         authority = None
         if not own:
             check_authority(cluster, authority := trusted_authority(cluster, None, None))
@@ -81,7 +85,7 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
             on_all(Host.ask, [host for host in hosts if not host.obstacle])  # the question may have taken long
             _refuse_live_cluster(cluster, hosts, reached)
             _host_of(choice := _choose(inside, recorded), reached)
-            on_all(lambda host: _record_choice(cluster, host, choice), reached)
+        on_all(lambda host: _record_choice(cluster, host, choice), reached)
         if authority:
             _rewrite_folder(cluster, authority, zone, inside, choice.node_id)
         _recover(_host_of(choice, reached), choice.epoch)
@@ -96,6 +100,14 @@ def _reach(draft: Draft, host: Host) -> None:
         inspect_host(draft, host)
     except CommandFailed as error:
         host.obstacle = f"it cannot be reached or read as root ({error})"
+
+
+def _find_rivals(choice: _Choice, recorded: Sequence[_Choice], inside: Sequence[Host]) -> list[str]:
+    """Return the other nodes that a run may have recovered. It does so only after most hosts have its choice, and
+    the hosts that are away may have any."""
+    away = sum(bool(host.obstacle) for host in inside)
+    others = Counter(each.node_id for each in recorded if each != choice and each.epoch == choice.epoch)
+    return [node_id for node_id, count in others.items() if 2 * (count + away) > len(inside)]
 
 
 def _find_recovered(cluster: Cluster, reached: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice | None:
@@ -120,21 +132,20 @@ def _refuse_live_cluster(cluster: Cluster, hosts: Sequence[Host], reached: Seque
         )
 
 
-def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host]) -> None:
+def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host], asked_s: float) -> None:
     for host in hosts:
         plan = "becomes a voter of a new cluster" if host in inside else "is given up"
         say(f"{host.id} on {host.place}: {plan}{f'; {host.obstacle}' if host.obstacle else ''}")
     if answers := [host.status for host in inside if host.status]:
         reach = f"revision {max(each['revision'] for each in answers)}"
         if behind_s := [each["behind_s"] for each in answers if each["behind_s"] is not None]:
-            moment = time.gmtime(time.time() - min(behind_s))
+            moment = time.gmtime(asked_s - min(behind_s))
             reach += f", and all that were acknowledged before {time.strftime('%Y-%m-%d %H:%M:%S UTC', moment)}"
         say(f"{zone} has the writes up to {reach}.")
-    say(_WARNING)
 
 
 def _choose(inside: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice:
-    """Stop the zone's nodes, and return an earlier choice for their epoch, or else the newest of them."""
+    """Stop the zone's nodes, and return an earlier choice that may have been recovered, or else the newest node."""
 
     def survey(host: Host) -> dict[str, Any] | None:
         try:
@@ -147,17 +158,15 @@ def _choose(inside: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice:
     reached = [host for host in inside if not host.obstacle]
     found = [each for each in on_all(survey, reached) if each and each["history_id"]]
     epochs = {each["history_id"] for each in found}
-    if earlier := Counter(choice for choice in recorded if choice.epoch in epochs).most_common():
-        # A run recovers its node only after most hosts have its choice. The hosts that are away may have any.
-        away = len(inside) - len(reached)
-        possible = [choice.node_id for choice, count in earlier if 2 * (count + away) > len(inside)]
-        if len(possible) > 1:
+    unrecovered = {_Choice(each["history_id"], each["node_id"]) for each in found}
+    if earlier := [each for each in recorded if each.epoch in epochs and each not in unrecovered]:
+        if rivals := _find_rivals(choice := earlier[0], earlier, inside):
             raise ConfigError(
-                f"earlier take-overs chose {' and '.join(possible)}, and one may be a cluster by now. Repeat this "
-                "when all hosts of the zone can be reached, or forget those that are lost for good with `raftkv init "
-                "--remove`"
+                f"earlier take-overs chose {' and '.join([choice.node_id, *rivals])}, and one may be a cluster by "
+                "now. Repeat this when all hosts of the zone can be reached, or forget those that are lost for good "
+                "with `raftkv init --remove`"
             )
-        return earlier[0][0]
+        return choice
     if len(epochs) != 1:
         raise RaftkvError(
             "the zone's nodes are stopped, and have no data or that of several epochs; see `raftkv recover`"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import time
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -30,6 +31,7 @@ class Sites:
         self.folder = folder
         self.unreachable = {"kv1"}
         self.running = {*WEST}
+        self.unreadable: set[str] = set()
         self.recovered: list[str] = []
         self.records: dict[str, bytes] = {}
 
@@ -63,6 +65,8 @@ class Sites:
 
     def recover(self, host: Host, *options: str) -> bytes:
         assert host.id not in self.running
+        if host.id in self.unreadable:
+            raise CommandFailed("Input/output error")
         found = {"node_id": host.id, "history_id": "new" if host.id in self.recovered else "old", "revision": 1_234}
         if "--force-new-cluster" in options:
             self.recovered.append(host.id)
@@ -118,6 +122,9 @@ def test_a_choice_that_only_one_host_got_founds_no_third_cluster(sites: Sites) -
     sites.records = {"kv2": b"old node2", "kv3": b"old node3", "kv4": b"old node3"}
     sites.recovered, sites.running = ["node3"], set()
     sites.unreachable.add("kv3")
+    with pytest.raises(ConfigError, match="chose node3,"):
+        sites.take_over()
+    sites.unreadable = {"node2"}
     with pytest.raises(ConfigError, match="chose node2 and node3"):
         sites.take_over()
     sites.unreachable.remove("kv3")
@@ -131,6 +138,47 @@ def test_the_record_of_an_earlier_disaster_is_ignored(sites: Sites) -> None:
     init(sites.folder, "--remove", "kv1")
     sites.take_over()
     assert sites.is_finished()
+
+
+def test_an_abandoned_choice_does_not_recover_older_data(sites: Sites) -> None:
+    """A run chose node2 and was interrupted. The voters returned, and node3 is ahead at the next disaster."""
+    sites.records = dict.fromkeys(("kv2", "kv3", "kv4"), b"old node2")
+    sites.take_over()
+    assert sites.is_finished()
+
+
+def test_a_folder_whose_choice_was_overruled_founds_no_third_cluster(sites: Sites) -> None:
+    """Its run ended before the recovery. Another admin then chose node2, and may have recovered it."""
+    with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patched.setattr(take_over, "_recover", Mock(side_effect=KeyboardInterrupt))
+        sites.take_over()
+    sites.records |= dict.fromkeys(("kv2", "kv4"), b"old node2")
+    with pytest.raises(ConfigError, match="chose node2"):
+        sites.take_over()
+    assert sites.recovered == []
+
+
+def test_an_empty_zone_is_refused(sites: Sites) -> None:
+    """A script's unset variable must not choose the hosts that have no zone."""
+    sites.unreachable.clear()
+    with pytest.raises(ConfigError, match="the zones are: west"):
+        take_over.take_over(Cluster.read(sites.folder), "", "", dry_run=True, yes=True)
+
+
+def test_waiting_for_dead_hosts_does_not_move_the_last_write(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The observers are 9 s behind at 00:01:00, and ssh gives up on the voter's host 20 s later."""
+    clock = Mock(wraps=time, **{"time.return_value": 60})
+
+    def lock(ssh: Ssh) -> None:
+        clock.time.return_value = 80
+        sites.lock(ssh)
+
+    monkeypatch.setattr(take_over, "time", clock)
+    monkeypatch.setattr(Ssh, "lock", lock)
+    sites.take_over()
+    assert "acknowledged before 1970-01-01 00:00:51 UTC" in capsys.readouterr().out
 
 
 def test_a_broken_host_of_the_old_site_is_no_obstacle(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -156,11 +204,12 @@ def test_voters_that_return_during_the_question_end_it(sites: Sites, monkeypatch
     assert sites.running == {"node1", *WEST}
 
 
-def test_a_repeat_asks_again(sites: Sites) -> None:
-    """The deployment that follows it asks nothing, not even before an outage."""
+def test_a_repeat_warns_and_asks_again(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
+    """The old site may be back by then. The deployment that follows asks nothing, not even before an outage."""
     sites.take_over()
     with pytest.raises(ConfigError, match="no terminal"):
         sites.take_over(yes=False)
+    assert capsys.readouterr().out.count("Make sure that it is down") == 2
 
 
 def test_the_revision_is_printed_as_watch_takes_it(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
