@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -73,12 +74,15 @@ def test_a_voter_needs_no_observer(nodes: Nodes) -> None:
 
 @pytest.mark.long
 def test_the_votes_move_without_a_loss(nodes: Nodes) -> None:
-    """A lock is kept, a restart changes no role, and a replacement gets the role of its predecessor."""
+    """A lock is kept. Neither a restart nor a second join changes a role, and a replacement inherits it."""
     (first,) = nodes.start_cluster("a")
     second = join_observer(nodes, "b", first)
     with Client([url(first), url(second)], timeout=PATIENCE_S) as db, db.lock("job", ttl=PATIENCE_S):
         assert members(first, "promote", "b").returncode == members(first, "demote", "a").returncode == 0
         wait_for_observers(first, "a")
+        join = f"http://{first.management}/join?peerID=b&peerAddress={second.raft}&role=observer"
+        with urlopen(join, timeout=PATIENCE_S) as joined:  # noqa: S310 - loopback
+            assert (joined.status, second.members()["b"]["role"]) == (200, "leader")
         for node in (first, second):
             node.stop()
             node.start(wait=False)

@@ -84,8 +84,12 @@ class JoinResource(_ChangeResource):
         cluster_id = await self._check_cluster(req.store, query.text("clusterID"))
         if "clusterID" in query:  # a node always sends it; a script that asks for one cannot know its storage
             await _check_sizes(req, node_id)
+        if (role := read_role(query)) and any(
+            each.node_id == node_id and each.role != "learner" for each in await req.store.members()
+        ):
+            role = ""  # it may have been promoted since its file was written
         admit = take_address if query.flag("replace") else add_member
-        await admit(req.store, node_id, address, read_role(query), timeout_s=ADD_S)
+        await admit(req.store, node_id, address, role, timeout_s=ADD_S)
         resp.data = b"Joined successfully"
         resp.set_header(CLUSTER_ID, cluster_id)
 
