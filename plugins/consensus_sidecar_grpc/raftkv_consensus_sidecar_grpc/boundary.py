@@ -130,12 +130,14 @@ class Boundary(StateMachineServicer):
 
         return await self._serve(context, make)
 
-    async def Snapshot(self, _request: pb.SnapshotRequest, context: Context) -> AsyncIterator[pb.SnapshotResponse]:
+    async def Snapshot(self, _request: pb.SnapshotRequest, context: Context) -> None:
         machine = await self._begin(context)
         stream = parts(machine)
         try:
             async for part in stream:
-                yield part
+                await context.write(part)
+        except grpc.aio.InternalError:  # the link to the member broke; the sidecar logs that, and tries again
+            return
         except RaftkvError as error:
             self._context.logger.warning("a stream was not made to its end", reason=str(error))
             await context.abort(grpc.StatusCode.INTERNAL, str(error))

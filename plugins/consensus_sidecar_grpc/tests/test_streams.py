@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
+import grpc
 import pytest
 from raftkv_consensus_sidecar_grpc.boundary import Boundary
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
@@ -114,6 +115,15 @@ def test_a_client_that_is_gone_after_the_end_stops_nothing() -> None:
         assert machine.installed
 
     asyncio.run(scenario())
+
+
+def test_a_broken_link_is_no_fault_of_the_sender() -> None:
+    """gRPC would log a traceback, which the doctor asks the user to report."""
+    boundary = Boundary(Mock(), Mock())
+    boundary._begin = AsyncMock(return_value=Machine([b"data"], 4))  # type: ignore[method-assign]
+    context = AsyncMock(**{"write.side_effect": grpc.aio.InternalError})
+    asyncio.run(boundary.Snapshot(pb.SnapshotRequest(), context))
+    context.write.assert_awaited_once()
 
 
 def test_one_is_installed_after_the_other() -> None:
