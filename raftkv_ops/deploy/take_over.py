@@ -208,7 +208,7 @@ def _rewrite_folder(cluster: Cluster, authority: Authority, zone: str, inside: S
     written: Files = {}
     for place in others:
         written |= make_node(cluster, authority, place, zone)[1]
-    save(cluster, written | cluster.record_hosts() | cluster.record_choices("URL"), [*cluster.hosts])
+    save(cluster, written | cluster.record_choices("URL") | cluster.record_hosts(), [*cluster.hosts])
 
 
 def _recover(host: Host, epoch: str) -> None:

@@ -49,7 +49,7 @@ def add_node(
     if observes:
         cluster.choices = replace_field(cluster.choices, observers=[*(cluster.choices.observers or ()), node_id])
         written |= cluster.record_choices("URL")
-    save(cluster, cluster.record_hosts() | written, [node_id])
+    save(cluster, written | cluster.record_hosts(), [node_id])
     typer.echo(f"Wrote {node_id} on {host} to {cluster.folder}. {validity(authority)}")
     new = f"{node_id} {shlex.quote(target.raft_address(node_id))}"
     add, replace = (

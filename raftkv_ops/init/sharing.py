@@ -145,7 +145,8 @@ def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
     """Move the edits on which all these nodes agree into the shared file, so that later nodes get them."""
     shared, common = draft.options(CONFIGURATION), {}
     for key, value in next(iter(edits.values()), {}).items():
-        if value is None or key in shared or is_local(key) or any(own.get(key) != value for own in edits.values()):
+        is_own = is_local(key) or key == ZONE  # a later node may stand elsewhere
+        if value is None or key in shared or is_own or any(own.get(key) != value for own in edits.values()):
             continue
         names = [name for name in named_files({key: value}) if name not in CERTIFICATES]
         copies = {name: {draft.get(f"{node_id}/{name}") or draft.get(name) for node_id in edits} for name in names}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import time
 from pathlib import Path
@@ -16,10 +17,13 @@ from raftkv_ops.deploy import rollout, take_over
 from raftkv_ops.deploy.host import Host
 from raftkv_ops.deploy.rollout import CommandFailed
 from raftkv_ops.deploy.ssh import Ssh
+from raftkv_ops.init.changes import zone_of
 from raftkv_ops.init.cluster import Cluster
+from raftkv_ops.init.draft import Draft
 from tests.ops.init.folders import init
+from tests.support.admin_env import read_admin_env
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb]
+pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.etcd]
 
 WEST = ("node2", "node3", "node4")
 
@@ -76,7 +80,7 @@ class Sites:
 @pytest.fixture
 def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sites:
     made = Sites(tmp_path / "folder")
-    init(made.folder, "--hosts", "kv1")
+    init(made.folder, "--hosts", "kv1", "--etcd")
     for host in ("kv2", "kv3", "kv4"):
         init(made.folder, "--add", host, "--observer", "--zone", "west")
     methods: dict[tuple[type, str], Any] = {
@@ -179,6 +183,25 @@ def test_waiting_for_dead_hosts_does_not_move_the_last_write(
     monkeypatch.setattr(Ssh, "lock", lock)
     sites.take_over()
     assert "acknowledged before 1970-01-01 00:00:51 UTC" in capsys.readouterr().out
+
+
+def test_the_admins_variables_follow_the_hosts(sites: Sites) -> None:
+    """After a take-over, neither `raftkv` nor `etcdctl` writes to the old site."""
+
+    def hosts(name: str) -> list[str]:
+        return sorted(re.findall(r"kv\d", read_admin_env(sites.folder)[name]))
+
+    assert hosts("RAFTKV_URL") == hosts("ETCDCTL_ENDPOINTS") == ["kv1", "kv2", "kv3", "kv4"]
+    sites.take_over()
+    assert hosts("RAFTKV_URL") == hosts("ETCDCTL_ENDPOINTS") == ["kv2", "kv3", "kv4"]
+
+
+def test_a_later_node_does_not_inherit_the_zone(sites: Sites) -> None:
+    """All nodes are in one zone after a take-over, but the next may stand elsewhere."""
+    sites.take_over()
+    init(sites.folder, "--update")
+    init(sites.folder, "--add", "kv5")
+    assert zone_of(Draft(Cluster.read(sites.folder)), "node7") == ""
 
 
 def test_a_broken_host_of_the_old_site_is_no_obstacle(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
