@@ -284,7 +284,17 @@ def total_loss(lab: Lab) -> None:
     assert "had 4 members" not in lab.run(f"raftkv init mycluster --restore {TARGET} --hosts {THREE}")
     lab.deploy("--wheel dist")
     assert lab.run("raftkv get rotting").strip() == "INTACT-VALUE"
-    position = "raftkv/positions/webhook"  # a restore has no history, so the webhook must begin anew
+    restart_webhook(lab)
+
+
+def second_site(lab: Lab) -> None:
+    lose_the_first_site(lab)
+    restart_webhook(lab)
+
+
+def restart_webhook(lab: Lab) -> None:
+    """A new epoch has no history, so the webhook must begin anew."""
+    position = "raftkv/positions/webhook"
     lab.run(f"raftkv delete {position}")
     wait_for(
         lambda: lab.run(f"raftkv put red/a 1 &>/dev/null; raftkv get {position} 2>/dev/null || true"), "the webhook"
@@ -318,6 +328,6 @@ def test_a_year_in_the_life(lab: Lab) -> None:
             check(lab)
             assert writer.poll() is None, writer.stdout.read()
         assert (writer.communicate()[0], writer.returncode) == ("", 0)
-    for step in (second_admin, total_loss, lose_the_first_site, come_back):
+    for step in (second_admin, total_loss, second_site, come_back):
         step(lab)
         check(lab)
