@@ -30,6 +30,7 @@ from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.machines import BEGUN, Machines
 from raftkv_ops.init.options import ETC, named_files
 from raftkv_ops.init.restore import BACKUP
+from raftkv_server.node.writes.formats import OBSERVERS_FORMAT
 
 __all__ = ["deploy_machines", "inspect_host", "make_hosts", "retire"]
 
@@ -172,7 +173,9 @@ def _record_founders(draft: Draft) -> None:
             draft.changes[f"{node_id}/{BEGUN}"] = b""
 
 
-def _obstacle(draft: Draft, host: Host, hosts: Sequence[Host], members: Sequence[str], start: Sequence[str]) -> str:
+def _obstacle(  # noqa: PLR0911 - one for each reason
+    draft: Draft, host: Host, hosts: Sequence[Host], members: Sequence[str], start: Sequence[str]
+) -> str:
     """Return why a node must not be started."""
     init, has_begun = f"raftkv init {draft.cluster.argument('')}", _has_begun(draft, host.id)
     has_leader = any(each.status.get("leader") for each in hosts)
@@ -187,6 +190,8 @@ def _obstacle(draft: Draft, host: Host, hosts: Sequence[Host], members: Sequence
         return "a cluster begins only when all its hosts can be reached"
     if host.may_join and not any(each.has_data and not each.may_join for each in hosts):
         return f"no member is there to admit it; after a total loss, use `{init} --restore`"
+    if host.may_join and host.observes and 0 < max(each.status.get("format", 0) for each in hosts) < OBSERVERS_FORMAT:
+        return "an observer needs the newest format; upgrade the others, run `raftkv finish-upgrade`, and repeat this"
     if has_leader and host.id not in members and not host.may_join:
         return f"it is no member; forget it with `{init} --remove {host.id}`, or admit it with `raftkv members add`"
     if host.installed == host.id and host.is_stopped and not host.is_switching and host.id not in start:

@@ -28,7 +28,7 @@ from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
 from raftkv_server.node.writes.batches import FutureSink
-from raftkv_server.node.writes.formats import check_format
+from raftkv_server.node.writes.formats import OBSERVERS_FORMAT, check_format
 from raftkv_server.rates.waivers import Waivers
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.leader import Monitor
@@ -40,8 +40,6 @@ __all__ = ["LocalStore"]
 
 MEMBERS_S: Final = 1.0
 """Timeout for asking the leader about the members' states."""
-
-OBSERVERS_FORMAT: Final = 8
 
 ROWS_BYTES: Final = 1 << 20
 """Size limit for records read for several readers at once."""

@@ -23,8 +23,9 @@ from raftkv_core.commands.operations import Op, format_of
 from raftkv_core.errors import Refused, RequestError, Unavailable
 from raftkv_server.fsm.state import StateMachine
 
-__all__ = ["can_raise_format", "check_format", "check_reports"]
+__all__ = ["OBSERVERS_FORMAT", "can_raise_format", "check_format", "check_reports"]
 
+OBSERVERS_FORMAT: Final = 8
 _FINISHED_FORMAT: Final = format_of(Op.FORMAT_6)
 
 

@@ -42,7 +42,7 @@ def plan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
                 host.deployment = host.recorded.pop("deployment", b"")
                 host.running, host.has_data = host.id, True
                 members = [{"node_id": each, "role": "follower"} for each in NODES]
-                host.status = {"leader": "node1" if count > 1 else None, "members": members}
+                host.status = {"leader": "node1" if count > 1 else None, "members": members, "format": 7}
 
         monkeypatch.setattr(Host, "inspect", inspect)
         deploy_machines(Cluster.read(tmp_path), [wheel], "", start, dry_run=True, yes=True)
@@ -63,6 +63,13 @@ def test_an_interrupted_first_run_can_be_finished(plan: Plan, tmp_path: Path) ->
     assert "node3 on kv3: start" in plan(2, DEPLOYED, "node3")
     (tmp_path / "node3/begun").touch()
     assert "its data is gone" in plan(2, DEPLOYED, "node3")
+
+
+def test_a_new_observer_waits_for_the_upgrade(plan: Plan, tmp_path: Path) -> None:
+    """Admitting it would fail, and end each deployment before the voters get the release that it needs."""
+    init(tmp_path, "--add", "kv4", "--observer")
+    said = plan(3, DEPLOYED)
+    assert ("admit" in said, "finish-upgrade" in said, said.count(": restart")) == (False, True, 3)
 
 
 def test_lists_of_tables_name_files_and_hide_secrets(plan: Plan, tmp_path: Path) -> None:
