@@ -55,7 +55,8 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
     for labels, count in Counter((each["check"], each["severity"]) for each in alerting).items():
         findings.add_metric(labels, count)
     yield findings
-    yield from _members(status.get("members", ()))
+    if status.get("role") != "observer":  # one that is cut off would raise an alert for each voter
+        yield from _members(status.get("members", ()))
     yield from _limited_names(status.get("limited_names", ()))
     for path, number in _numbers(status):
         kind = (

@@ -59,6 +59,7 @@ def test_a_voter_needs_no_observer(nodes: Nodes) -> None:
     observer.put("key", b"1")
     assert observer.get("key") == b"1"
     wait_for(lambda: observer.status()["role"] == "observer", "its role", PATIENCE_S)
+    assert b"raftkv_node_member_reachable" not in observer.request("GET", "/metrics").body
     assert "last voter" in members(observer, "demote", "a").stderr
     assert "not a member that could lead" in members(voter, "transfer", "b").stderr
     assert "promote or remove b" in raftkv("seal", "--config", voter.config, "--yes").stderr
