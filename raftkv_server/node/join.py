@@ -36,6 +36,7 @@ ANSWER_BYTES_MAX: Final = 64 << 10
 CLUSTER_ID: Final = "raftkv-cluster-id"
 DONE: Final = 200
 NOT_FOUND: Final = 404
+_LACKS_OBSERVERS: Final = "Missing peerAddress or peerID"
 _JOINING: Final = "it is joining the cluster"
 AUTO_JOIN_REMEDY: Final = (
     "It joins once a majority of the members runs. If that is lost, run `raftkv recover` on a survivor; if all are "
@@ -68,7 +69,9 @@ class Joiner:
         self._data = data
         self._logger = logger
         self._is_member = is_member
-        self._parameters = {"peerID": node.id, "peerAddress": node.raft_advertise or node.raft_bind}
+        # Release 0.1.5 ignores unknown parameters, so with peerID it would give an observer a vote.
+        name = "observerID" if node.join_as_observer else "peerID"
+        self._parameters = {name: node.id, "peerAddress": node.raft_advertise or node.raft_bind}
         self._node = node
         self._held = largest(held_sizes)
         self._tls = join_tls(node)
@@ -120,6 +123,8 @@ class Joiner:
             return self._explained(error)
         if answer.status == NOT_FOUND:
             return "this is not a management address; use a member's [transport.http] management_bind"
+        if answer.text == _LACKS_OBSERVERS:
+            return "its release has no observers; upgrade the members, and run `raftkv finish-upgrade`"
         if answer.status != DONE:
             return _refusal(answer)
         if cluster_id := answer.headers.get(CLUSTER_ID, ""):
@@ -140,8 +145,7 @@ class Joiner:
 
     def _join_path(self) -> str:
         replace = {"replace": "true"} if self._node.auto_join else {}
-        role = {"role": "observer"} if self._node.join_as_observer else {}  # older members refuse the parameter
-        query = urlencode({**self._parameters, "clusterID": self._data.identity.cluster_id, **replace, **role})
+        query = urlencode({**self._parameters, "clusterID": self._data.identity.cluster_id, **replace})
         return f"/join?{query}"
 
     async def _request(self, address: str, path: str) -> _Answer:

@@ -81,7 +81,7 @@ def test_the_votes_move_without_a_loss(nodes: Nodes) -> None:
     with Client([url(first), url(second)], timeout=PATIENCE_S) as db, db.lock("job", ttl=PATIENCE_S):
         assert members(first, "promote", "b").returncode == members(first, "demote", "a").returncode == 0
         wait_for_observers(first, "a")
-        join = f"http://{first.management}/join?peerID=b&peerAddress={second.raft}&role=observer"
+        join = f"http://{first.management}/join?observerID=b&peerAddress={second.raft}"
         with urlopen(join, timeout=PATIENCE_S) as joined:
             assert (joined.status, second.members()["b"]["role"]) == (200, "leader")
         for node in (first, second):

@@ -75,6 +75,24 @@ def joining(config: Config, address: str) -> Config:
     return config
 
 
+def test_an_older_member_cannot_give_an_observer_a_vote(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path
+) -> None:
+    """Release 0.1.5 admits every request that has a `peerID`. Its refusal of the others is explained."""
+
+    async def work() -> None:
+        member = Member(b"HTTP/1.1 400 Bad\r\nContent-Length: 29\r\n\r\nMissing peerAddress or peerID", JOINED)
+        config = joining(config_of(tmp_path), await member.start())
+        config.node.join_as_observer = True
+        with DataDirectory.open(config, environ={}) as data:
+            await Joiner(config, data, logger).run()
+        await member.close()
+        assert "peerID" not in member.requests[0]
+        assert any("finish-upgrade" in fields.get("reason", "") for _level, _event, fields in logger.lines)
+
+    run(work())
+
+
 def test_it_is_asked_for_until_it_is_in(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
     """Refusals, garbage and truncated answers are each logged once. After joining, the node stores the
     cluster's id.

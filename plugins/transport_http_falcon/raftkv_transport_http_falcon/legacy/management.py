@@ -17,7 +17,6 @@ from raftkv_transport_http_falcon.api.management.cluster import (
     CHANGE_S,
     add_member,
     check_member,
-    read_role,
     remove_member,
     take_address,
 )
@@ -73,20 +72,19 @@ class JoinResource(_ChangeResource):
         _ChangeResource.answer,
         what="[join the cluster](#the-management-listener), as nodes with `JOIN_ADDR` do",
         answers=(text(200, "Raftkv-Cluster-Id"), text(400), text(500)),
-        parameters=("peerID", "peerAddress", "clusterID", "replace", "role"),
+        parameters=("peerID", "peerAddress", "clusterID", "replace", "observerID"),
     )
 
     async def _change(self, req: Request, query: Query, resp: Response) -> None:
-        node_id, address = query.text("peerID"), query.text("peerAddress")
-        if not node_id or not address:
+        observer_id, address = query.text("observerID"), query.text("peerAddress")
+        if not (node_id := observer_id or query.text("peerID")) or not address:
             raise InvalidRequest("Missing peerAddress or peerID")
         check_member("peerID", node_id, "peerAddress", address)
         cluster_id = await self._check_cluster(req.store, query.text("clusterID"))
         if "clusterID" in query:  # a node always sends it; a script that asks for one cannot know its storage
             await _check_sizes(req, node_id)
-        if (role := read_role(query)) and any(
-            each.node_id == node_id and each.role != "learner" for each in await req.store.members()
-        ):
+        role = "observer" if observer_id else ""
+        if role and any(each.node_id == node_id and each.role != "learner" for each in await req.store.members()):
             role = ""  # it may have been promoted since its file was written
         admit = take_address if query.flag("replace") else add_member
         await admit(req.store, node_id, address, role, timeout_s=ADD_S)

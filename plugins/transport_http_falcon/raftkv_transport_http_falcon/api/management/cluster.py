@@ -34,7 +34,6 @@ __all__ = [
     "UpgradeResource",
     "add_member",
     "check_member",
-    "read_role",
     "remove_member",
     "take_address",
 ]
@@ -74,7 +73,8 @@ class MembersAdminResource(MembersResource):
         query = req.query()
         node_id, address = query.text("node_id"), query.text("address")
         timeout_s = _timeout_s(query, ADD_S)
-        role = read_role(query)
+        if (role := query.text("role")) not in ("", "voter", "observer"):
+            raise InvalidRequest("role must be voter or observer", code="bad_parameter")
         if old := query.text("replaces"):
             await self._replace(req.store, old, node_id, address, role, timeout_s=timeout_s)
         else:
@@ -165,13 +165,6 @@ class UpgradeResource(Resource):
         await req.propose(commands.format_8(), timeout_s=timeout_s)
         resp.set_header("raftkv-format", "8")
         resp.status = 204
-
-
-def read_role(query: Query) -> str:
-    """Return the parameter `role`, or "". Raises InvalidRequest."""
-    if (role := query.text("role")) not in ("", "voter", "observer"):
-        raise InvalidRequest("role must be voter or observer", code="bad_parameter")
-    return role
 
 
 def _with_role(node_id: str, address: str, role: str, found: Members, former: Collection[str] = ()) -> Member:

@@ -71,6 +71,7 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "replaces": (str, "the member to replace"),
     "force": (bool, "remove it even if the remaining members cannot form a majority"),
     "peerID": (str, "the node's id"),
+    "observerID": (str, "instead of `peerID`, for a node that shall have no vote"),
     "peerAddress": (Port, "the address at which other members reach the node"),
     "clusterID": (str, "the id of the node's cluster"),
     "replace": (bool, "take the place of any member at this address"),
