@@ -59,7 +59,8 @@ def deploy_machines(
         for host in hosts:  # in one order, so that one of two deployments gets all locks
             host.observes = cluster.observes(host.id)
             try:
-                stack.enter_context(closing(host.ssh)).lock()
+                with stack.enter_context(closing(host.ssh)).limiting_time(is_needed=not host.observes):
+                    host.ssh.lock()
             except CommandFailed as error:
                 host.obstacle = f"it cannot be reached as root ({error}); mend that, or use `raftkv init --remove`"
         reached = [host for host in hosts if not host.obstacle]
@@ -156,7 +157,8 @@ def inspect_host(draft: Draft, host: Host) -> None:
 def _inspect_or_skip(draft: Draft, host: Host) -> None:
     """An observer's broken host must not block a deployment."""
     try:
-        inspect_host(draft, host)
+        with host.ssh.limiting_time(is_needed=not host.observes):
+            inspect_host(draft, host)
     except CommandFailed as error:
         if not host.observes:
             raise

@@ -38,10 +38,10 @@ class Interrupted(KeyboardInterrupt):
     """Ctrl-C during a rollout. The message has the state of each node."""
 
 
-def run(command: Sequence[str], stdin: bytes | IO[bytes] = b"") -> bytes:
-    """Return a command's output. Raises CommandFailed."""
+def run(command: Sequence[str], stdin: bytes | IO[bytes] = b"", timeout_s: float | None = None) -> bytes:
+    """Return a command's output. Raises CommandFailed or subprocess.TimeoutExpired."""
     source: dict[str, Any] = {"input" if isinstance(stdin, bytes) else "stdin": stdin}
-    done = subprocess.run(command, capture_output=True, check=False, **source)  # noqa: S603 - ssh or kubectl
+    done = subprocess.run(command, capture_output=True, check=False, timeout=timeout_s, **source)  # noqa: S603 - ssh or kubectl
     if done.returncode:
         raise CommandFailed(done.stderr.decode(errors="replace").strip() or f"{command[0]} failed")
     return bytes(done.stdout)

@@ -11,8 +11,8 @@ import subprocess
 import tarfile
 import threading
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Final
@@ -28,6 +28,7 @@ UPLOADS: Final = "/var/lib/raftkv-deploy"
 SILENCE_S: Final = 90
 """A host frees its lock after this long without a heartbeat; sshd would keep a cut connection for hours."""
 HEARTBEAT_INTERVAL_S: Final = 10
+HUNG_S: Final = 60
 _HOLD: Final = """exec 8>/run/raftkv-deploy.lock
 flock --wait 3 8 || {{ echo "taken $(cat /run/raftkv-deploy.holder 2>/dev/null)"; exit; }}
 echo {holder} >/run/raftkv-deploy.holder
@@ -47,8 +48,18 @@ class Ssh:
         self._holder: subprocess.Popen[bytes] | None = None
         self._proof = f"{UPLOADS}/.held-{secrets.token_hex(8)}"
         """Exists while the lock is ours. A laptop that wakes up does not know at once that it has lost it."""
+        self._timeout_s: float | None = None
         self._closed = threading.Event()
         self._heartbeat = threading.Thread(target=self._beat, daemon=True)
+
+    @contextmanager
+    def limiting_time(self, *, is_needed: bool = False) -> Iterator[None]:
+        """Give up the host if a command takes `HUNG_S`, unless it `is_needed`. sshd answers with a hung disk."""
+        self._timeout_s = None if is_needed else HUNG_S
+        try:
+            yield
+        finally:
+            self._timeout_s = None
 
     def lock(self) -> None:
         """Keep other deployments off the host until `close`. Raises RaftkvError if one is there."""
@@ -58,17 +69,24 @@ class Ssh:
         holder = self._holder = subprocess.Popen(  # noqa: S603
             self._command(script), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )
-        line = b""
-        for line in holder.stdout or ():
-            if line == b"locked\n":
-                self._heartbeat.start()
-                return
-            if line.startswith(b"taken "):
-                other = printable(line.removeprefix(b"taken").decode(errors="replace").strip()) or "an older release"
-                raise RaftkvError(
-                    f"another deployment is at work on {self._host} ({other}); repeat this when it has ended. If it "
-                    "has lost its connection, the host is free two minutes later, once its installer has finished"
-                )
+        line = b"it does not answer"
+        watchdog = threading.Timer(self._timeout_s or threading.TIMEOUT_MAX, holder.kill)
+        watchdog.start()
+        try:
+            for line in holder.stdout or ():
+                if line.startswith((b"locked\n", b"taken ")):
+                    break
+        finally:
+            watchdog.cancel()
+        if line == b"locked\n":
+            self._heartbeat.start()
+            return
+        if line.startswith(b"taken "):
+            other = printable(line.removeprefix(b"taken").decode(errors="replace").strip()) or "an older release"
+            raise RaftkvError(
+                f"another deployment is at work on {self._host} ({other}); repeat this when it has ended. If it "
+                "has lost its connection, the host is free two minutes later, once its installer has finished"
+            )
         holder.wait()
         raise CommandFailed(line.decode(errors="replace").strip())
 
@@ -90,9 +108,13 @@ class Ssh:
         lost = f"the connection to {self._host} was lost, and its lock with it"
         if self._holder is None or self._holder.poll() is not None:
             raise CommandFailed(lost)
-        return run(
-            self._command(f"[ -e {self._proof} ] || {{ echo {shlex.quote(lost)} >&2; exit 1; }}\n{script}"), stdin
-        )
+        command = self._command(f"[ -e {self._proof} ] || {{ echo {shlex.quote(lost)} >&2; exit 1; }}\n{script}")
+        try:
+            return run(command, stdin, self._timeout_s)
+        except subprocess.TimeoutExpired:
+            self._holder.kill()
+            self._holder.wait()
+            raise CommandFailed("it does not answer") from None
 
     def download(self, paths: Sequence[str]) -> Files:
         """Return those of these files that exist, and all in these folders, by their absolute paths."""

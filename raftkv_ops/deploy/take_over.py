@@ -96,8 +96,9 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
 
 def _reach(draft: Draft, host: Host) -> None:
     try:
-        host.ssh.lock()
-        inspect_host(draft, host)
+        with host.ssh.limiting_time():
+            host.ssh.lock()
+            inspect_host(draft, host)
     except CommandFailed as error:
         host.obstacle = f"it cannot be reached or read as root ({error})"
 

@@ -40,3 +40,19 @@ def test_a_silent_holder_loses_the_lock_after_its_installer(tmp_path, monkeypatc
         with closing(ssh.Ssh("kv1", "")) as third:
             third.lock()
             assert third.run("echo works") == b"works\n"
+
+
+def test_a_hung_host_is_given_up(monkeypatch):
+    """Neither its lock nor a later command waits for ever, so it blocks no take-over and no deployment."""
+    hang = ["tail", "-f", "/dev/null"]
+    commands = iter([hang, ["sh", "-c", "echo locked; exec tail -f /dev/null"], hang])
+    monkeypatch.setattr(ssh.Ssh, "_command", lambda _ssh, _script: next(commands))
+    monkeypatch.setattr(ssh, "HUNG_S", 0.01)
+    with closing(ssh.Ssh("kv1", "")) as host, host.limiting_time(), pytest.raises(CommandFailed, match="not answer"):
+        host.lock()
+    with closing(ssh.Ssh("kv1", "")) as host:
+        host.lock()
+        with host.limiting_time(), pytest.raises(CommandFailed, match="not answer"):
+            host.run("true")
+        with pytest.raises(CommandFailed, match="was lost"):
+            host.run("true")
