@@ -68,7 +68,8 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
         recorded = sorted(records, key=records.count, reverse=True)
         is_rewritten = inside == hosts and cluster.choices.observers == []
         unrivalled = (each for each in recorded if is_rewritten and not _find_rivals(each, recorded, inside))
-        own = next((each for each in unrivalled if each.node_id in cluster.current), None)
+        led = {host.status["history_id"] for host in reached if host.status.get("leader")}  # the old site may be back
+        own = next((each for each in unrivalled if each.node_id in cluster.current and each.epoch not in led), None)
         if choice := own or _find_recovered(cluster, reached, recorded):
             say(f"{zone} has begun to take over with the data of {choice.node_id}; this finishes it")
         else:

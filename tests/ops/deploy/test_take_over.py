@@ -162,6 +162,21 @@ def test_a_folder_whose_choice_was_overruled_founds_no_third_cluster(sites: Site
     assert sites.recovered == []
 
 
+def test_a_repeat_recovers_no_node_that_has_a_leader_again(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The run ended before the recovery. The old site has returned since, and the chosen node follows it."""
+    with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patched.setattr(take_over, "_recover", Mock(side_effect=KeyboardInterrupt))
+        sites.take_over()
+    sites.running.add("node3")
+    read = sites.read_status
+    monkeypatch.setattr(
+        sites, "read_status", lambda host: read(host).replace(b'"leader": null', b'"leader": "node1"')
+    )
+    with pytest.raises(ConfigError, match="a majority of the voters answers"):
+        sites.take_over()
+    assert sites.recovered == []
+
+
 def test_an_empty_zone_is_refused(sites: Sites) -> None:
     """A script's unset variable must not choose the hosts that have no zone."""
     sites.unreachable.clear()
