@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -58,6 +59,7 @@ def test_a_voter_needs_no_observer(nodes: Nodes) -> None:
     observer.put("key", b"1")
     assert observer.get("key") == b"1"
     wait_for(lambda: observer.status()["role"] == "observer", "its role", PATIENCE_S)
+    assert b"raftkv_node_member_reachable" not in observer.request("GET", "/metrics").body
     assert "last voter" in members(observer, "demote", "a").stderr
     assert "not a member that could lead" in members(voter, "transfer", "b").stderr
     assert "promote or remove b" in raftkv("seal", "--config", voter.config, "--yes").stderr
@@ -73,12 +75,15 @@ def test_a_voter_needs_no_observer(nodes: Nodes) -> None:
 
 @pytest.mark.long
 def test_the_votes_move_without_a_loss(nodes: Nodes) -> None:
-    """A lock is kept, a restart changes no role, and a replacement gets the role of its predecessor."""
+    """A lock is kept. Neither a restart nor a second join changes a role, and a replacement inherits it."""
     (first,) = nodes.start_cluster("a")
     second = join_observer(nodes, "b", first)
     with Client([url(first), url(second)], timeout=PATIENCE_S) as db, db.lock("job", ttl=PATIENCE_S):
         assert members(first, "promote", "b").returncode == members(first, "demote", "a").returncode == 0
         wait_for_observers(first, "a")
+        join = f"http://{first.management}/join?observerID=b&peerAddress={second.raft}"
+        with urlopen(join, timeout=PATIENCE_S) as joined:
+            assert (joined.status, second.members()["b"]["role"]) == (200, "leader")
         for node in (first, second):
             node.stop()
             node.start(wait=False)

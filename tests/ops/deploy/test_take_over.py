@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
+import time
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -15,10 +17,13 @@ from raftkv_ops.deploy import rollout, take_over
 from raftkv_ops.deploy.host import Host
 from raftkv_ops.deploy.rollout import CommandFailed
 from raftkv_ops.deploy.ssh import Ssh
+from raftkv_ops.init.changes import zone_of
 from raftkv_ops.init.cluster import Cluster
+from raftkv_ops.init.draft import Draft
 from tests.ops.init.folders import init
+from tests.support.admin_env import read_admin_env
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb]
+pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.etcd]
 
 WEST = ("node2", "node3", "node4")
 
@@ -30,6 +35,7 @@ class Sites:
         self.folder = folder
         self.unreachable = {"kv1"}
         self.running = {*WEST}
+        self.unreadable: set[str] = set()
         self.recovered: list[str] = []
         self.records: dict[str, bytes] = {}
 
@@ -63,6 +69,8 @@ class Sites:
 
     def recover(self, host: Host, *options: str) -> bytes:
         assert host.id not in self.running
+        if host.id in self.unreadable:
+            raise CommandFailed("Input/output error")
         found = {"node_id": host.id, "history_id": "new" if host.id in self.recovered else "old", "revision": 1_234}
         if "--force-new-cluster" in options:
             self.recovered.append(host.id)
@@ -72,7 +80,7 @@ class Sites:
 @pytest.fixture
 def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sites:
     made = Sites(tmp_path / "folder")
-    init(made.folder, "--hosts", "kv1")
+    init(made.folder, "--hosts", "kv1", "--etcd")
     for host in ("kv2", "kv3", "kv4"):
         init(made.folder, "--add", host, "--observer", "--zone", "west")
     methods: dict[tuple[type, str], Any] = {
@@ -118,6 +126,9 @@ def test_a_choice_that_only_one_host_got_founds_no_third_cluster(sites: Sites) -
     sites.records = {"kv2": b"old node2", "kv3": b"old node3", "kv4": b"old node3"}
     sites.recovered, sites.running = ["node3"], set()
     sites.unreachable.add("kv3")
+    with pytest.raises(ConfigError, match="chose node3,"):
+        sites.take_over()
+    sites.unreadable = {"node2"}
     with pytest.raises(ConfigError, match="chose node2 and node3"):
         sites.take_over()
     sites.unreachable.remove("kv3")
@@ -131,6 +142,81 @@ def test_the_record_of_an_earlier_disaster_is_ignored(sites: Sites) -> None:
     init(sites.folder, "--remove", "kv1")
     sites.take_over()
     assert sites.is_finished()
+
+
+def test_an_abandoned_choice_does_not_recover_older_data(sites: Sites) -> None:
+    """A run chose node2 and was interrupted. The voters returned, and node3 is ahead at the next disaster."""
+    sites.records = dict.fromkeys(("kv2", "kv3", "kv4"), b"old node2")
+    sites.take_over()
+    assert sites.is_finished()
+
+
+def test_a_folder_whose_choice_was_overruled_founds_no_third_cluster(sites: Sites) -> None:
+    """Its run ended before the recovery. Another admin then chose node2, and may have recovered it."""
+    with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patched.setattr(take_over, "_recover", Mock(side_effect=KeyboardInterrupt))
+        sites.take_over()
+    sites.records |= dict.fromkeys(("kv2", "kv4"), b"old node2")
+    with pytest.raises(ConfigError, match="chose node2"):
+        sites.take_over()
+    assert sites.recovered == []
+
+
+def test_a_repeat_recovers_no_node_that_has_a_leader_again(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The run ended before the recovery. The old site has returned since, and the chosen node follows it."""
+    with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patched.setattr(take_over, "_recover", Mock(side_effect=KeyboardInterrupt))
+        sites.take_over()
+    sites.running.add("node3")
+    read = sites.read_status
+    monkeypatch.setattr(
+        sites, "read_status", lambda host: read(host).replace(b'"leader": null', b'"leader": "node1"')
+    )
+    with pytest.raises(ConfigError, match="a majority of the voters answers"):
+        sites.take_over()
+    assert sites.recovered == []
+
+
+def test_an_empty_zone_is_refused(sites: Sites) -> None:
+    """A script's unset variable must not choose the hosts that have no zone."""
+    sites.unreachable.clear()
+    with pytest.raises(ConfigError, match="the zones are: west"):
+        take_over.take_over(Cluster.read(sites.folder), "", "", dry_run=True, yes=True)
+
+
+def test_waiting_for_dead_hosts_does_not_move_the_last_write(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The observers are 9 s behind at 00:01:00, and ssh gives up on the voter's host 20 s later."""
+    clock = Mock(wraps=time, **{"time.return_value": 60})
+
+    def lock(ssh: Ssh) -> None:
+        clock.time.return_value = 80
+        sites.lock(ssh)
+
+    monkeypatch.setattr(take_over, "time", clock)
+    monkeypatch.setattr(Ssh, "lock", lock)
+    sites.take_over()
+    assert "acknowledged before 1970-01-01 00:00:51 UTC" in capsys.readouterr().out
+
+
+def test_the_admins_variables_follow_the_hosts(sites: Sites) -> None:
+    """After a take-over, neither `raftkv` nor `etcdctl` writes to the old site."""
+
+    def hosts(name: str) -> list[str]:
+        return sorted(re.findall(r"kv\d", read_admin_env(sites.folder)[name]))
+
+    assert hosts("RAFTKV_URL") == hosts("ETCDCTL_ENDPOINTS") == ["kv1", "kv2", "kv3", "kv4"]
+    sites.take_over()
+    assert hosts("RAFTKV_URL") == hosts("ETCDCTL_ENDPOINTS") == ["kv2", "kv3", "kv4"]
+
+
+def test_a_later_node_does_not_inherit_the_zone(sites: Sites) -> None:
+    """All nodes are in one zone after a take-over, but the next may stand elsewhere."""
+    sites.take_over()
+    init(sites.folder, "--update")
+    init(sites.folder, "--add", "kv5")
+    assert zone_of(Draft(Cluster.read(sites.folder)), "node7") == ""
 
 
 def test_a_broken_host_of_the_old_site_is_no_obstacle(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -156,11 +242,12 @@ def test_voters_that_return_during_the_question_end_it(sites: Sites, monkeypatch
     assert sites.running == {"node1", *WEST}
 
 
-def test_a_repeat_asks_again(sites: Sites) -> None:
-    """The deployment that follows it asks nothing, not even before an outage."""
+def test_a_repeat_warns_and_asks_again(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
+    """The old site may be back by then. The deployment that follows asks nothing, not even before an outage."""
     sites.take_over()
     with pytest.raises(ConfigError, match="no terminal"):
         sites.take_over(yes=False)
+    assert capsys.readouterr().out.count("Make sure that it is down") == 2
 
 
 def test_the_revision_is_printed_as_watch_takes_it(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
