@@ -377,6 +377,9 @@ func (e *Engine) caughtUp(ctx context.Context, raftNode *raft.Raft, address peer
 		found, err := e.probe(ctx, address)
 		switch has := min(found.GetAppliedIndex(), e.match(found)); {
 		case err != nil:
+			if _, err := e.port.Stand(ctx, address); errors.Is(err, peers.ErrRefused) { // another node is there now
+				return notReached(address, err)
+			}
 			reason = err.Error()
 		case has < target:
 			reason = fmt.Sprintf("it has applied %d of %d", has, target)

@@ -555,6 +555,30 @@ func TestNewcomerThatFails(t *testing.T) {
 	agree(t, []*member{m, absent}, "x", "y")
 }
 
+// The leader gives up a new member once another node answers at its address, as after the loss of its disk.
+func TestNewcomerThatIsReplaced(t *testing.T) {
+	testnode.Long(t)
+	t.Parallel()
+	leader := begin(t, 1, nil).members[0]
+	leader.mustSubmit("x")
+	lost := newMember(t, "n2", nil)
+	lost.again()
+	defer lost.node.Stall()()
+	request, added := addOf(lost), make(chan *pb.ChangeResponse, 1)
+	request.TimeoutMs = uint64(5 * patience.Milliseconds())
+	go func() { added <- leader.engine.Change(context.Background(), request) }()
+	count := func() int { return len(leader.engine.Status().GetMembership().GetMembers()) }
+	waitFor(t, "a learner", func() bool { return count() == 2 })
+	lost.stop()
+	next := newMember(t, "n3", func(c *config.Config) { c.Bind, c.Advertise = lost.config.Bind, lost.config.Bind })
+	next.again()
+	waitFor(t, "the learner to be given up", func() bool { return count() == 1 })
+	if answer := <-added; answer.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED {
+		t.Fatal(answer)
+	}
+	leader.mustChange(addOf(next))
+}
+
 // While a new observer gets its copy, voters can be added and removed, and so can the observer itself.
 func TestSlowObserverBlocksNoChange(t *testing.T) {
 	testnode.Long(t)
