@@ -194,7 +194,7 @@ def _print_age(backup: Backup, *, err: bool = False) -> None:
     elif complete_s is not None:
         typer.echo(f"{made}, and may lack writes that were acknowledged after {moment(complete_s)}.", err=err)
     else:
-        typer.echo(f"{made} since its start, and may lack acknowledged writes of any age.", err=err)
+        typer.echo(f"{made} or was copying from etcd, and may lack acknowledged writes of any age.", err=err)
 
 
 def _resolve(path: Path) -> tuple[Config, Registry]:

@@ -60,11 +60,13 @@ async def open_stream(
 ) -> AsyncIterator[BackupStream]:
     """Like `open_backup`, for a caller that has no whole `Store`."""
     label = await _confirm(barrier, status, stale=stale)
-    if not stale and ((await status()).get("move") or {}).get("phase") == "copying":
-        raise Unavailable(
-            "the store has only a part of etcd's keys, so no backup was made. Let `raftkv etcd move` finish its "
-            "copy. If etcd is lost, pass --stale to `raftkv backup` to back up that part"
-        )
+    if ((await status()).get("move") or {}).get("phase") == "copying":
+        if not stale:
+            raise Unavailable(
+                "the store has only a part of etcd's keys, so no backup was made. Let `raftkv etcd move` finish its "
+                "copy. If etcd is lost, pass --stale to `raftkv backup` to back up that part"
+            )
+        label = Label(label.made_s, None)
     snapshot = await begin()
     try:
         async with aclosing(_with_label(snapshot, label)) as chunks:

@@ -15,6 +15,7 @@ from raftkv_server.fsm.snapshots.labels import read_label
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.times import time_of
 from raftkv_server.node.storage.backup import read_members
+from raftkv_server.reads.backups import open_backup
 from tests.server.backups.following import DrivenStore, promised, take_full, take_increment
 from tests.server.backups.increments import OTHER_EPOCH, begin, do, merged, restored
 from tests.server.fsm.harness import Node
@@ -169,13 +170,15 @@ async def test_a_gap_is_an_error(node, store):
 
 
 async def test_half_a_copy_from_etcd_is_not_backed_up(node, store):
-    """A restore could not tell that keys are missing. The gap names its cause."""
+    """A restore could not tell that keys are missing; a stale backup says so. The gap names its cause."""
     follower, _full = await begin(store)
     do(node, c.format_8(), c.move_copy("etcd", 5, [c.MovedKey(b"a", b"", 0, 2, 2, 1)], is_last=False))
     with pytest.raises(BackupGap, match="etcd move` has copied"):
         await take_increment(follower)
     with pytest.raises(Unavailable, match=r"only a part.*--stale"):
         await take_full(Follower(store))
+    async with open_backup(store, stale=True) as stale:
+        assert read_label(b"".join([each async for each in stale.chunks()])).complete_s is None
     do(node, c.move_copy("etcd", 5, [], is_last=True))
     assert (await take_full(Follower(store)))[0].revision == 5
 
