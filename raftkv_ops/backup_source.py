@@ -57,10 +57,13 @@ class BackupSource:
         cls, text: str, at: str | None, epoch: str | None, key_file: Path | None, credentials_file: Path | None
     ) -> BackupSource:
         """Check the options. The environment stands in for the two files. Raises ConfigError."""
-        if "://" not in text and not (text and Path(text).is_dir()):
-            if Path(text).is_file() and (at, epoch) != (None, None):
+        from raftkv_transport_etcd.moving.bolt import find_database  # noqa: PLC0415
+
+        file = find_database(Path(text)) if text else Path()
+        if "://" not in text and not (text and file.is_dir()):
+            if file.is_file() and (at, epoch) != (None, None):
                 raise ConfigError(f"--at and --epoch go with an address; the file {text!r} holds a single moment")
-            return cls(Path(text))
+            return cls(file)
         from raftkv_backup import api  # noqa: PLC0415 - it would slow down every `raftkv up`
 
         address = api.check_address(text)

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from raftkv_transport_etcd.moving.bolt import Bolt, Row
+from raftkv_transport_etcd.moving.bolt import Bolt, Row, find_database
 from raftkv_transport_etcd.moving.convert import convert
 from raftkv_transport_etcd.moving.snapshot import open_snapshot
 from raftkv_transport_etcd.moving.users import plan_names
@@ -97,6 +97,14 @@ def test_a_members_file_is_read_with_a_warning_once_etcd_has_stopped(tmp_path, c
             convert(path, tmp_path / "backup", remedy="", accept=True)
     convert(path, tmp_path / "backup", remedy="", accept=True)
     assert "may lack acknowledged writes" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("given", ["", "member", "member/snap"])
+def test_a_members_folder_stands_for_its_file(tmp_path, given):
+    """It is not taken for a folder of encrypted backups."""
+    (folder := tmp_path / "member/snap").mkdir(parents=True)
+    file = unpack(tmp_path, end=-32).rename(folder / "db")
+    assert find_database(tmp_path / given) == file
 
 
 @pytest.mark.lmdb

@@ -81,7 +81,7 @@ def test_a_folder_that_was_not_restored_stays_marked(tmp_path: Path) -> None:
 
 @pytest.mark.etcd
 def test_a_snapshot_of_etcd_is_converted_on_the_way(tmp_path: Path) -> None:
-    """Where that cannot be done, the error names the command."""
+    """Where that cannot be done, the error names the command. A member's folder stands for its file."""
     packed = Path(__file__).parents[3] / "plugins/transport_etcd/tests/snapshots/etcd-3.7.db.xz"
     (snapshot := tmp_path / "snapshot.db").write_bytes(lzma.decompress(packed.read_bytes()))
     assert "raftkv etcd convert" in said_here("init", tmp_path / "c", "--hosts", HOSTS, "--restore", snapshot).stderr
@@ -89,6 +89,10 @@ def test_a_snapshot_of_etcd_is_converted_on_the_way(tmp_path: Path) -> None:
         init(tmp_path / "c", "--restore", snapshot, "--hosts", HOSTS)
     assert b"app/large" in dict(read_records([(tmp_path / "c/restore.backup").read_bytes()], b""))
     assert "raftkv etcd convert" in said_here("restore", snapshot, "-c", tmp_path / "c/node1/raftkv.toml").stderr
+    (snap := tmp_path / "etcd/member/snap").mkdir(parents=True)
+    snapshot.rename(snap / "db")
+    refused = said_here("init", tmp_path / "d", "--hosts", HOSTS, "--restore", tmp_path / "etcd")
+    assert f"raftkv etcd convert {snap}/db" in refused.stderr
 
 
 @pytest.mark.long

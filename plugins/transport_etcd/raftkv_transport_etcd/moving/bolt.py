@@ -15,7 +15,7 @@ from typing import BinaryIO, Final, NamedTuple
 
 from raftkv_core.errors import StreamInvalid
 
-__all__ = ["Bolt", "Row", "is_bolt"]
+__all__ = ["Bolt", "Row", "find_database", "is_bolt"]
 
 _PAGE: Final = Struct("<QHHI")
 _META: Final = Struct("<IIIIQQQQQQ")
@@ -38,6 +38,12 @@ class Row(NamedTuple):
     value: bytes
     offset: int
     """Of the value, in the file."""
+
+
+def find_database(path: Path) -> Path:
+    """Return the database in etcd's data folder, or in its `member` or `snap`; any other path as it is."""
+    files = (path / name for name in ("member/snap/db", "snap/db", "db"))
+    return next((file for file in files if file.is_file() and is_bolt(file)), path)
 
 
 def is_bolt(path: Path) -> bool:

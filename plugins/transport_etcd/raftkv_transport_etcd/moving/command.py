@@ -14,6 +14,7 @@ import typer
 
 from raftkv_core.config import read_tokens
 from raftkv_core.errors import ConfigError
+from raftkv_transport_etcd.moving.bolt import find_database
 
 __all__ = ["app"]
 
@@ -29,7 +30,7 @@ Certificates = Annotated[
 @app.command("convert")
 def convert_command(
     snapshot: Annotated[
-        Path, typer.Argument(help="From `etcdctl snapshot save`, or a stopped member's member/snap/db.")
+        Path, typer.Argument(help="From `etcdctl snapshot save`, or a stopped member's data folder.")
     ],
     file: Annotated[Path, typer.Argument(help="Where to write the backup.")],
     *,
@@ -40,6 +41,7 @@ def convert_command(
     """Convert a snapshot of etcd into a backup for `raftkv restore`, with its keys, leases and users."""
     from raftkv_transport_etcd.moving.convert import convert
 
+    snapshot = find_database(snapshot)
     if file.exists() and (not force or file.samefile(snapshot)):
         raise ConfigError(f"{file} exists; choose another file" + ", or pass --force" * (not force))
     if not file.parent.is_dir():
