@@ -38,11 +38,16 @@ etcdctl role grant-permission app readwrite app/ --prefix; etcdctl user grant-ro
 class Site:
     """etcd, and three nodes of RaftKV."""
 
-    def __init__(self, folder: Path, stack: ExitStack, *, has_users: bool, options: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, folder: Path, stack: ExitStack, *, has_users: bool, options: tuple[str, ...] = (), extra: str = ""
+    ) -> None:
+        """`options` are for etcd, and `extra` is added to the nodes' files."""
         self.folder, self._stack = folder, stack
         (folder / "token").write_text(TOKEN)
         names = f'access = "names"\ntoken_file = "{folder}/token"\n' * has_users
-        self.nodes = stack.enter_context(three_nodes(folder, both=names, headers={"Authorization": TOKEN}))
+        self.nodes = stack.enter_context(
+            three_nodes(folder, options=extra, both=names, headers={"Authorization": TOKEN})
+        )
         self.url = stack.enter_context(real_etcd(folder / "old", *options, program=ETCD))
         self.environ = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
@@ -257,6 +262,24 @@ def test_the_check_refuses_what_cannot_come_along(tmp_path: Path, stack: ExitSta
     site = Site(tmp_path, stack, has_users=False, options=("--max-request-bytes=2000000",))
     site.shell("head -c 1600000 /dev/zero | etcdctl put huge")
     assert "cannot come along: the key 'huge'" in site.move("--accept", "--cut=true", status=2)
+    assert site.nodes[0].status()["move"] is None
+
+
+@pytest.mark.schema
+def test_the_check_tries_the_guards_of_the_new_cluster(tmp_path: Path, stack: ExitStack) -> None:
+    """A quota, a write check and a lowered limit are all listed before anything is copied."""
+    guards = '[limits]\nvalue_bytes = 100\n[write_check]\nuse = ["schema"]\n'
+    site = Site(tmp_path, stack, has_users=False, extra=guards)
+    site.environ["RAFTKV_URL"] = f"http://127.0.0.1:{site.nodes[0].port}"
+    site.shell(
+        "raftkv quota set a/ --keys 3 --bytes 500; raftkv quota set a/1 --keys 1; etcdctl put raftkv/schemas/b {"
+    )
+    site.fill(b"a/", 3, 200)
+    found = [line for line in site.move("--cut=true", status=2).splitlines() if line.startswith("cannot come")]
+    for line, part in zip(
+        found, ["limits.value_bytes"] * 3 + ["609 bytes below 'a/'", "'schema' refuses"], strict=True
+    ):
+        assert part in line
     assert site.nodes[0].status()["move"] is None
 
 

@@ -770,24 +770,41 @@ class StoredRole(_message.Message):
     def __init__(self, name: _Optional[bytes] = ..., keyPermission: _Optional[_Iterable[_Union[StoredRole.Permission, _Mapping]]] = ...) -> None: ...
 
 class MoveRequest(_message.Message):
-    __slots__ = ("commands",)
+    __slots__ = ("commands", "is_preview")
     COMMANDS_FIELD_NUMBER: _ClassVar[int]
+    IS_PREVIEW_FIELD_NUMBER: _ClassVar[int]
     commands: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, commands: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    is_preview: bool
+    def __init__(self, commands: _Optional[_Iterable[bytes]] = ..., is_preview: bool = ...) -> None: ...
 
 class MoveResponse(_message.Message):
-    __slots__ = ("header", "source", "phase", "revision", "own_names")
+    __slots__ = ("header", "source", "phase", "revision", "own_names", "quotas", "has_write_checks", "value_bytes_max")
+    class Quota(_message.Message):
+        __slots__ = ("prefix", "keys_max", "bytes_max")
+        PREFIX_FIELD_NUMBER: _ClassVar[int]
+        KEYS_MAX_FIELD_NUMBER: _ClassVar[int]
+        BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+        prefix: bytes
+        keys_max: int
+        bytes_max: int
+        def __init__(self, prefix: _Optional[bytes] = ..., keys_max: _Optional[int] = ..., bytes_max: _Optional[int] = ...) -> None: ...
     HEADER_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     OWN_NAMES_FIELD_NUMBER: _ClassVar[int]
+    QUOTAS_FIELD_NUMBER: _ClassVar[int]
+    HAS_WRITE_CHECKS_FIELD_NUMBER: _ClassVar[int]
+    VALUE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     source: str
     phase: str
     revision: int
     own_names: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., source: _Optional[str] = ..., phase: _Optional[str] = ..., revision: _Optional[int] = ..., own_names: _Optional[_Iterable[str]] = ...) -> None: ...
+    quotas: _containers.RepeatedCompositeFieldContainer[MoveResponse.Quota]
+    has_write_checks: bool
+    value_bytes_max: int
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., source: _Optional[str] = ..., phase: _Optional[str] = ..., revision: _Optional[int] = ..., own_names: _Optional[_Iterable[str]] = ..., quotas: _Optional[_Iterable[_Union[MoveResponse.Quota, _Mapping]]] = ..., has_write_checks: bool = ..., value_bytes_max: _Optional[int] = ...) -> None: ...
 
 class HealthCheckRequest(_message.Message):
     __slots__ = ("service",)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
@@ -14,10 +15,14 @@ from raftkv_client.cli.plugins import printable
 from raftkv_core.commands import MovedKey, MovedName
 from raftkv_core.errors import ConfigError
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving import MOVE
+from raftkv_transport_etcd.moving.parts import copy_commands
+from raftkv_transport_etcd.moving.server import CallFailed, Server
 from raftkv_transport_etcd.moving.snapshot import Snapshot
 from raftkv_transport_etcd.moving.users import plan_names, quoted
 
-__all__ = ["Findings", "check_snapshot", "find_obstacle", "say"]
+__all__ = ["Findings", "ask_write_checks", "check_quotas", "check_snapshot", "find_obstacle", "say"]
 
 _KEYS_SHOWN: Final = 100
 
@@ -26,12 +31,13 @@ def say(line: str) -> None:
     typer.echo(printable(line))
 
 
-def find_obstacle(key: MovedKey) -> str:
+def find_obstacle(key: MovedKey, value_bytes_max: int = LARGE_VALUE_BYTES_MAX) -> str:
     """Return why a key cannot be stored here; "" if it can."""
     if len(key.key) > LONG_KEY_BYTES_MAX:
         return f"it has {len(key.key):,} bytes, and the limit is {LONG_KEY_BYTES_MAX:,}"
-    if len(key.value or b"") > LARGE_VALUE_BYTES_MAX:
-        return f"its value has {len(key.value or b''):,} bytes, and the limit is {LARGE_VALUE_BYTES_MAX:,}"
+    if len(key.value or b"") > value_bytes_max:
+        option = " (limits.value_bytes)" * (value_bytes_max < LARGE_VALUE_BYTES_MAX)
+        return f"its value has {len(key.value or b''):,} bytes, and the limit is {value_bytes_max:,}{option}"
     return "its lease has a negative id" if key.lease < 0 else ""
 
 
@@ -57,7 +63,9 @@ class Findings:
             raise ConfigError(f"there are differences, so nothing was changed. {remedy}")
 
 
-def check_snapshot(snapshot: Snapshot, *, with_subjects: bool) -> Findings:
+def check_snapshot(
+    snapshot: Snapshot, *, with_subjects: bool, value_bytes_max: int = LARGE_VALUE_BYTES_MAX
+) -> Findings:
     """Read the whole snapshot, and say what it has."""
     findings, count, size_bytes = Findings(), 0, 0
 
@@ -69,7 +77,7 @@ def check_snapshot(snapshot: Snapshot, *, with_subjects: bool) -> Findings:
         nonlocal count, size_bytes
         for key in snapshot.keys():  # noqa: SIM118 - no mapping
             count, size_bytes = count + 1, size_bytes + len(key.key) + len(key.value or b"")
-            if why := find_obstacle(key):
+            if why := find_obstacle(key, value_bytes_max):
                 yield f"the key {quoted(key.key)}: {why}"
 
     findings.obstacles = [*islice(found := obstacles(), _KEYS_SHOWN)]
@@ -82,3 +90,25 @@ def check_snapshot(snapshot: Snapshot, *, with_subjects: bool) -> Findings:
     about = f"{count:,} keys, {size_bytes / 1e6:,.1f} MB, {len(leases):,} leases, {len(findings.names):,} users"
     say(f"etcd at revision {snapshot.revision}: {about}")
     return findings
+
+
+def check_quotas(snapshot: Snapshot, quotas: Sequence[pb.MoveResponse.Quota]) -> Iterator[str]:
+    """Yield a line for each limit that the keys exceed."""
+    lengths, used = {len(each.prefix) for each in quotas}, {each.prefix: Counter[str]() for each in quotas}
+    for key in snapshot.keys() if quotas else ():
+        for prefix in {key.key[:length] for length in lengths} & used.keys():
+            used[prefix].update(keys=1, bytes=len(key.key) + len(key.value or b""))
+    for quota in quotas:
+        for unit, amount in used[quota.prefix].items():
+            if quota.HasField(limit := f"{unit}_max") and amount > (most := getattr(quota, limit)):
+                yield f"{amount:,} {unit} below {quoted(quota.prefix)}: their quota is {most:,} (raftkv quota set)"
+
+
+def ask_write_checks(snapshot: Snapshot, raftkv: Server) -> Iterator[str]:
+    """Yield the first refusal in each part of a copy."""
+    keys = ((key, False) for key in snapshot.keys() if not find_obstacle(key))  # noqa: SIM118 - no mapping
+    for command in copy_commands("check", snapshot.revision + 1, keys, []):
+        try:
+            raftkv.call(MOVE, pb.MoveRequest(commands=[command], is_preview=True), pb.MoveResponse)
+        except CallFailed as error:
+            yield str(error)

@@ -19,7 +19,7 @@ from raftkv_core.commands import MovedName
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving import MOVE
-from raftkv_transport_etcd.moving.check import Findings, check_snapshot, say
+from raftkv_transport_etcd.moving.check import Findings, ask_write_checks, check_quotas, check_snapshot, say
 from raftkv_transport_etcd.moving.cut_over import compare, cut_over, report_later_writes
 from raftkv_transport_etcd.moving.follower import Follower, download
 from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
@@ -92,7 +92,10 @@ class Move:
         return bool(state.header.revision and self.raftkv.range(**ALL_KEYS, limit=1, keys_only=True).kvs)
 
     def _check(self, snapshot: Snapshot, state: pb.MoveResponse) -> Findings:
-        findings = check_snapshot(snapshot, with_subjects=self.with_subjects)
+        findings = check_snapshot(snapshot, with_subjects=self.with_subjects, value_bytes_max=state.value_bytes_max)
+        if state.phase != "following":
+            findings.obstacles += check_quotas(snapshot, state.quotas)
+            findings.obstacles += ask_write_checks(snapshot, self.raftkv) if state.has_write_checks else ()
         asks_here = self.raftkv.call("Auth/AuthStatus", pb.AuthStatusRequest(), pb.AuthStatusResponse).enabled
         if snapshot.has_auth and not asks_here:
             findings.differences.append('etcd asks for a login, and RaftKV admits everybody; set access = "names"')

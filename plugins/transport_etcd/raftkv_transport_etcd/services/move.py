@@ -26,6 +26,9 @@ async def move(node: Node, store: LimitedStore, request: pb.MoveRequest) -> pb.M
         return await _describe(node, store)
     if len(commands) > ENTRY_COMMANDS_MAX or any(each[1:2] not in MOVE_OPERATIONS for each in commands):
         raise InvalidRequest(f"this method takes up to {ENTRY_COMMANDS_MAX} commands of a move", code="malformed")
+    if request.is_preview:
+        await asyncio.gather(*(store.preview(each, timeout_s=TIMEOUT_S) for each in commands))
+        return pb.MoveResponse()
     outcomes = await asyncio.gather(*(store.propose(each, timeout_s=TIMEOUT_S) for each in commands))
     for command, outcome in zip(commands, outcomes, strict=True):
         has_overtaken = outcome.status == Status.FUTURE_REVISION  # a write check has delayed the one before it
@@ -37,4 +40,12 @@ async def _describe(node: Node, store: LimitedStore) -> pb.MoveResponse:
     _record, info = await store.get(FIRST_KEY)
     names = (await Administration(store).list())["names"]
     own = [each["name"] for each in names if not any("password" in token for token in each["tokens"])]
-    return pb.MoveResponse(header=node.header(info.revision), own_names=own, **(await store.status())["move"] or {})
+    status, quotas = await store.status(), await store.quotas()
+    return pb.MoveResponse(
+        header=node.header(info.revision),
+        own_names=own,
+        quotas=[{"prefix": each.prefix, "keys_max": each.keys_max, "bytes_max": each.bytes_max} for each in quotas],
+        has_write_checks=bool(status["write_checks"]),
+        value_bytes_max=status["limits"]["value_bytes"],
+        **status["move"] or {},
+    )
