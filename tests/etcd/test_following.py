@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -189,6 +190,46 @@ def test_only_one_store_takes_writes(tmp_path: Path, stack: ExitStack) -> None:
     site.shell(f"etcdctl compact {site.etcd.header().revision}")
     assert "changes 'late'" in site.move("--switch=touch switched", status=1)
     assert not (tmp_path / "switched").exists()
+
+
+def test_a_client_that_only_renews_its_lease_is_found(tmp_path: Path, stack: ExitStack) -> None:
+    """Before the cut with --quiet, and otherwise after it."""
+    site = Site(tmp_path, stack, has_users=False)
+    for lease in (0xA1, 0xB2):
+        site.etcd.call("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=600), pb.LeaseGrantResponse)
+
+    def renew_during(mover: subprocess.Popen[str]) -> str:
+        while mover.poll() is None:
+            site.shell("etcdctl lease keep-alive --once a1")
+        assert mover.returncode == 1
+        return mover.stdout.read()
+
+    assert "leases a1 in etcd, so RaftKV stays read-only" in renew_during(site.start("--cut=true", "--quiet=4"))
+    assert "leases a1 in etcd. These end in RaftKV" in renew_during(site.start("--cut=true", "--linger=4"))
+    site.move("--linger=2")
+
+
+def test_leases_come_along_as_they_were_at_the_cut(tmp_path: Path, stack: ExitStack) -> None:
+    """One was granted again with another time, and one without keys expires in etcd while the command waits."""
+    site = Site(tmp_path, stack, has_users=False)
+    grant = partial(site.etcd.call, "Lease/LeaseGrant", kind=pb.LeaseGrantResponse)
+    grant(pb.LeaseGrantRequest(ID=1, TTL=600))
+    mover = site.start("--cut=until [ -e cut ]; do sleep 0.1; done; etcdctl lease grant 5", "--quiet=8")
+    assert any(line.startswith("following") for line in mover.stdout)
+    site.shell("etcdctl lease revoke 1")
+    grant(pb.LeaseGrantRequest(ID=1, TTL=900))
+    site.shell("etcdctl put a 1 --lease 1; touch cut")
+    assert mover.wait() == 0
+    assert site.etcd.lease_ids() == {1}
+    assert sorted(each.grantedTTL for each in site.raftkv.read_leases(site.raftkv.lease_ids()).values()) == [5, 900]
+
+
+def test_a_run_stops_following_when_another_has_cut_over(tmp_path: Path, stack: ExitStack) -> None:
+    """It would go on to report no lag, while the stores drift apart."""
+    site = Site(tmp_path, stack, has_users=False)
+    first = site.follow()
+    site.move("--cut=true")
+    assert "another run has ended the move" in first.stdout.read()
 
 
 def test_a_repeated_command_switches_the_clients(tmp_path: Path, stack: ExitStack) -> None:

@@ -80,8 +80,15 @@ def move_command(
         str | None,
         typer.Option(metavar="COMMAND", help="Sends the clients to RaftKV; it runs once that takes writes."),
     ] = None,
+    quiet: Annotated[
+        float,
+        typer.Option(
+            min=0.3, help="Seconds after the cut in which no client may write to etcd. They all wait as long."
+        ),
+    ] = 0.3,
     linger: Annotated[
-        float, typer.Option(min=0, help="Seconds until it looks for writes that still reached etcd.")
+        float,
+        typer.Option(min=0, help="Seconds in which it then looks for writes and renewals that still reach etcd."),
     ] = 10,
 ) -> None:
     """Copy a running etcd into an empty RaftKV, follow it, and cut over. etcd is never changed.
@@ -104,7 +111,7 @@ def move_command(
         Credentials(ca_file, Path(own_cert) if own_cert else None, token=token),
     )
     with closing(Server("etcd", endpoints, theirs)) as etcd, closing(Server("RaftKV", to, ours)) as raftkv:
-        Move(etcd, raftkv, check, accept, certificates, cut, switch, linger).run()
+        Move(etcd, raftkv, check, accept, certificates, cut, switch, quiet, linger).run()
 
 
 def _login(user: str | None) -> tuple[str, str] | None:

@@ -18,10 +18,8 @@ from raftkv_transport_etcd.moving.server import ALL_KEYS, PATIENCE_S, CallFailed
 from raftkv_transport_etcd.moving.snapshot import moved_key
 from raftkv_transport_etcd.moving.users import quoted
 
-__all__ = ["compare", "cut_over", "report_later_writes"]
+__all__ = ["compare", "cut_over", "find_renewals", "report_later_writes"]
 
-QUIET_S: Final = 0.3
-"""How long etcd must take no client's write, before the cut counts."""
 SETTLE_S: Final = 3.0
 """How long writes that were under way at the cut may go on arriving."""
 _PAGE_BYTES: Final = 4 << 20
@@ -57,16 +55,35 @@ def compare(etcd: Server, raftkv: Server, follower: Follower) -> None:
         limit = max(1, min(2 * limit, _PAGE_KEYS_MAX, limit * _PAGE_BYTES // there.ByteSize()))
 
 
-def cut_over(etcd: Server, raftkv: Server, follower: Follower, sync_users: Callable[[], None]) -> None:
+def cut_over(
+    etcd: Server, raftkv: Server, follower: Follower, sync_users: Callable[[], None], quiet_s: float
+) -> None:
     """Call this as soon as etcd's clients are cut off. Raises RaftkvError, and RaftKV then stays read-only."""
-    follower.catch_up(_find_last_write(etcd))
+    _drain(etcd, follower, quiet_s)
     follower.close()
-    follower.sync_leases()
+    follower.sync_leases(only_adds=True)
     sync_users()
     at = {**ALL_KEYS, "count_only": True, "revision": follower.revision}
     if (there := etcd.range(**at).count) != (here := raftkv.range(**at).count):
         raise RaftkvError(f"etcd has {there:,} keys at revision {follower.revision}, and RaftKV {here:,}. {_REMEDY}")
     follower.propose([commands.move_end(follower.source, follower.revision)])
+
+
+def find_renewals(etcd: Server, wait_s: float) -> str:
+    """Wait, and name the leases that clients have granted or renewed meanwhile. etcd tells their time in whole
+    seconds, so a shorter wait finds none."""
+    if wait_s < 1:
+        time.sleep(wait_s)
+        return ""
+    term, before = etcd.header().raft_term, etcd.read_leases(etcd.lease_ids())
+    time.sleep(wait_s)
+    renewed = [
+        f"{lease:x}"
+        for lease, now in etcd.read_leases(etcd.lease_ids()).items()
+        if lease not in before or max(1, before[lease].TTL + 1 - wait_s) <= now.TTL
+    ]
+    is_same_leader = etcd.header().raft_term == term  # a new one renews all leases
+    return ", ".join(renewed[:_WRITES_SHOWN]) * is_same_leader
 
 
 def report_later_writes(etcd: Server, revision: int) -> None:
@@ -94,21 +111,23 @@ def _later_writes(etcd: Server, revision: int) -> Iterator[tuple[int, bytes]]:
         yield from ((each.mod_revision, each.key) for each in changed)
 
 
-def _find_last_write(etcd: Server) -> int:
-    """Return the revision of the cut. Later ones only end leases, which their holders could not renew."""
+def _drain(etcd: Server, follower: Follower, quiet_s: float) -> None:
+    """Replay up to the revision of the cut. Later ones only end leases, which their holders could not renew."""
     cut, deadline = etcd.header().revision, time.monotonic() + SETTLE_S
     while True:
-        time.sleep(QUIET_S)
         is_late = time.monotonic() > deadline
-        last = max((number for number, _key in _client_writes(etcd, cut, etcd.header().revision)), default=0)
-        if not last:
-            return cut
+        follower.catch_up(cut)
+        follower.sync_leases()
+        renewed = find_renewals(etcd, quiet_s)
+        writes = _client_writes(etcd, follower.revision, etcd.header().revision)
+        cut = max((number for number, _key in writes), default=0)
+        if not (cut or renewed):
+            return
         if is_late:
             raise RaftkvError(
-                "clients still write to etcd, so RaftKV stays read-only. Cut their open connections too, and repeat "
-                "this command"
+                f"clients still {'write to' if cut else f'renew the leases {renewed} in'} etcd, so RaftKV stays "
+                "read-only. Cut their open connections too, and repeat this command"
             )
-        cut = last
 
 
 def _client_writes(etcd: Server, after: int, until: int) -> Iterator[tuple[int, bytes]]:
@@ -127,8 +146,4 @@ def _client_writes(etcd: Server, after: int, until: int) -> Iterator[tuple[int, 
 
 def _ends_lease(etcd: Server, events: list[pb.Event]) -> bool:
     lease, *others = {each.prev_kv.lease if each.type == pb.Event.DELETE else 0 for each in events}
-    if others or not lease:
-        return False
-    return (
-        etcd.call("Lease/LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=lease), pb.LeaseTimeToLiveResponse).TTL <= 0
-    )
+    return bool(lease) and not others and etcd.read_leases([lease])[lease].TTL <= 0

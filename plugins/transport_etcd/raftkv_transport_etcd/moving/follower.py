@@ -31,7 +31,6 @@ SILENCE_S: Final = 3.0
 """A watch that brings nothing for this long, although etcd is ahead, is opened again at the next member."""
 _REQUEST_BYTES: Final = 1 << 20
 _PAGE_KEYS: Final = 5_000
-_LEASES_AT_ONCE: Final = 256
 
 
 @contextmanager
@@ -107,7 +106,10 @@ class Follower:
                 self._copy_again(f"a revision cannot be replayed ({error})")
             else:
                 self.revision = revisions[-1][0]
+                # A client may have granted the same id again, with another time to live.
+                self._known_leases -= {each.kv.lease for _number, events in revisions for each in events}
         if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
+            self._raise_if_ended()
             self.sync_leases()
             self._report(f"at revision {self.revision}, {self._etcd.header().revision - self.revision:,} behind etcd")
 
@@ -116,20 +118,21 @@ class Follower:
         while self.revision < revision:
             self.step(0.1, revision)
 
-    def sync_leases(self) -> None:
+    def sync_leases(self, *, only_adds: bool = False) -> None:
         """Give RaftKV the leases that etcd has now. They make no events."""
-        there = self._etcd.lease_ids()
-        ttls_s = dict.fromkeys(self._raftkv.lease_ids() - there, 0)
-        new = [*there - self._known_leases]
-        for start in range(0, len(new), _LEASES_AT_ONCE):
-            requests = [pb.LeaseTimeToLiveRequest(ID=lease) for lease in new[start : start + _LEASES_AT_ONCE]]
-            answers = self._etcd.call_many("Lease/LeaseTimeToLive", requests, pb.LeaseTimeToLiveResponse)
-            ttls_s |= {request.ID: answer.grantedTTL for request, answer in zip(requests, answers, strict=True)}
+        there, here = self._etcd.lease_ids(), self._raftkv.lease_ids()
+        ttls_s = dict.fromkeys(() if only_adds else here - there, 0)
+        new = self._etcd.read_leases(there - (here & self._known_leases))
+        ttls_s |= {lease: answer.grantedTTL for lease, answer in new.items()}
         self.propose(lease_commands(self.source, ttls_s.items()))
         self._known_leases = there
 
     def _send(self, batch: list[bytes]) -> None:
         self._raftkv.call(MOVE, pb.MoveRequest(commands=batch), pb.MoveResponse)
+
+    def _raise_if_ended(self) -> None:
+        if self._raftkv.call(MOVE, pb.MoveRequest(), pb.MoveResponse).phase == "ended":
+            raise RaftkvError("another run has ended the move, and RaftKV takes writes")
 
     def _report(self, line: str) -> None:
         say(line)
@@ -189,6 +192,7 @@ class Follower:
         return commands.move_replay(self.source, number, keys)
 
     def _copy_again(self, why: str) -> None:
+        self._raise_if_ended()
         say(f"{why}; copying a new snapshot")
         with download(self._etcd) as snapshot:
             self.copy(snapshot)

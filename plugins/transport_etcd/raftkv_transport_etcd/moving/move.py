@@ -20,7 +20,7 @@ from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving import MOVE
 from raftkv_transport_etcd.moving.check import Findings, ask_write_checks, check_quotas, check_snapshot, say
-from raftkv_transport_etcd.moving.cut_over import compare, cut_over, report_later_writes
+from raftkv_transport_etcd.moving.cut_over import compare, cut_over, find_renewals, report_later_writes
 from raftkv_transport_etcd.moving.follower import Follower, download
 from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
 from raftkv_transport_etcd.moving.snapshot import Snapshot
@@ -40,6 +40,7 @@ class Move:
     with_subjects: bool
     cut: str | None
     switch: str | None
+    quiet_s: float
     linger_s: float
 
     def run(self) -> None:
@@ -52,9 +53,10 @@ class Move:
             raise ConfigError(f"RaftKV has the keys of {state.source}, and this is {source}; use a new cluster")
         if state.phase == "ended":
             say(f"the move has ended at revision {state.revision}, and RaftKV takes writes")
-            report_later_writes(self.etcd, state.revision)
             if self.switch and not self.only_checks:  # the last run may have ended just before it
+                report_later_writes(self.etcd, state.revision)
                 _run("--switch", self.switch)
+            self._linger(state.revision)
             return
         if state.header.revision > self.etcd.header().revision or (not state.source and self._has_keys(state)):
             raise ConfigError("RaftKV has keys of its own, or later revisions than etcd; use a new cluster")
@@ -71,14 +73,22 @@ class Move:
                 sync_users = partial(self._sync_users, follower, findings, snapshot.has_auth, snapshot.auth_revision)
             self._follow(follower)
             began = time.monotonic()
-            cut_over(self.etcd, self.raftkv, follower, sync_users)
+            cut_over(self.etcd, self.raftkv, follower, sync_users, self.quiet_s)
         say(f"RaftKV takes writes since revision {follower.revision}, {time.monotonic() - began:.1f} s after the cut")
         if self.switch:
             _run("--switch", self.switch)
         else:
             say("Send the clients to RaftKV now.")
-        time.sleep(self.linger_s)
-        report_later_writes(self.etcd, follower.revision)
+        self._linger(follower.revision)
+
+    def _linger(self, revision: int) -> None:
+        renewed = find_renewals(self.etcd, self.linger_s)
+        report_later_writes(self.etcd, revision)
+        if renewed:
+            raise RaftkvError(
+                f"clients still renew the leases {renewed} in etcd. These end in RaftKV, where their locks can then "
+                "get second holders. Cut those clients off at once"
+            )
 
     def _read_state(self) -> pb.MoveResponse:
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import ssl
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
@@ -37,6 +37,7 @@ _PASSING: Final = (
 _OLD_TOKEN: Final = ("invalid auth token", "revision of auth store is old")
 _NEEDS_ROOT: Final = ("user name is empty", "permission denied")
 _METRICS_S: Final = 2.0
+_LEASES_AT_ONCE: Final = 256
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
     ("grpc.enable_http_proxy", 0),
@@ -116,6 +117,14 @@ class Server:
         self.header()  # etcd lists the leases of its member, which has then caught up
         listed = self.call("Lease/LeaseLeases", pb.LeaseLeasesRequest(), pb.LeaseLeasesResponse)
         return {each.ID for each in listed.leases}
+
+    def read_leases(self, ids: Collection[int]) -> dict[int, pb.LeaseTimeToLiveResponse]:
+        """Return the times of leases. One that has ended has no `grantedTTL`."""
+        requests, answers = [pb.LeaseTimeToLiveRequest(ID=lease) for lease in ids], []
+        for start in range(0, len(requests), _LEASES_AT_ONCE):
+            some = requests[start : start + _LEASES_AT_ONCE]
+            answers += self.call_many("Lease/LeaseTimeToLive", some, pb.LeaseTimeToLiveResponse)
+        return dict(zip(ids, answers, strict=True))
 
     def metric(self, name: str) -> float | None:
         """Return a member's series without labels; None if it cannot be read."""
