@@ -123,6 +123,7 @@ def check_numbers(txn: ReadTransaction, model: Model) -> None:
         assert meta.settings == model.settings
     assert meta.next_history_id == model.next_history_id
     assert bool(state.sealed_index) == bool(model.next_history_id)
+    assert meta.identity.move == model.move
     assert state.clock_ms == model.clock_ms
     assert state.keys == len(model.live)
     assert state.live_bytes == sum(1 + len(key) + len(version.row()) for key, version in model.live.items())

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import operator
 from collections.abc import Iterator
+from hashlib import sha256
 from struct import pack
 from typing import Any, NamedTuple
 
@@ -56,10 +57,12 @@ class Event(NamedTuple):
     key: bytes
     new: Version | None
     old: Version | None
+    is_copied: bool = False
+    """A move has copied the key, which leaves no history."""
 
     def history_bytes(self) -> int:
         """Seven bytes of framing, the table key, the head of a change, the key and what it replaced."""
-        return 7 + 12 + 25 + len(self.key) + (len(self.old.row()) if self.old else 0)
+        return 0 if self.is_copied else 7 + 12 + 25 + len(self.key) + (len(self.old.row()) if self.old else 0)
 
     def change(self) -> Change:
         return Change(
@@ -120,6 +123,17 @@ def _is_within(found: bytes, key: bytes, end: bytes | None) -> bool:
     return found == key if end is None else key <= found and (not end or found < end)
 
 
+def _changes_keys_or_leases(op: int, *arguments: Any) -> bool:
+    """A transaction counts with both its branches."""
+    if Op(op).name.startswith("TXN"):
+        return any(_changes_keys_or_leases(*each) for branch in arguments[1:] for each in branch)
+    return Op(op).name.startswith(("PUT", "DELETE", "ADD", "LEASE", "EXPIRE", "SKIP"))
+
+
+def _password(user: User) -> str | None:
+    return next((token[5] for token in user.tokens if token[5:]), None)
+
+
 class _Refused(Exception):
     def __init__(self, status: Status) -> None:
         super().__init__(status)
@@ -167,6 +181,8 @@ class Model:
         self.users: dict[str, User] = {}
         self.user_changes = 0
         self.quotas: dict[bytes, Quota] = {}
+        self.move: tuple[str, str, int] | None = None
+        """Its source, its phase, and the revision of its last copy or of its end."""
         self._begin()
 
     # ---------------------------------------------------------------- what a client reads
@@ -286,6 +302,10 @@ class Model:
         self._most = self.keys_max, self.bytes_max
 
     def _carry_out(self, op: int, arguments: list[Any], term: int) -> Any:
+        if self.move and self.move[1] != "ended" and _changes_keys_or_leases(op, *arguments):
+            raise _Refused(Status.MOVING)
+        if Op(op).name.startswith("MOVE_"):
+            return getattr(self, f"_{Op(op).name.lower()}")(*arguments)
         if op == Op.PUT:
             return self._put(*arguments)
         if op == Op.DELETE:
@@ -657,6 +677,83 @@ class Model:
         while left and len(sizes) < self.count_step[0] and sum(sizes) < self.count_step[1]:
             sizes.append(len(left[0]) + len(self.live[left.pop(0)].value))
         self.quotas[prefix] = quota._replace(uncounted=left[0] if left else None)
+
+    # ---------------------------------------------------------------- a move
+
+    def _phase(self, source: str) -> str:
+        if self.move is None or self.move[0] != source or self.move[1] == "ended":
+            raise _Refused(Status.INVALID)
+        return self.move[1]
+
+    def _adopt(self, lease: int, ttl: int) -> None:
+        self.leases[lease] = Lease(ttl, self._expiry(ttl, self.clock_ms), False)
+
+    def _move_copy(self, source: str, revision: int, keys: list[Any], is_last: bool) -> None:
+        if self.move is None:
+            if self.live or self.revision > revision:
+                raise _Refused(Status.INVALID)
+        elif self._phase(source) == "following" and revision <= self.revision:
+            return
+        elif revision < self.move[2]:
+            raise _Refused(Status.INVALID)
+        for key, value, lease, *numbers in keys:
+            self._touch(self._live.pop(key, None))
+            if value is not None:
+                self._live[key] = Version(*numbers, 0, value, None, lease)
+                if lease and lease not in self.leases:
+                    self._adopt(lease, 60_000)
+        self._check_quotas()
+        self.live = self._live
+        self.revision = self.compacted = max(self.revision, revision - (not is_last))
+        self.events += [Event(self.revision, 0, key, self.live.get(key), None, True) for key, *_rest in keys]
+        self.move = source, "following" if is_last else "copying", revision
+
+    def _move_replay(self, source: str, revision: int, keys: list[Any]) -> None:
+        if self._phase(source) == "copying" or revision > self.revision + 1:
+            raise _Refused(Status.FUTURE_REVISION)
+        for key, value, lease, *numbers in keys if revision > self.revision else ():
+            old = self._live.get(key)
+            fitting = [old.create, revision, old.version + 1] if old else [revision, revision, 1]
+            if value is None and old:
+                self._delete(key, None, False)
+            elif value is not None and numbers == fitting:
+                if lease and lease not in self.leases:
+                    self._adopt(lease, 60_000)
+                self._write(key, value, lease, None, False)
+            else:
+                raise _Refused(Status.INVALID)
+
+    def _move_leases(self, source: str, leases: list[int], ttls: list[int]) -> None:
+        self._phase(source)
+        for lease, ttl in zip(leases, ttls, strict=True):
+            if ttl:
+                self._adopt(lease, ttl)
+            elif not self._keys_of(lease):
+                self.leases.pop(lease, None)
+
+    def _move_names(self, source: str, names: list[Any], created_s: int) -> int:
+        self._phase(source)
+        own = {name: user for name, user in self.users.items() if _password(user) is None}
+        users = dict(own)
+        for name, read, write, admin, subject, password in names:
+            if name in own or (subject and any(user.subject == subject for user in users.values())):
+                raise _Refused(Status.INVALID)
+            old = self.users.get(name, User(0))
+            kept = {right for right in old.rights if right[0] in ("metrics", "backup")}
+            new = old._replace(rights=_rights(read, write, admin, False) | kept, subject=subject)
+            if password != _password(old):
+                token = sha256(f"{name} {password}".encode()).digest(), created_s, 0, "", "", password
+                new = new._replace(tokens=(token, *(each for each in old.tokens if not each[5:])))
+            users[name] = new if new == old else new._replace(rights_version=self.user_changes + 1)
+        self.users = users
+        self.user_changes += 1
+        return self.user_changes
+
+    def _move_end(self, source: str, revision: int) -> None:
+        if self.move != (source, "ended", revision):
+            if self._phase(source) == "copying" or revision != self.revision:
+                raise _Refused(Status.INVALID)
+            self.move, self.grace = (source, "ended", revision), self.clock_ms or None
 
     # ---------------------------------------------------------------- the store itself
 

@@ -243,6 +243,51 @@ actions: st.SearchStrategy[Action] = weighted(
 """Abstract commands. `Sender.encode` fills in the parts that depend on the state: revisions and terms."""
 
 
+_moved_keys = st.lists(
+    st.tuples(_keys, weighted((3, _values), (1, st.none())), st.sampled_from([0, 0, 7, 8]), st.integers(0, 3)),
+    max_size=4,
+)
+_moved_names = st.lists(
+    st.tuples(_names, _rules, _rules, _seldom, _subjects, st.sampled_from(["", *(f"$2a$10${c * 53}" for c in "ab")])),
+    max_size=2,
+    unique_by=lambda each: each[0],
+)
+_sources = st.sampled_from(["etcd"] * 19 + ["another"])
+move_actions: st.SearchStrategy[Action] = weighted(
+    (4, st.tuples(st.just(Op.MOVE_COPY), _sources, st.integers(-1, 3), _moved_keys, _seldom)),
+    (
+        8,
+        st.tuples(
+            st.just(Op.MOVE_REPLAY), _sources, st.sampled_from([1] * 6 + [0, 2]), _moved_keys.filter(bool), _seldom
+        ),
+    ),
+    (3, st.tuples(st.just(Op.MOVE_LEASES), _sources, st.dictionaries(_leases, st.sampled_from([0, 1_000])))),
+    (2, st.tuples(st.just(Op.MOVE_NAMES), _sources, _moved_names)),
+    (1, st.tuples(st.just(Op.MOVE_END), _sources, st.sampled_from([0, 1, 1]))),
+)
+"""These are not among `actions`, as a move makes the store refuse most of those."""
+
+
+def _move_command(model: Model, op: Op, source: str, *rest: Any) -> bytes:
+    if op == Op.MOVE_LEASES:
+        return commands.move_leases(source, *rest)
+    if op == Op.MOVE_NAMES:
+        return commands.move_names(source, *rest, 5)
+    revision = max(2, model.revision + rest[0])
+    if op == Op.MOVE_END:
+        return commands.move_end(source, revision)
+    changes, is_odd = rest[1:]
+    if op == Op.MOVE_COPY:
+        keys = [(*change, 1, max(1, revision - is_odd - age), 1 + age) for *change, age in changes]
+        return commands.move_copy(source, revision, keys, is_last=not is_odd)
+    keys = []
+    for key, value, lease, _age in changes:
+        old = model.live.get(key)
+        create, version = (min(old.create, revision), old.version + 1) if old and not is_odd else (revision, 1)
+        keys.append((key, value if old or is_odd else value or b"", lease, create, revision, version))
+    return commands.move_replay(source, revision, keys)
+
+
 def _operation(action: Action) -> Any:
     op, *rest = action
     if op == Op.PUT:
@@ -317,6 +362,8 @@ class Sender:
         model = self.model
         if op == Op.GET:
             return Command(rest[0], valid=False)
+        if op in (Op.MOVE_COPY, Op.MOVE_REPLAY, Op.MOVE_LEASES, Op.MOVE_NAMES, Op.MOVE_END):
+            return Command(_move_command(model, op, *rest))
         if op in (Op.PUT, Op.ADD, Op.DELETE):
             operation, idempotency_key = rest
             said, *arguments = _operation(operation)

@@ -18,6 +18,7 @@ from tests.server.fsm.strategies import (
     actions,
     examples,
     long_lists,
+    move_actions,
     small_model,
     small_settings,
     weighted,
@@ -29,6 +30,10 @@ steps = weighted(
     (1, st.tuples(st.sampled_from(["commit", "look", "noop"]))),
     (1, st.tuples(st.sampled_from(["restart", "install"]), st.integers(1, 9))),
 )
+steps_of_a_move = weighted(
+    (1, steps), (1, st.tuples(st.just("entry"), st.lists(move_actions, min_size=1, max_size=2), st.just(0)))
+)
+_FIRST_COPY = ("entry", [(Op.MOVE_COPY, "etcd", 3, [], False)], 0)
 _PUT = (Op.PUT, (Op.PUT, b"a", b"", (0, 0), None, False), None)
 _DELETE = (Op.DELETE, (Op.DELETE, (b"a", None), False), None)
 _STRICT = [
@@ -54,6 +59,19 @@ def test_the_machine_agrees_with_a_model_that_forgets_nothing(
     storages: Storages, first: dict[str, int], plan: list[tuple], seed: int
 ) -> None:
     """Outcomes, reads of the newest and every kept revision, changes, counters and digests match the model."""
+    _compare(storages, first, plan, seed)
+
+
+@given(small_settings, long_lists(steps_of_a_move), st.integers(0, 3))
+@examples(40)
+def test_the_machine_agrees_with_the_model_during_and_after_a_move(
+    storages: Storages, first: dict[str, int], plan: list[tuple], seed: int
+) -> None:
+    """Copies, replays, leases and names of another store are mixed with all other commands."""
+    _compare(storages, first, [_FIRST_COPY, *plan], seed)
+
+
+def _compare(storages: Storages, first: dict[str, int], plan: list[tuple], seed: int) -> None:
     random = Random(seed)
     sender = Sender(small_model())
     model = sender.model
@@ -102,6 +120,6 @@ def _apply(node: Node, sender: Sender, batch: list, term: int) -> None:
     for actual, wanted in zip(node.do(*encoded, term=term), expected, strict=True):
         same_outcome(actual, wanted)
     assert {name: tuple(report) for name, report in node.machine.members.items()} == model.members
-    ends = [token[2] for user in model.users.values() for token in user.tokens if any(token[2:])]
+    ends = [token[2] for user in model.users.values() for token in user.tokens if any(token[2:3])]
     first = node.machine.users.first_to_expire()
     assert (first and first[1].expires_s) == min(ends, default=None)
