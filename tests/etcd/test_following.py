@@ -175,6 +175,15 @@ def test_a_move_goes_on_after_any_interruption(tmp_path: Path, stack: ExitStack)
     assert put.header.revision == site.etcd.header().revision + 1
 
 
+def test_a_backlog_of_many_small_changes_is_replayed(tmp_path: Path, stack: ExitStack) -> None:
+    """etcd would need longer to split it into fragments than a silent watch is kept."""
+    site = Site(tmp_path, stack, has_users=False)
+    site.follow().kill()
+    site.fill(b"", 90_000, 0)
+    assert "copied" not in site.move("--cut=true")
+    site.wait_equal()
+
+
 def test_only_one_store_takes_writes(tmp_path: Path, stack: ExitStack) -> None:
     """A failed cut, and a writer that goes on, leave RaftKV read-only. A later write is reported."""
     site = Site(tmp_path, stack, has_users=False)

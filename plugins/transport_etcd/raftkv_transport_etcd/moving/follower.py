@@ -28,7 +28,8 @@ __all__ = ["Follower", "download"]
 
 REPORT_INTERVAL_S: Final = 5.0
 SILENCE_S: Final = 3.0
-"""A watch that brings nothing for this long, although etcd is ahead, is opened again at the next member."""
+"""A watch that brings nothing for this long, although etcd is ahead, is opened again at the next member. Each
+further one in a row gets twice the time, as etcd may need it to read a backlog."""
 _REQUEST_BYTES: Final = 1 << 20
 _PAGE_KEYS: Final = 5_000
 
@@ -56,6 +57,7 @@ class Follower:
         """`revision` is that of the last complete copy or replay; 0 if a copy is needed."""
         self._etcd, self._raftkv, self.source, self.revision = etcd, raftkv, source, revision
         self._watch: Revisions | None = None
+        self._silence_s = SILENCE_S
         self._known_leases: set[int] = set()
         self._heard_at = self._reported_at = time.monotonic()
 
@@ -175,13 +177,14 @@ class Follower:
                 self._copy_again(f"etcd has compacted revision {self.revision}")
                 return []
         if revisions := self._watch.take(wait_s):
-            self._heard_at = time.monotonic()
+            self._heard_at, self._silence_s = time.monotonic(), SILENCE_S
         elif not self._watch.is_open:
             self._etcd.turn()
             time.sleep(wait_s)
-        elif time.monotonic() - self._heard_at > SILENCE_S:
+        elif time.monotonic() - self._heard_at > self._silence_s:
             self._heard_at = time.monotonic()
             if self._etcd.header().revision > self.revision and not (revisions := self._watch.take(SILENCE_S)):
+                self._silence_s *= 2
                 self._etcd.turn()
                 self.close()
         return revisions

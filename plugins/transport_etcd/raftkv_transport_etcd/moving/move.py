@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import subprocess
 import sys
 import threading
@@ -11,6 +12,7 @@ from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
 import typer
 
@@ -27,6 +29,8 @@ from raftkv_transport_etcd.moving.snapshot import Snapshot
 from raftkv_transport_etcd.moving.users import plan_names
 
 __all__ = ["Move"]
+
+_LAG_MAX_S: Final = 1.0
 
 
 @dataclass
@@ -149,7 +153,11 @@ class Move:
         follower.catch_up(self.etcd.header().revision)
         compare(self.etcd, self.raftkv, follower)
         follower.sync_leases()
-        follower.catch_up(self.etcd.header().revision)
+        took_s = math.inf
+        while took_s > _LAG_MAX_S:  # clients would have to wait for the rest
+            began = time.monotonic()
+            follower.catch_up(self.etcd.header().revision)
+            took_s = time.monotonic() - began
         say(f"following at revision {follower.revision}; clients can read from RaftKV, but not write")
         is_cut: Future[None] = Future()
         if self.cut:

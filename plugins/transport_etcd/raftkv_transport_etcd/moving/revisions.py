@@ -20,6 +20,8 @@ Revision = tuple[int, list[pb.Event]]
 
 _WAITING_MAX: Final = 64
 """Responses in memory. etcd keeps the rest."""
+_LARGE_BYTES: Final = 1 << 20
+"""After a larger response, no more are read until it is taken."""
 
 
 class Revisions:
@@ -31,15 +33,13 @@ class Revisions:
         etcd.range(key=b"\0", count_only=True, revision=after)
         self._closed = threading.Event()
         self._responses: queue.Queue[pb.WatchResponse | None] = queue.Queue(_WAITING_MAX)
-        self._events: list[pb.Event] = []
-        """Those of a revision that continues in the next fragment."""
         self.is_open = True
-        create = pb.WatchCreateRequest(**ALL_KEYS, start_revision=after + 1, fragment=True, prev_kv=with_previous)
+        create = pb.WatchCreateRequest(**ALL_KEYS, start_revision=after + 1, prev_kv=with_previous)
         self._call = etcd.repeat(lambda: etcd.stream("Watch/Watch", self._requests(create), pb.WatchResponse))
         threading.Thread(target=self._read, daemon=True).start()
 
     def take(self, wait_s: float) -> list[Revision]:
-        """Return the next whole revisions; none if none has come in that time."""
+        """Return the next revisions; none if none has come in that time."""
         taken: list[Revision] = []
         with suppress(queue.Empty):
             for count in range(_WAITING_MAX):
@@ -47,10 +47,8 @@ class Revisions:
                 if response is None or response.canceled or response.compact_revision:
                     self.is_open = False
                     break
-                events = [*self._events, *response.events]
-                found = [(revision, [*some]) for revision, some in groupby(events, lambda each: each.kv.mod_revision)]
-                self._events = found.pop()[1] if response.fragment and found else []
-                taken += found
+                revisions = groupby(response.events, lambda each: each.kv.mod_revision)
+                taken += [(revision, [*events]) for revision, events in revisions]
         return taken
 
     def close(self) -> None:
@@ -66,6 +64,9 @@ class Revisions:
         with suppress(grpc.RpcError):  # the next watch reports a failure that lasts
             for response in self._call:
                 self._put(response)
+                is_large = response.ByteSize() > _LARGE_BYTES
+                while is_large and not (self._responses.empty() or self._closed.wait(0.05)):
+                    pass
         self._put(None)
 
     def _put(self, response: pb.WatchResponse | None) -> None:
