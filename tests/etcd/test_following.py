@@ -87,8 +87,8 @@ class Site:
         assert process.returncode == status, output
         return output
 
-    def follow(self) -> subprocess.Popen[str]:
-        process, lines = self.start(), []
+    def follow(self, *options: str) -> subprocess.Popen[str]:
+        process, lines = self.start(*options), []
         assert any(lines.append(line) or line.startswith("following") for line in process.stdout), lines
         return process
 
@@ -286,6 +286,7 @@ def test_wrong_addresses_and_logins_get_a_remedy(tmp_path: Path, stack: ExitStac
     assert "everything can come along" in site.move("--check", "--user=root:unused")
     assert "same cluster" in site.move(f"--from={site.nodes[0].url}", status=2)
     assert "pass --cert too" in site.move("--key=token", status=2)
+    assert "etcd at https://" in site.move(f"--from={site.url.removeprefix('http://')}", "--cacert=token", status=1)
     site.shell(USERS)
     site.environ["ETCDCTL_USER"] = f"admin:{TOKEN}"
     assert "pass --user" in site.move("--check", status=1)
@@ -334,7 +335,7 @@ def test_the_check_tries_the_guards_of_the_new_cluster(tmp_path: Path, stack: Ex
 
 
 def test_a_move_outlasts_etcds_leader_over_tls(tmp_path: Path, stack: ExitStack) -> None:
-    """etcd has three members, and asks for a client certificate."""
+    """etcd has three members, and asks for a client certificate. The check lists that RaftKV does not."""
     site, ports = Site(tmp_path, stack, has_users=False), free_ports(6)
     Authority().issue(tmp_path)
     peers = {f"m{n}": f"http://127.0.0.1:{ports[n]}" for n in range(3)}
@@ -353,9 +354,10 @@ def test_a_move_outlasts_etcds_leader_over_tls(tmp_path: Path, stack: ExitStack)
     site.shell("etcdctl put a 1")
     leader = [", true, false" in line for line in site.shell("etcdctl endpoint status").splitlines()].index(True)
     site.environ["ETCDCTL_ENDPOINTS"] = ",".join(sorted(urls, key=lambda url: url != urls[leader]))
-    mover = site.follow()
+    assert "set tls_client_ca_file" in site.move(status=2)
+    mover = site.follow("--accept")
     members[leader].kill()
     site.shell("until etcdctl put b 2; do :; done")
     wait_for(lambda: site.raftkv.range(key=b"b").kvs, "the write after the election")
     mover.kill()
-    assert "RaftKV takes writes" in site.move("--cut=true")
+    assert "RaftKV takes writes" in site.move("--cut=true", "--accept")

@@ -115,6 +115,10 @@ class Move:
             findings.differences.append('etcd asks for a login, and RaftKV admits everybody; set access = "names"')
         elif asks_here and not snapshot.has_auth:
             findings.differences.append("etcd asks for no login, and RaftKV does; clients need a name and a token")
+        elif self.etcd.has_certificate and not (asks_here or self.raftkv.has_certificate):
+            findings.differences.append(
+                "etcd gets a client certificate, and RaftKV needs none; set tls_client_ca_file"
+            )
         taken = sorted({*state.own_names} & {each.name for each in findings.names})
         findings.obstacles += [f"the user {name}: RaftKV has a name like that; remove it there" for name in taken]
         findings.show()

@@ -80,7 +80,8 @@ class Server:
     def __init__(self, name: str, urls: str, credentials: Credentials) -> None:
         """`name` is for messages. Raises ConfigError or OSError."""
         self._name, self._credentials, self._token = name, credentials, credentials.token
-        self._urls = [url.strip() for url in urls.split(",")]
+        self._urls = [self._parse(url.strip()) for url in urls.split(",")]
+        self.has_certificate = credentials.cert_file is not None and self._urls[0].scheme == "https"
         self._channels = [self._open(url) for url in self._urls]
         self._current = 0
         self._has_answered = False
@@ -129,7 +130,7 @@ class Server:
     def metric(self, name: str) -> float | None:
         """Return a member's series without labels; None if it cannot be read."""
         member = self.header().member_id  # it has then caught up; its name may also lead to one that has not
-        url = self._parse(self._urls[self._current])
+        url = self._urls[self._current]
         try:
             with closing(
                 HTTPConnection(url.netloc, timeout=_METRICS_S)
@@ -184,11 +185,10 @@ class Server:
             raise ConfigError(f"an address of {self._name} must read like https://HOST:2379, without a user")
         return parts
 
-    def _open(self, url: str) -> grpc.Channel:
-        parts = self._parse(url)
-        if parts.scheme == "http":
-            return grpc.insecure_channel(parts.netloc, _OPTIONS)
-        return grpc.secure_channel(parts.netloc, self._credentials.for_tls(), _OPTIONS)
+    def _open(self, url: SplitResult) -> grpc.Channel:
+        if url.scheme == "http":
+            return grpc.insecure_channel(url.netloc, _OPTIONS)
+        return grpc.secure_channel(url.netloc, self._credentials.for_tls(), _OPTIONS)
 
     def _unary(self, path: str, kind: type[MessageT]) -> Any:
         return self._channels[self._current].unary_unary(_full(path), _serialize, kind.FromString)
@@ -203,7 +203,7 @@ class Server:
         why = unquote(dict(error.trailing_metadata() or ()).get("raftkv-detail", "")) or str(error.details())
         if why == error.details() and why.endswith(_NEEDS_ROOT):
             why += "; pass --user with a user that has the role root"
-        failure = CallFailed(f"{self._name} at {self._urls[self._current]}: {why}")
+        failure = CallFailed(f"{self._name} at {self._urls[self._current].geturl()}: {why}")
         failure.is_compacted = "has been compacted" in str(error.details())
         failure.is_unknown_method = error.code() == grpc.StatusCode.UNIMPLEMENTED
         return failure
