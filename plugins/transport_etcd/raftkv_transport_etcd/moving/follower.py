@@ -113,7 +113,7 @@ class Follower:
         if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
             self._raise_if_ended()
             self.sync_leases()
-            self._report(f"at revision {self.revision}, {self._etcd.header().revision - self.revision:,} behind etcd")
+            self._report_lag(self.revision)
 
     def catch_up(self, revision: int) -> None:
         """Only a new copy can take RaftKV beyond `revision`."""
@@ -139,6 +139,9 @@ class Follower:
     def _report(self, line: str) -> None:
         say(line)
         self._reported_at = time.monotonic()
+
+    def _report_lag(self, revision: int) -> None:
+        self._report(f"at revision {revision}, {self._etcd.header().revision - revision:,} behind etcd")
 
     def _differences(self, snapshot: Snapshot) -> Iterator[tuple[MovedKey, bool]]:
         """Yield each key that differs, and whether RaftKV has a record of it."""
@@ -191,6 +194,8 @@ class Follower:
 
     def _replay_command(self, revision: Revision) -> bytes:
         number, events = revision
+        if time.monotonic() - self._reported_at >= 2 * REPORT_INTERVAL_S:
+            self._report_lag(number)
         keys = [MovedKey(each.kv.key) if each.type == pb.Event.DELETE else moved_key(each.kv) for each in events]
         return commands.move_replay(self.source, number, keys)
 
