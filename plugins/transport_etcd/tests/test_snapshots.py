@@ -2,6 +2,7 @@
 
 import fcntl
 import lzma
+import os
 import random
 from contextlib import suppress
 from pathlib import Path
@@ -119,6 +120,14 @@ def test_a_cut_file_is_refused(tmp_path, end):
     """The error says what to do."""
     with pytest.raises(StreamInvalid, match="save"):
         read_all(unpack(tmp_path, end=end))
+
+
+def test_a_pipe_is_refused():
+    """As from `zcat`; the reader must jump between pages."""
+    reading, writing = os.pipe()
+    os.close(writing)
+    with os.fdopen(reading, "rb") as pipe, pytest.raises(StreamInvalid, match="plain file"):
+        Bolt(pipe, "pipe")
 
 
 def test_each_flipped_bit_of_a_snapshot_is_found(tmp_path):

@@ -56,9 +56,11 @@ class Bolt:
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._file, self._name = file, name
-        size = file.seek(0, os.SEEK_END)
+        size = file.seek(0, os.SEEK_END) if file.seekable() else 0
         if size < _PAGE.size + _META.size or self.read(_PAGE.size, len(_MAGIC)) != _MAGIC:
-            raise StreamInvalid(f"{name} is no snapshot of etcd; make one with `etcdctl snapshot save`")
+            raise StreamInvalid(
+                f"{name} is no snapshot of etcd; pass the plain file that `etcdctl snapshot save` writes"
+            )
         self.has_checksum = size % 512 == _CHECKSUM_BYTES
         first = self._read_meta(0)
         second = self._read_meta(first[2] if first else _USUAL_PAGE_BYTES)
