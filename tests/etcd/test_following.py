@@ -152,6 +152,37 @@ def test_patroni_keeps_its_primary(tmp_path: Path, stack: ExitStack, clients: Pa
         assert "no client has written" in site.move()
 
 
+def test_the_waiter_for_a_lock_goes_on_with_the_history(tmp_path: Path, stack: ExitStack) -> None:
+    """Its watch resumes from a revision before the move. The history begins where etcd's does."""
+    site = Site(tmp_path, stack, has_users=False)
+    address, switching = site.switch_by_proxy()
+    site.shell("etcdctl put gone 1; etcdctl put a 1; etcdctl del gone; etcdctl compact 4")
+
+    def join_queue(place: int) -> subprocess.Popen[bytes]:
+        lock, environ = ["etcdctl", "lock", "--ttl=60", "L"], site.environ | {"ETCDCTL_ENDPOINTS": address}
+        client = stack.enter_context(subprocess.Popen(lock, env=environ, stdout=subprocess.PIPE))
+        stack.callback(client.kill)
+        wait_for(lambda: site.etcd.range(key=b"L/", range_end=b"L0").count == place, "its key")
+        return client
+
+    holder, waiter = join_queue(1), join_queue(2)
+    wait_for(lambda: site.etcd.metric("etcd_debugging_mvcc_watcher_total"), "the waiter's watch")
+    site.shell("etcdctl put a 2; etcdctl put a 3")
+    assert "copied revision 4;" in site.move(*switching, "--history=100")
+    site.wait_equal()
+    assert site.raftkv.range(key=b"a", revision=4).kvs[0].value == b"1"
+    holder.send_signal(signal.SIGINT)
+    assert waiter.stdout.readline().startswith(b"L/")
+
+
+def test_history_that_cannot_come_along_is_left_out(tmp_path: Path, stack: ExitStack) -> None:
+    """The earlier state has a key that is too long, and is deleted by now."""
+    site = Site(tmp_path, stack, has_users=False)
+    site.shell(f"etcdctl put {'k' * 5_000} 1; etcdctl put a 1; etcdctl del k --prefix")
+    assert "revision 3 cannot be copied" in site.move("--cut=true", "--history=1")
+    site.wait_equal()
+
+
 def test_a_move_goes_on_after_any_interruption(tmp_path: Path, stack: ExitStack) -> None:
     """A kill of the command, a compaction, a delete that no command can hold, and the loss of a node."""
     site = Site(tmp_path, stack, has_users=False)

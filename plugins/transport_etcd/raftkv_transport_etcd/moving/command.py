@@ -73,6 +73,9 @@ def move_command(
     check: Annotated[bool, typer.Option("--check", help="Only list what cannot come along.")] = False,
     accept: Accept = False,
     certificates: Certificates = False,
+    history: Annotated[
+        int, typer.Option(min=0, help="Also bring that many earlier revisions, from which idle watches resume.")
+    ] = 0,
     cut: Annotated[
         str | None, typer.Option(metavar="COMMAND", help="Cuts etcd's clients off; it runs once both stores agree.")
     ] = None,
@@ -111,7 +114,7 @@ def move_command(
         Credentials(ca_file, Path(own_cert) if own_cert else None, token=token),
     )
     with closing(Server("etcd", endpoints, theirs)) as etcd, closing(Server("RaftKV", to, ours)) as raftkv:
-        Move(etcd, raftkv, check, accept, certificates, cut, switch, quiet, linger).run()
+        Move(etcd, raftkv, check, accept, certificates, history, cut, switch, quiet, linger).run()
 
 
 def _login(user: str | None) -> tuple[str, str] | None:

@@ -94,6 +94,14 @@ class Follower:
         self.revision = snapshot.revision
         say(f"copied revision {self.revision}; earlier revisions count as compacted here")
 
+    def copy_earlier(self, snapshot: Snapshot, revisions: int) -> None:
+        """Copy an earlier state, so that the replay gives RaftKV the history since then."""
+        snapshot.rewind(revisions)
+        try:
+            self.copy(snapshot)
+        except RaftkvError:  # the check has only seen the newest keys
+            self._copy_again(f"revision {snapshot.revision} cannot be copied")
+
     def step(self, wait_s: float, until: int | None = None) -> None:
         """Replay the revisions that have come, but none above `until`."""
         if (revisions := self._take(wait_s)) and until is not None and revisions[-1][0] > until:

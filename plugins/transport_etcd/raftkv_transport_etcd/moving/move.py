@@ -42,6 +42,7 @@ class Move:
     only_checks: bool
     accept: bool
     with_subjects: bool
+    history: int
     cut: str | None
     switch: str | None
     quiet_s: float
@@ -71,7 +72,9 @@ class Move:
                 if self.only_checks:
                     return
                 findings.confirm(accept=self.accept)
-                if not follower.revision:
+                if not follower.revision and self.history:
+                    follower.copy_earlier(snapshot, self.history)
+                elif not follower.revision:
                     follower.copy(snapshot)
                 self._send_names(follower, findings.names)
                 sync_users = partial(self._sync_users, follower, findings, snapshot.has_auth, snapshot.auth_revision)

@@ -5,6 +5,7 @@ etcd stores each revision of a key. A temporary database notes where the newest 
 
 from __future__ import annotations
 
+import math
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -51,17 +52,28 @@ class Snapshot:
         auth = {row.key: row.value for row in bolt.rows(b"auth")}
         self.has_auth = auth.get(b"authEnabled") == b"\1"
         self.auth_revision = int.from_bytes(auth.get(b"authRevision", b""), "big")
+        marks = (row.value for row in bolt.rows(b"meta") if row.key.endswith(b"CompactRev"))
+        self._compacted = max([1, *(int.from_bytes(mark[:8], "big") for mark in marks)])
 
     @cached_property
     def revision(self) -> int:
         """Reading it the first time indexes the keys."""
-        marks = (row.value for row in self._bolt.rows(b"meta") if row.key.endswith(b"CompactRev"))
-        revision = max((int.from_bytes(mark[:8], "big") for mark in marks), default=1)
+        return self._index_keys(math.inf)
+
+    def rewind(self, revisions: int) -> None:
+        """Show the keys as they were that many revisions earlier, or where etcd's history begins."""
+        self.revision = self._index_keys(max(self._compacted, self.revision - revisions))
+
+    def _index_keys(self, until: float) -> int:
+        """Return the last revision up to `until`."""
+        revision = self._compacted
 
         def places() -> Iterator[tuple[bytes, int, int]]:
             nonlocal revision
             for row in self._bolt.rows(b"key"):
                 record, changed_at = self._parse(pb.KeyValue, row.value), int.from_bytes(row.key[:8], "big")
+                if changed_at > until:
+                    return
                 is_put, revision = len(row.key) == _PLACE_BYTES, max(revision, changed_at)
                 if not row.value:  # from `etcdutl snapshot restore --bump-revision`; no compaction removes it
                     continue
@@ -71,10 +83,11 @@ class Snapshot:
 
         self._index.executescript(
             "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32000;"
-            "CREATE TABLE places (key BLOB PRIMARY KEY, at INTEGER, length INTEGER) WITHOUT ROWID"
+            "CREATE TABLE IF NOT EXISTS places (key BLOB PRIMARY KEY, at INTEGER, length INTEGER) WITHOUT ROWID;"
+            "DELETE FROM places"
         )
         self._index.executemany("REPLACE INTO places VALUES (?, ?, ?)", places())
-        return max(revision, 1)
+        return revision
 
     def keys(self) -> Iterator[MovedKey]:
         """Yield the keys that exist at `revision`, in order."""
