@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 from raftkv_core.errors import InvalidRequest
-from raftkv_core.limits import ENTRY_COMMANDS_MAX
+from raftkv_core.limits import ENTRY_COMMANDS_MAX, LARGE_VALUE_BYTES_MAX
 from raftkv_core.values import Status, raise_for_status
 from raftkv_server.auth import Administration, LimitedStore
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
@@ -45,7 +45,7 @@ async def _describe(node: Node, store: LimitedStore) -> pb.MoveResponse:
         header=node.header(info.revision),
         own_names=own,
         quotas=[{"prefix": each.prefix, "keys_max": each.keys_max, "bytes_max": each.bytes_max} for each in quotas],
-        has_write_checks=bool(status["write_checks"]),
-        value_bytes_max=status["limits"]["value_bytes"],
+        has_write_checks=bool(status.get("write_checks")),
+        value_bytes_max=status.get("limits", {}).get("value_bytes", LARGE_VALUE_BYTES_MAX),
         **status["move"] or {},
     )
