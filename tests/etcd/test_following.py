@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -38,11 +39,16 @@ etcdctl role grant-permission app readwrite app/ --prefix; etcdctl user grant-ro
 class Site:
     """etcd, and three nodes of RaftKV."""
 
-    def __init__(self, folder: Path, stack: ExitStack, *, has_users: bool, options: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, folder: Path, stack: ExitStack, *, has_users: bool, options: tuple[str, ...] = (), extra: str = ""
+    ) -> None:
+        """`options` are for etcd, and `extra` is added to the nodes' files."""
         self.folder, self._stack = folder, stack
         (folder / "token").write_text(TOKEN)
         names = f'access = "names"\ntoken_file = "{folder}/token"\n' * has_users
-        self.nodes = stack.enter_context(three_nodes(folder, both=names, headers={"Authorization": TOKEN}))
+        self.nodes = stack.enter_context(
+            three_nodes(folder, options=extra, both=names, headers={"Authorization": TOKEN})
+        )
         self.url = stack.enter_context(real_etcd(folder / "old", *options, program=ETCD))
         self.environ = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
@@ -81,8 +87,8 @@ class Site:
         assert process.returncode == status, output
         return output
 
-    def follow(self) -> subprocess.Popen[str]:
-        process, lines = self.start(), []
+    def follow(self, *options: str) -> subprocess.Popen[str]:
+        process, lines = self.start(*options), []
         assert any(lines.append(line) or line.startswith("following") for line in process.stdout), lines
         return process
 
@@ -146,6 +152,37 @@ def test_patroni_keeps_its_primary(tmp_path: Path, stack: ExitStack, clients: Pa
         assert "no client has written" in site.move()
 
 
+def test_the_waiter_for_a_lock_goes_on_with_the_history(tmp_path: Path, stack: ExitStack) -> None:
+    """Its watch resumes from a revision before the move. The history begins where etcd's does."""
+    site = Site(tmp_path, stack, has_users=False)
+    address, switching = site.switch_by_proxy()
+    site.shell("etcdctl put gone 1; etcdctl put a 1; etcdctl del gone; etcdctl compact 4")
+
+    def join_queue(place: int) -> subprocess.Popen[bytes]:
+        lock, environ = ["etcdctl", "lock", "--ttl=60", "L"], site.environ | {"ETCDCTL_ENDPOINTS": address}
+        client = stack.enter_context(subprocess.Popen(lock, env=environ, stdout=subprocess.PIPE))
+        stack.callback(client.kill)
+        wait_for(lambda: site.etcd.range(key=b"L/", range_end=b"L0").count == place, "its key")
+        return client
+
+    holder, waiter = join_queue(1), join_queue(2)
+    wait_for(lambda: site.etcd.metric("etcd_debugging_mvcc_watcher_total"), "the waiter's watch")
+    site.shell("etcdctl put a 2; etcdctl put a 3")
+    assert "copied revision 4;" in site.move(*switching, "--history=100")
+    site.wait_equal()
+    assert site.raftkv.range(key=b"a", revision=4).kvs[0].value == b"1"
+    holder.send_signal(signal.SIGINT)
+    assert waiter.stdout.readline().startswith(b"L/")
+
+
+def test_history_that_cannot_come_along_is_left_out(tmp_path: Path, stack: ExitStack) -> None:
+    """The earlier state has a key that is too long, and is deleted by now."""
+    site = Site(tmp_path, stack, has_users=False)
+    site.shell(f"etcdctl put {'k' * 5_000} 1; etcdctl put a 1; etcdctl del k --prefix")
+    assert "revision 3 cannot be copied" in site.move("--cut=true", "--history=1")
+    site.wait_equal()
+
+
 def test_a_move_goes_on_after_any_interruption(tmp_path: Path, stack: ExitStack) -> None:
     """A kill of the command, a compaction, a delete that no command can hold, and the loss of a node."""
     site = Site(tmp_path, stack, has_users=False)
@@ -169,6 +206,15 @@ def test_a_move_goes_on_after_any_interruption(tmp_path: Path, stack: ExitStack)
     assert put.header.revision == site.etcd.header().revision + 1
 
 
+def test_a_backlog_of_many_small_changes_is_replayed(tmp_path: Path, stack: ExitStack) -> None:
+    """etcd would need longer to split it into fragments than a silent watch is kept."""
+    site = Site(tmp_path, stack, has_users=False)
+    site.follow().kill()
+    site.fill(b"", 90_000, 0)
+    assert "copied" not in site.move("--cut=true")
+    site.wait_equal()
+
+
 def test_only_one_store_takes_writes(tmp_path: Path, stack: ExitStack) -> None:
     """A failed cut, and a writer that goes on, leave RaftKV read-only. A later write is reported."""
     site = Site(tmp_path, stack, has_users=False)
@@ -184,6 +230,46 @@ def test_only_one_store_takes_writes(tmp_path: Path, stack: ExitStack) -> None:
     site.shell(f"etcdctl compact {site.etcd.header().revision}")
     assert "changes 'late'" in site.move("--switch=touch switched", status=1)
     assert not (tmp_path / "switched").exists()
+
+
+def test_a_client_that_only_renews_its_lease_is_found(tmp_path: Path, stack: ExitStack) -> None:
+    """Before the cut with --quiet, and otherwise after it."""
+    site = Site(tmp_path, stack, has_users=False)
+    for lease in (0xA1, 0xB2):
+        site.etcd.call("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=600), pb.LeaseGrantResponse)
+
+    def renew_during(mover: subprocess.Popen[str]) -> str:
+        while mover.poll() is None:
+            site.shell("etcdctl lease keep-alive --once a1")
+        assert mover.returncode == 1
+        return mover.stdout.read()
+
+    assert "leases a1 in etcd, so RaftKV stays read-only" in renew_during(site.start("--cut=true", "--quiet=4"))
+    assert "leases a1 in etcd. These end in RaftKV" in renew_during(site.start("--cut=true", "--linger=4"))
+    site.move("--linger=2")
+
+
+def test_leases_come_along_as_they_were_at_the_cut(tmp_path: Path, stack: ExitStack) -> None:
+    """One was granted again with another time, and one without keys expires in etcd while the command waits."""
+    site = Site(tmp_path, stack, has_users=False)
+    grant = partial(site.etcd.call, "Lease/LeaseGrant", kind=pb.LeaseGrantResponse)
+    grant(pb.LeaseGrantRequest(ID=1, TTL=600))
+    mover = site.start("--cut=until [ -e cut ]; do sleep 0.1; done; etcdctl lease grant 5", "--quiet=8")
+    assert any(line.startswith("following") for line in mover.stdout)
+    site.shell("etcdctl lease revoke 1")
+    grant(pb.LeaseGrantRequest(ID=1, TTL=900))
+    site.shell("etcdctl put a 1 --lease 1; touch cut")
+    assert mover.wait() == 0
+    assert site.etcd.lease_ids() == {1}
+    assert sorted(each.grantedTTL for each in site.raftkv.read_leases(site.raftkv.lease_ids()).values()) == [5, 900]
+
+
+def test_a_run_stops_following_when_another_has_cut_over(tmp_path: Path, stack: ExitStack) -> None:
+    """It would go on to report no lag, while the stores drift apart."""
+    site = Site(tmp_path, stack, has_users=False)
+    first = site.follow()
+    site.move("--cut=true")
+    assert "another run has ended the move" in first.stdout.read()
 
 
 def test_a_repeated_command_switches_the_clients(tmp_path: Path, stack: ExitStack) -> None:
@@ -231,6 +317,7 @@ def test_wrong_addresses_and_logins_get_a_remedy(tmp_path: Path, stack: ExitStac
     assert "everything can come along" in site.move("--check", "--user=root:unused")
     assert "same cluster" in site.move(f"--from={site.nodes[0].url}", status=2)
     assert "pass --cert too" in site.move("--key=token", status=2)
+    assert "etcd at https://" in site.move(f"--from={site.url.removeprefix('http://')}", "--cacert=token", status=1)
     site.shell(USERS)
     site.environ["ETCDCTL_USER"] = f"admin:{TOKEN}"
     assert "pass --user" in site.move("--check", status=1)
@@ -260,8 +347,26 @@ def test_the_check_refuses_what_cannot_come_along(tmp_path: Path, stack: ExitSta
     assert site.nodes[0].status()["move"] is None
 
 
+@pytest.mark.schema
+def test_the_check_tries_the_guards_of_the_new_cluster(tmp_path: Path, stack: ExitStack) -> None:
+    """A quota, a write check and a lowered limit are all listed before anything is copied."""
+    guards = '[limits]\nvalue_bytes = 100\n[write_check]\nuse = ["schema"]\n'
+    site = Site(tmp_path, stack, has_users=False, extra=guards)
+    site.environ["RAFTKV_URL"] = f"http://127.0.0.1:{site.nodes[0].port}"
+    site.shell(
+        "raftkv quota set a/ --keys 3 --bytes 500; raftkv quota set a/1 --keys 1; etcdctl put raftkv/schemas/b {"
+    )
+    site.fill(b"a/", 3, 200)
+    found = [line for line in site.move("--cut=true", status=2).splitlines() if line.startswith("cannot come")]
+    for line, part in zip(
+        found, ["limits.value_bytes"] * 3 + ["609 bytes below 'a/'", "'schema' refuses"], strict=True
+    ):
+        assert part in line
+    assert site.nodes[0].status()["move"] is None
+
+
 def test_a_move_outlasts_etcds_leader_over_tls(tmp_path: Path, stack: ExitStack) -> None:
-    """etcd has three members, and asks for a client certificate."""
+    """etcd has three members, and asks for a client certificate. The check lists that RaftKV does not."""
     site, ports = Site(tmp_path, stack, has_users=False), free_ports(6)
     Authority().issue(tmp_path)
     peers = {f"m{n}": f"http://127.0.0.1:{ports[n]}" for n in range(3)}
@@ -280,9 +385,10 @@ def test_a_move_outlasts_etcds_leader_over_tls(tmp_path: Path, stack: ExitStack)
     site.shell("etcdctl put a 1")
     leader = [", true, false" in line for line in site.shell("etcdctl endpoint status").splitlines()].index(True)
     site.environ["ETCDCTL_ENDPOINTS"] = ",".join(sorted(urls, key=lambda url: url != urls[leader]))
-    mover = site.follow()
+    assert "set tls_client_ca_file" in site.move(status=2)
+    mover = site.follow("--accept")
     members[leader].kill()
     site.shell("until etcdctl put b 2; do :; done")
     wait_for(lambda: site.raftkv.range(key=b"b").kvs, "the write after the election")
     mover.kill()
-    assert "RaftKV takes writes" in site.move("--cut=true")
+    assert "RaftKV takes writes" in site.move("--cut=true", "--accept")

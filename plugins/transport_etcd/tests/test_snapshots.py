@@ -2,12 +2,13 @@
 
 import fcntl
 import lzma
+import os
 import random
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from raftkv_transport_etcd.moving.bolt import Bolt, Row
+from raftkv_transport_etcd.moving.bolt import Bolt, Row, find_database
 from raftkv_transport_etcd.moving.convert import convert
 from raftkv_transport_etcd.moving.snapshot import open_snapshot
 from raftkv_transport_etcd.moving.users import plan_names
@@ -99,6 +100,14 @@ def test_a_members_file_is_read_with_a_warning_once_etcd_has_stopped(tmp_path, c
     assert "may lack acknowledged writes" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("given", ["", "member", "member/snap"])
+def test_a_members_folder_stands_for_its_file(tmp_path, given):
+    """It is not taken for a folder of encrypted backups."""
+    (folder := tmp_path / "member/snap").mkdir(parents=True)
+    file = unpack(tmp_path, end=-32).rename(folder / "db")
+    assert find_database(tmp_path / given) == file
+
+
 @pytest.mark.lmdb
 def test_a_conversion_warns_that_the_login_depends_on_the_cluster(tmp_path, capsys):
     """`raftkv up --restore` would otherwise open a store with passwords to everybody, without a word."""
@@ -111,6 +120,14 @@ def test_a_cut_file_is_refused(tmp_path, end):
     """The error says what to do."""
     with pytest.raises(StreamInvalid, match="save"):
         read_all(unpack(tmp_path, end=end))
+
+
+def test_a_pipe_is_refused():
+    """As from `zcat`; the reader must jump between pages."""
+    reading, writing = os.pipe()
+    os.close(writing)
+    with os.fdopen(reading, "rb") as pipe, pytest.raises(StreamInvalid, match="plain file"):
+        Bolt(pipe, "pipe")
 
 
 def test_each_flipped_bit_of_a_snapshot_is_found(tmp_path):

@@ -15,7 +15,7 @@ from typing import BinaryIO, Final, NamedTuple
 
 from raftkv_core.errors import StreamInvalid
 
-__all__ = ["Bolt", "Row", "is_bolt"]
+__all__ = ["Bolt", "Row", "find_database", "is_bolt"]
 
 _PAGE: Final = Struct("<QHHI")
 _META: Final = Struct("<IIIIQQQQQQ")
@@ -40,6 +40,12 @@ class Row(NamedTuple):
     """Of the value, in the file."""
 
 
+def find_database(path: Path) -> Path:
+    """Return the database in etcd's data folder, or in its `member` or `snap`; any other path as it is."""
+    files = (path / name for name in ("member/snap/db", "snap/db", "db"))
+    return next((file for file in files if file.is_file() and is_bolt(file)), path)
+
+
 def is_bolt(path: Path) -> bool:
     with path.open("rb") as file:
         return file.read(_PAGE.size + len(_MAGIC))[_PAGE.size :] == _MAGIC
@@ -50,9 +56,11 @@ class Bolt:
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._file, self._name = file, name
-        size = file.seek(0, os.SEEK_END)
+        size = file.seek(0, os.SEEK_END) if file.seekable() else 0
         if size < _PAGE.size + _META.size or self.read(_PAGE.size, len(_MAGIC)) != _MAGIC:
-            raise StreamInvalid(f"{name} is no snapshot of etcd; make one with `etcdctl snapshot save`")
+            raise StreamInvalid(
+                f"{name} is no snapshot of etcd; pass the plain file that `etcdctl snapshot save` writes"
+            )
         self.has_checksum = size % 512 == _CHECKSUM_BYTES
         first = self._read_meta(0)
         second = self._read_meta(first[2] if first else _USUAL_PAGE_BYTES)

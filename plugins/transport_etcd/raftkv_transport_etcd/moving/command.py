@@ -14,6 +14,7 @@ import typer
 
 from raftkv_core.config import read_tokens
 from raftkv_core.errors import ConfigError
+from raftkv_transport_etcd.moving.bolt import find_database
 
 __all__ = ["app"]
 
@@ -29,7 +30,7 @@ Certificates = Annotated[
 @app.command("convert")
 def convert_command(
     snapshot: Annotated[
-        Path, typer.Argument(help="From `etcdctl snapshot save`, or a stopped member's member/snap/db.")
+        Path, typer.Argument(help="From `etcdctl snapshot save`, or a stopped member's data folder.")
     ],
     file: Annotated[Path, typer.Argument(help="Where to write the backup.")],
     *,
@@ -40,6 +41,7 @@ def convert_command(
     """Convert a snapshot of etcd into a backup for `raftkv restore`, with its keys, leases and users."""
     from raftkv_transport_etcd.moving.convert import convert
 
+    snapshot = find_database(snapshot)
     if file.exists() and (not force or file.samefile(snapshot)):
         raise ConfigError(f"{file} exists; choose another file" + ", or pass --force" * (not force))
     if not file.parent.is_dir():
@@ -71,6 +73,9 @@ def move_command(
     check: Annotated[bool, typer.Option("--check", help="Only list what cannot come along.")] = False,
     accept: Accept = False,
     certificates: Certificates = False,
+    history: Annotated[
+        int, typer.Option(min=0, help="Also bring that many earlier revisions, from which idle watches resume.")
+    ] = 0,
     cut: Annotated[
         str | None, typer.Option(metavar="COMMAND", help="Cuts etcd's clients off; it runs once both stores agree.")
     ] = None,
@@ -78,8 +83,15 @@ def move_command(
         str | None,
         typer.Option(metavar="COMMAND", help="Sends the clients to RaftKV; it runs once that takes writes."),
     ] = None,
+    quiet: Annotated[
+        float,
+        typer.Option(
+            min=0.3, help="Seconds after the cut in which no client may write to etcd. They all wait as long."
+        ),
+    ] = 0.3,
     linger: Annotated[
-        float, typer.Option(min=0, help="Seconds until it looks for writes that still reached etcd.")
+        float,
+        typer.Option(min=0, help="Seconds in which it then looks for writes and renewals that still reach etcd."),
     ] = 10,
 ) -> None:
     """Copy a running etcd into an empty RaftKV, follow it, and cut over. etcd is never changed.
@@ -102,7 +114,7 @@ def move_command(
         Credentials(ca_file, Path(own_cert) if own_cert else None, token=token),
     )
     with closing(Server("etcd", endpoints, theirs)) as etcd, closing(Server("RaftKV", to, ours)) as raftkv:
-        Move(etcd, raftkv, check, accept, certificates, cut, switch, linger).run()
+        Move(etcd, raftkv, check, accept, certificates, history, cut, switch, quiet, linger).run()
 
 
 def _login(user: str | None) -> tuple[str, str] | None:

@@ -28,10 +28,10 @@ __all__ = ["Follower", "download"]
 
 REPORT_INTERVAL_S: Final = 5.0
 SILENCE_S: Final = 3.0
-"""A watch that brings nothing for this long, although etcd is ahead, is opened again at the next member."""
+"""A watch that brings nothing for this long, although etcd is ahead, is opened again at the next member. Each
+further one in a row gets twice the time, as etcd may need it to read a backlog."""
 _REQUEST_BYTES: Final = 1 << 20
 _PAGE_KEYS: Final = 5_000
-_LEASES_AT_ONCE: Final = 256
 
 
 @contextmanager
@@ -57,6 +57,7 @@ class Follower:
         """`revision` is that of the last complete copy or replay; 0 if a copy is needed."""
         self._etcd, self._raftkv, self.source, self.revision = etcd, raftkv, source, revision
         self._watch: Revisions | None = None
+        self._silence_s = SILENCE_S
         self._known_leases: set[int] = set()
         self._heard_at = self._reported_at = time.monotonic()
 
@@ -93,6 +94,14 @@ class Follower:
         self.revision = snapshot.revision
         say(f"copied revision {self.revision}; earlier revisions count as compacted here")
 
+    def copy_earlier(self, snapshot: Snapshot, revisions: int) -> None:
+        """Copy an earlier state, so that the replay gives RaftKV the history since then."""
+        snapshot.rewind(revisions)
+        try:
+            self.copy(snapshot)
+        except RaftkvError:  # the check has only seen the newest keys
+            self._copy_again(f"revision {snapshot.revision} cannot be copied")
+
     def step(self, wait_s: float, until: int | None = None) -> None:
         """Replay the revisions that have come, but none above `until`."""
         if (revisions := self._take(wait_s)) and until is not None and revisions[-1][0] > until:
@@ -107,33 +116,40 @@ class Follower:
                 self._copy_again(f"a revision cannot be replayed ({error})")
             else:
                 self.revision = revisions[-1][0]
+                # A client may have granted the same id again, with another time to live.
+                self._known_leases -= {each.kv.lease for _number, events in revisions for each in events}
         if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
+            self._raise_if_ended()
             self.sync_leases()
-            self._report(f"at revision {self.revision}, {self._etcd.header().revision - self.revision:,} behind etcd")
+            self._report_lag(self.revision)
 
     def catch_up(self, revision: int) -> None:
         """Only a new copy can take RaftKV beyond `revision`."""
         while self.revision < revision:
             self.step(0.1, revision)
 
-    def sync_leases(self) -> None:
+    def sync_leases(self, *, only_adds: bool = False) -> None:
         """Give RaftKV the leases that etcd has now. They make no events."""
-        there = self._etcd.lease_ids()
-        ttls_s = dict.fromkeys(self._raftkv.lease_ids() - there, 0)
-        new = [*there - self._known_leases]
-        for start in range(0, len(new), _LEASES_AT_ONCE):
-            requests = [pb.LeaseTimeToLiveRequest(ID=lease) for lease in new[start : start + _LEASES_AT_ONCE]]
-            answers = self._etcd.call_many("Lease/LeaseTimeToLive", requests, pb.LeaseTimeToLiveResponse)
-            ttls_s |= {request.ID: answer.grantedTTL for request, answer in zip(requests, answers, strict=True)}
+        there, here = self._etcd.lease_ids(), self._raftkv.lease_ids()
+        ttls_s = dict.fromkeys(() if only_adds else here - there, 0)
+        new = self._etcd.read_leases(there - (here & self._known_leases))
+        ttls_s |= {lease: answer.grantedTTL for lease, answer in new.items()}
         self.propose(lease_commands(self.source, ttls_s.items()))
         self._known_leases = there
 
     def _send(self, batch: list[bytes]) -> None:
         self._raftkv.call(MOVE, pb.MoveRequest(commands=batch), pb.MoveResponse)
 
+    def _raise_if_ended(self) -> None:
+        if self._raftkv.call(MOVE, pb.MoveRequest(), pb.MoveResponse).phase == "ended":
+            raise RaftkvError("another run has ended the move, and RaftKV takes writes")
+
     def _report(self, line: str) -> None:
         say(line)
         self._reported_at = time.monotonic()
+
+    def _report_lag(self, revision: int) -> None:
+        self._report(f"at revision {revision}, {self._etcd.header().revision - revision:,} behind etcd")
 
     def _differences(self, snapshot: Snapshot) -> Iterator[tuple[MovedKey, bool]]:
         """Yield each key that differs, and whether RaftKV has a record of it."""
@@ -172,23 +188,27 @@ class Follower:
                 self._copy_again(f"etcd has compacted revision {self.revision}")
                 return []
         if revisions := self._watch.take(wait_s):
-            self._heard_at = time.monotonic()
+            self._heard_at, self._silence_s = time.monotonic(), SILENCE_S
         elif not self._watch.is_open:
             self._etcd.turn()
             time.sleep(wait_s)
-        elif time.monotonic() - self._heard_at > SILENCE_S:
+        elif time.monotonic() - self._heard_at > self._silence_s:
             self._heard_at = time.monotonic()
             if self._etcd.header().revision > self.revision and not (revisions := self._watch.take(SILENCE_S)):
+                self._silence_s *= 2
                 self._etcd.turn()
                 self.close()
         return revisions
 
     def _replay_command(self, revision: Revision) -> bytes:
         number, events = revision
+        if time.monotonic() - self._reported_at >= 2 * REPORT_INTERVAL_S:
+            self._report_lag(number)
         keys = [MovedKey(each.kv.key) if each.type == pb.Event.DELETE else moved_key(each.kv) for each in events]
         return commands.move_replay(self.source, number, keys)
 
     def _copy_again(self, why: str) -> None:
+        self._raise_if_ended()
         say(f"{why}; copying a new snapshot")
         with download(self._etcd) as snapshot:
             self.copy(snapshot)

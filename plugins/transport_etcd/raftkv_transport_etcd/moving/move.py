@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import subprocess
 import sys
 import threading
@@ -11,6 +12,7 @@ from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
 import typer
 
@@ -19,14 +21,16 @@ from raftkv_core.commands import MovedName
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving import MOVE
-from raftkv_transport_etcd.moving.check import Findings, check_snapshot, say
-from raftkv_transport_etcd.moving.cut_over import compare, cut_over, report_later_writes
+from raftkv_transport_etcd.moving.check import Findings, ask_write_checks, check_quotas, check_snapshot, say
+from raftkv_transport_etcd.moving.cut_over import compare, cut_over, find_renewals, report_later_writes
 from raftkv_transport_etcd.moving.follower import Follower, download
 from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
 from raftkv_transport_etcd.moving.snapshot import Snapshot
 from raftkv_transport_etcd.moving.users import plan_names
 
 __all__ = ["Move"]
+
+_LAG_MAX_S: Final = 1.0
 
 
 @dataclass
@@ -38,8 +42,10 @@ class Move:
     only_checks: bool
     accept: bool
     with_subjects: bool
+    history: int
     cut: str | None
     switch: str | None
+    quiet_s: float
     linger_s: float
 
     def run(self) -> None:
@@ -52,9 +58,10 @@ class Move:
             raise ConfigError(f"RaftKV has the keys of {state.source}, and this is {source}; use a new cluster")
         if state.phase == "ended":
             say(f"the move has ended at revision {state.revision}, and RaftKV takes writes")
-            report_later_writes(self.etcd, state.revision)
             if self.switch and not self.only_checks:  # the last run may have ended just before it
+                report_later_writes(self.etcd, state.revision)
                 _run("--switch", self.switch)
+            self._linger(state.revision)
             return
         if state.header.revision > self.etcd.header().revision or (not state.source and self._has_keys(state)):
             raise ConfigError("RaftKV has keys of its own, or later revisions than etcd; use a new cluster")
@@ -65,20 +72,30 @@ class Move:
                 if self.only_checks:
                     return
                 findings.confirm(accept=self.accept)
-                if not follower.revision:
+                if not follower.revision and self.history:
+                    follower.copy_earlier(snapshot, self.history)
+                elif not follower.revision:
                     follower.copy(snapshot)
                 self._send_names(follower, findings.names)
                 sync_users = partial(self._sync_users, follower, findings, snapshot.has_auth, snapshot.auth_revision)
             self._follow(follower)
             began = time.monotonic()
-            cut_over(self.etcd, self.raftkv, follower, sync_users)
+            cut_over(self.etcd, self.raftkv, follower, sync_users, self.quiet_s)
         say(f"RaftKV takes writes since revision {follower.revision}, {time.monotonic() - began:.1f} s after the cut")
         if self.switch:
             _run("--switch", self.switch)
         else:
             say("Send the clients to RaftKV now.")
-        time.sleep(self.linger_s)
-        report_later_writes(self.etcd, follower.revision)
+        self._linger(follower.revision)
+
+    def _linger(self, revision: int) -> None:
+        renewed = find_renewals(self.etcd, self.linger_s)
+        report_later_writes(self.etcd, revision)
+        if renewed:
+            raise RaftkvError(
+                f"clients still renew the leases {renewed} in etcd. These end in RaftKV, where their locks can then "
+                "get second holders. Cut those clients off at once"
+            )
 
     def _read_state(self) -> pb.MoveResponse:
         try:
@@ -92,12 +109,19 @@ class Move:
         return bool(state.header.revision and self.raftkv.range(**ALL_KEYS, limit=1, keys_only=True).kvs)
 
     def _check(self, snapshot: Snapshot, state: pb.MoveResponse) -> Findings:
-        findings = check_snapshot(snapshot, with_subjects=self.with_subjects)
+        findings = check_snapshot(snapshot, with_subjects=self.with_subjects, value_bytes_max=state.value_bytes_max)
+        if state.phase != "following":
+            findings.obstacles += check_quotas(snapshot, state.quotas)
+            findings.obstacles += ask_write_checks(snapshot, self.raftkv) if state.has_write_checks else ()
         asks_here = self.raftkv.call("Auth/AuthStatus", pb.AuthStatusRequest(), pb.AuthStatusResponse).enabled
         if snapshot.has_auth and not asks_here:
             findings.differences.append('etcd asks for a login, and RaftKV admits everybody; set access = "names"')
         elif asks_here and not snapshot.has_auth:
             findings.differences.append("etcd asks for no login, and RaftKV does; clients need a name and a token")
+        elif self.etcd.has_certificate and not (asks_here or self.raftkv.has_certificate):
+            findings.differences.append(
+                "etcd gets a client certificate, and RaftKV needs none; set tls_client_ca_file"
+            )
         taken = sorted({*state.own_names} & {each.name for each in findings.names})
         findings.obstacles += [f"the user {name}: RaftKV has a name like that; remove it there" for name in taken]
         findings.show()
@@ -136,7 +160,11 @@ class Move:
         follower.catch_up(self.etcd.header().revision)
         compare(self.etcd, self.raftkv, follower)
         follower.sync_leases()
-        follower.catch_up(self.etcd.header().revision)
+        took_s = math.inf
+        while took_s > _LAG_MAX_S:  # clients would have to wait for the rest
+            began = time.monotonic()
+            follower.catch_up(self.etcd.header().revision)
+            took_s = time.monotonic() - began
         say(f"following at revision {follower.revision}; clients can read from RaftKV, but not write")
         is_cut: Future[None] = Future()
         if self.cut:
