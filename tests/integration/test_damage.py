@@ -107,6 +107,10 @@ def scrub_of(node):
     return {}
 
 
+def answering(node):
+    return [each for each in node.request("GET", "/v1/cluster").json()["members"] if each["answered"]]
+
+
 def wait_for_state(node, state):
     wait_for(lambda: scrub_of(node).get("repair") == state, f"the state {state}", PATIENCE_S)
 
@@ -145,6 +149,7 @@ def test_a_leader_refuses_a_flipped_bit_and_repairs_itself_once_a_day(nodes):
     wait_repaired(leader)
     assert "repair" in [json.loads(line)["event"] for line in (leader.folder / "audit").read_text().splitlines()]
     assert ("disk", "warning") in [(each["check"], each["severity"]) for each in leader.status()["findings"]]
+    wait_for(lambda: len(answering(other)) == 3, "a new connection to the repaired member", PATIENCE_S)
     flip(leader)
     assert other.request("POST", "/v1/scrub").status == 204
     wait_for_state(leader, "blocked")
