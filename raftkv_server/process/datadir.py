@@ -102,6 +102,7 @@ class Layout:
         self.unrestored_file = self.path / "unrestored"
         self.joining_file = self.path / "joining"
         self.beginning_file = self.path / "beginning"
+        self.overtaken_file = self.path / "overtaken"
         self.recovery_file = self.path / "recovering"
         self.migration_file = self.path / "migrating"
         self.log = self.path / "log"
@@ -181,6 +182,16 @@ class Layout:
         """Let a node with `node.auto_join` begin a cluster, now or at its next start. Raises OSError."""
         make_folder(self.path)
         write_file(self.beginning_file, b"raftkv begin\n")
+
+    def refuse_if_overtaken(self) -> None:
+        """Raise DataDirectoryError if this restored node has ever found another cluster, which may now be down."""
+        if self.overtaken_file.exists():
+            address = self.overtaken_file.read_text("utf-8", "replace").strip()
+            raise DataDirectoryError(
+                f"a member of a cluster has answered at {address}, so this restored node begins no second one. To "
+                f"join that cluster, move {self.path} away. To keep the restored data, empty the other nodes, and "
+                f"then delete {self.overtaken_file} or restore again"
+            )
 
     def forget(self) -> None:
         """Remove all data of a node whose creation failed. The `unrestored` mark goes last."""
@@ -343,6 +354,7 @@ class DataDirectory(Layout):
                     f"the recovery of data directory {layout.path} was interrupted; complete it with: raftkv "
                     "recover --force-new-cluster --config CONFIG"
                 )
+            layout.refuse_if_overtaken()
             if not migrating and (begun := read_migration(layout)):
                 raise DataDirectoryError(
                     f"the change of engine in data directory {layout.path} was interrupted; complete it with: "
@@ -403,6 +415,11 @@ class DataDirectory(Layout):
         """Drop the request of `ask_to_begin`, so that it acts only once."""
         if self.beginning_file.exists():
             _remove(self.beginning_file)
+
+    def mark_overtaken(self, address: str) -> None:
+        """Record that another cluster answers at `address`; see `refuse_if_overtaken`. Raises DirectoryFull or
+        OSError."""
+        self.write_running(self.overtaken_file, f"{address}\n".encode())
 
     def begin_recovery(self) -> None:
         """From now on, only a recovery can open this directory."""

@@ -169,6 +169,24 @@ def test_a_stopped_node_begins_no_second_cluster(three: list[ClusterNode], tmp_p
     check_members(first, told)
 
 
+@pytest.mark.long
+@pytest.mark.pysyncobj
+def test_a_refused_restore_stays_refused(three: list[ClusterNode], tmp_path: Path) -> None:
+    """A restored node that has met a cluster begins none while that is down, until its mark is deleted."""
+    first, restored, _ = three
+    assert begin(first).returncode == 0
+    start(first)
+    assert raftkv("backup", file := tmp_path / "backup", "--config", first.config).returncode == 0
+    assert raftkv("restore", file, "--config", restored.config).returncode == 0
+    restored.start(wait=False)
+    assert restored.ended() == 3
+    first.stop()
+    restored.start(wait=False)
+    assert restored.ended() == 3
+    (restored.data / "overtaken").unlink()
+    start(restored)
+
+
 @pytest.mark.pysyncobj
 def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) -> None:
     """A target that cannot be read, or has an epoch, leaves the directory empty; `--anew` overrules the epoch."""

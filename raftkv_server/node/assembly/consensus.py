@@ -162,10 +162,8 @@ class ConsensusParts:
             return False
         address = await find_member(self._env.config.node)
         if address and data.has_joined():
-            raise DataDirectoryError(
-                f"a member of a cluster answers at {address}, so this restored node begins no second one. To join "
-                f"that cluster, move {data.path} away. To keep the restored data, empty the other nodes"
-            )
+            data.mark_overtaken(address)
+            data.refuse_if_overtaken()
         return not address
 
     async def _bootstrap(self) -> None:
