@@ -214,7 +214,8 @@ class NodeRuntime:
         if self._triage.is_repairing:
             await self._start_for_repair(parts)
             return
-        if self._env.data.beginning_file.exists():
+        # A `raftkv begin` from here on is left to the joiner, and a start without space leaves it to the next start.
+        if is_to_begin := make_engine is None and self._env.data.beginning_file.exists():
             self._on_waiting()
             await self._env.clock.sleep(ANNOUNCE_S)
         with parts.consensus.blame.refusing("start"):
@@ -223,7 +224,8 @@ class NodeRuntime:
                 self._logger.warning(HIDDEN_LOG.summary)
                 parts.status.findings.tell("engine", [HIDDEN_LOG])
             await parts.engine.start(parts.node_machine)
-            self._env.data.end_beginning()
+            if is_to_begin:
+                self._env.data.end_beginning()
             parts.reads.digest_check.begin()
         await self._wait_for_replay_commit(parts)
         if make_engine is None:

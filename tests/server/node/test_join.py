@@ -19,6 +19,7 @@ from raftkv_core.errors import ConfigError, IdentityMismatch
 from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_core.registry import Registry
 from raftkv_server.node import join, runtime
+from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.join import Joiner, find_member
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import DataDirectory
@@ -307,6 +308,30 @@ def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
             starting.cancel()
             await asyncio.gather(starting, return_exceptions=True)
         await member.close()
+
+    run(work())
+
+
+@pytest.mark.pysyncobj
+def test_a_begin_during_the_start_is_kept(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`raftkv begin` may come just after the starting node has looked for it."""
+    monkeypatch.setattr(runtime, "LEADER_WAIT_S", 0.0)
+
+    async def work() -> None:
+        config = joining(config_of(tmp_path), f"127.0.0.1:{free_ports(1)[0]}")
+        config.consensus.name, config.node.bootstrap, config.node.auto_join = "pysyncobj", False, True
+        with DataDirectory.open(config, environ={}) as data:
+
+            async def look_too_early(_parts: ConsensusParts) -> None:
+                data.ask_to_begin()
+
+            monkeypatch.setattr(ConsensusParts, "bootstrap_if_configured", look_too_early)
+            node = NodeRuntime(config, Registry.discover(), data, logger=logger)
+            await node.start()
+            await node.stop()
+            assert data.beginning_file.exists()
 
     run(work())
 
