@@ -32,12 +32,14 @@ RETRY_INTERVAL_S: Final = 2.0
 CONNECT_S: Final = 5.0
 ANSWER_S: Final = 660.0
 """Longer than a member takes to bring a new node up to date."""
+ATTEMPTS: Final = 5
 ANSWER_BYTES_MAX: Final = 64 << 10
 CLUSTER_ID: Final = "raftkv-cluster-id"
 DONE: Final = 200
 NOT_FOUND: Final = 404
 _DENIED: Final = (401, 403)
 _LACKS_OBSERVERS: Final = "Missing peerAddress or peerID"
+_NODE_AWAY: Final = '"node_away"'
 _JOINING: Final = "it is joining the cluster"
 AUTO_JOIN_REMEDY: Final = (
     "It joins once a majority of the members runs. If that is lost, run `raftkv recover` on a survivor; if all are "
@@ -155,10 +157,10 @@ class Joiner:
 
 async def find_member(node: NodeSettings) -> str:
     """Return the first address in `node.join_addr` at which a node knows another member than this node; "" if there
-    is none. Raises ConfigError if one refuses the token or has an unknown certificate: it may be a member."""
+    is none. Raises ConfigError if one refuses the token, has an unknown certificate or hangs: it may be a member."""
     for address in node.join_addresses:
         try:
-            answer = await asyncio.wait_for(_request(node, address, "/v1/members"), 2 * CONNECT_S)
+            answer = await _ask_for_members(node, address)
             members = json.loads(answer.text)["members"] if answer.status == DONE else ()
         except ssl.SSLCertVerificationError as error:
             raise ConfigError(f"cannot tell whether a cluster runs at {address}: {error}") from error
@@ -169,6 +171,21 @@ async def find_member(node: NodeSettings) -> str:
         if any(each["node_id"] != node.id for each in members):
             return address
     return ""
+
+
+async def _ask_for_members(node: NodeSettings, address: str) -> _Answer:
+    """Ask again while a listener runs there whose node hangs or restarts. A proxy without nodes is no such listener."""
+    for _ in range(ATTEMPTS):
+        try:
+            answer = await asyncio.wait_for(_request(node, address, "/v1/members"), 2 * CONNECT_S)
+        except asyncio.TimeoutError:
+            if (await asyncio.wait_for(_request(node, address, "/livez"), CONNECT_S)).status != DONE:
+                raise
+        else:
+            if answer.status == DONE or _NODE_AWAY not in answer.text:
+                return answer
+        await asyncio.sleep(RETRY_INTERVAL_S)
+    raise ConfigError(f"cannot tell whether a cluster runs at {address}: its node does not answer; retry, or stop it")
 
 
 async def _request(node: NodeSettings, address: str, path: str, *more_headers: str) -> _Answer:

@@ -7,6 +7,7 @@
     DATA/unrestored       exists until `raftkv restore` has loaded the cluster's initial data
     DATA/joining          exists while the node asks to join a cluster
     DATA/beginning        left by `raftkv begin`, until the node has begun a cluster
+    DATA/overtaken        the address at which this restored node found another cluster; it starts no more
     DATA/recovering       exists while `raftkv recover` changes the directory
     DATA/migrating        exists while `raftkv migrate` changes the directory; holds the target (`Migration`)
     DATA/log/  DATA/storage/  DATA/consensus/  DATA/streams/

@@ -287,6 +287,34 @@ def test_a_node_whose_admission_was_lost_asks_again(
     run(work())
 
 
+def test_a_listener_without_its_node_may_be_a_member(
+    run: Run, config_of: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that restarts or hangs is asked again, and never taken for absent. A proxy without nodes is."""
+    monkeypatch.setattr(join, "RETRY_INTERVAL_S", 0.0)
+    monkeypatch.setattr(join, "CONNECT_S", 0.5)
+
+    def answer(status: int, body: bytes) -> bytes:
+        return b"HTTP/1.1 %d -\r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body)
+
+    async def finds(*answers: bytes) -> bool:
+        member = Member(*answers)
+        try:
+            return bool(await find_member(joining(config_of(tmp_path), await member.start()).node))
+        finally:
+            await member.close()
+
+    async def work() -> None:
+        away, members = answer(503, b'{"code":"node_away"}'), answer(200, b'{"members":[{"node_id":"a"}]}')
+        assert await finds(away, members)
+        assert await finds(b"", answer(200, b""), members)
+        assert not await finds(answer(503, b"no healthy upstream"))
+        with pytest.raises(ConfigError, match="its node does not answer"):
+            await finds(away)
+
+    run(work())
+
+
 @pytest.mark.pysyncobj
 def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, eventually: Any, monkeypatch: pytest.MonkeyPatch
