@@ -187,6 +187,19 @@ def test_a_refused_restore_stays_refused(three: list[ClusterNode], tmp_path: Pat
     start(restored)
 
 
+@pytest.mark.long
+@pytest.mark.sidecar
+@pytest.mark.parametrize("three", ["sidecar"], indirect=True)
+def test_a_removed_node_asks_for_an_empty_directory(three: list[ClusterNode]) -> None:
+    """Its status names that remedy, as its id cannot be configured."""
+    first, removed, _ = three
+    assert begin(first).returncode == 0
+    start(*three)
+    path = f"/v1/members?node_id={removed.status()['node_id']}"
+    assert first.request("DELETE", path, port=first.management_port).status == 204
+    wait_for(lambda: "it needs an empty data directory" in str(removed.status()["reasons"]), "the remedy", PATIENCE_S)
+
+
 @pytest.mark.pysyncobj
 def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) -> None:
     """A target that cannot be read, or has an epoch, leaves the directory empty; `--anew` overrules the epoch."""

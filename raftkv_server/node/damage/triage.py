@@ -21,7 +21,10 @@ from raftkv_server.process.datadir import DataDirectory
 
 __all__ = ["CRASHED", "REPLACE", "Triage", "last_resort"]
 
-REPLACE: Final = "replace this node by one with a new id and an empty directory (`raftkv members replace`)"
+REPLACE: Final = (
+    "replace this node by one with a new id and an empty directory (`raftkv members replace`; with node.auto_join, "
+    "the empty directory is enough)"
+)
 _RESTORE: Final = "restore a backup into an empty directory (`raftkv restore`)"
 CRASHED: Final = "reading it has crashed the node twice"
 _OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "bad_rows.py"))
