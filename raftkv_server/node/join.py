@@ -174,7 +174,7 @@ async def find_member(node: NodeSettings) -> str:
 
 
 async def _ask_for_members(node: NodeSettings, address: str) -> _Answer:
-    """Ask again while a listener runs there whose node hangs or restarts. A proxy without nodes is no such listener."""
+    """Ask again while the node behind a listener hangs or restarts. A proxy without nodes counts as absent."""
     for _ in range(ATTEMPTS):
         try:
             answer = await asyncio.wait_for(_request(node, address, "/v1/members"), 2 * CONNECT_S)

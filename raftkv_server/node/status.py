@@ -178,7 +178,9 @@ class NodeStatus:
         if not members or self.config.node.id in members:
             return ""
         if self.config.node.auto_join:
-            return f"it was removed; the members are {', '.join(members)}. To join again, it needs an empty data directory"
+            return (
+                f"it was removed; the members are {', '.join(members)}. To rejoin, it needs an empty data directory"
+            )
         return (
             f"it was removed; the members are {', '.join(members)}. Stop it for good, and have a new node join with "
             "an empty data directory and another node id"
