@@ -39,8 +39,8 @@ class StoreFolder:
             for path in (self.path, self.host.path):
                 if not path.exists():
                     owner = other_owner(path)
-                    if not owner and (owner := other_owner(self.node)):  # a user's store in a folder of root's
-                        owner = owner._replace(top=path)
+                    if self.node.exists() and (user := other_owner(self.node)):  # maybe not the folder's owner
+                        owner = user._replace(top=path)
                     make_folder(path)
                     if owner:
                         owner.give_back()

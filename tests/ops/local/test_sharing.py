@@ -366,13 +366,15 @@ def test_a_package_in_a_zip_file_keeps_nobody_out(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.needs("root")
-def test_root_does_not_lock_a_user_out_of_a_store_in_roots_folder(tmp_path: Path) -> None:
+@pytest.mark.parametrize("uid", [0, NOBODY - 1])
+def test_root_does_not_lock_a_user_out_of_a_store_in_anothers_folder(tmp_path: Path, uid: int) -> None:
     """As on a volume that a group may write. A store of 0.1.5 has no folder for sharing yet."""
+    os.chown(tmp_path, uid, NOBODY)
     folder = StoreFolder(str(tmp_path))
     folder.node.mkdir()
     os.chown(folder.node, NOBODY, NOBODY)
     folder.create()
-    assert (folder.path.stat().st_uid, folder.host.path.stat().st_uid) == (0, NOBODY)
+    assert (folder.path.stat().st_uid, folder.host.path.stat().st_uid) == (uid, NOBODY)
 
 
 @pytest.mark.needs("root")
