@@ -14,8 +14,10 @@ from pathlib import Path
 
 import pytest
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving import MOVE
 from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Credentials, Server
 
+from raftkv_core import commands
 from raftkv_testing.deployment import free_ports, wait_for
 from tests.etcd.patroni import check_replication, pair_at
 from tests.etcd.proxy import CUT, switching_proxy
@@ -168,7 +170,7 @@ def test_the_waiter_for_a_lock_goes_on_with_the_history(tmp_path: Path, stack: E
     holder, waiter = join_queue(1), join_queue(2)
     wait_for(lambda: site.etcd.metric("etcd_debugging_mvcc_watcher_total"), "the waiter's watch")
     site.shell("etcdctl put a 2; etcdctl put a 3")
-    assert "copied revision 4;" in site.move(*switching, "--history=100")
+    assert "revisions before 4 count" in site.move(*switching)
     site.wait_equal()
     assert site.raftkv.range(key=b"a", revision=4).kvs[0].value == b"1"
     holder.send_signal(signal.SIGINT)
@@ -176,11 +178,51 @@ def test_the_waiter_for_a_lock_goes_on_with_the_history(tmp_path: Path, stack: E
 
 
 def test_history_that_cannot_come_along_is_left_out(tmp_path: Path, stack: ExitStack) -> None:
-    """The earlier state has a key that is too long, and is deleted by now."""
+    """The history begins after a key that is too long, and after a compaction, at a delete of too many keys."""
     site = Site(tmp_path, stack, has_users=False)
-    site.shell(f"etcdctl put {'k' * 5_000} 1; etcdctl put a 1; etcdctl del k --prefix")
-    assert "revision 3 cannot be copied" in site.move("--cut=true", "--history=1")
+    site.shell(f"etcdctl put {'k' * 5_000} 1; etcdctl put a 1; etcdctl del k --prefix; etcdctl put a 2")
+    site.follow().kill()
+    assert site.raftkv.range(key=b"a", revision=4).kvs[0].value == b"1"
+    site.fill(b"b/", 1_100, 0)
+    site.shell("etcdctl compact 7; etcdctl del b/ --prefix; etcdctl put a 3; etcdctl put a 4")
+    assert "revisions before 17 count" in site.move("--cut=true")
+    assert site.raftkv.range(key=b"a", revision=17).kvs[0].value == b"2"
     site.wait_equal()
+
+
+def test_the_history_begins_at_an_interrupted_copy(tmp_path: Path, stack: ExitStack) -> None:
+    """That run asked for less history than the next."""
+    site = Site(tmp_path, stack, has_users=False)
+    site.shell("for n in 2 3 4 5; do etcdctl put a $n; done")
+    part = commands.move_copy(f"etcd {site.etcd.header().cluster_id:x}", 3, [], is_last=False)
+    site.raftkv.call(MOVE, pb.MoveRequest(commands=[part]), pb.MoveResponse)
+    assert "revisions before 3 count" in site.move("--cut=true")
+    site.wait_equal()
+
+
+def test_earlier_keys_leave_room_in_a_quota_for_the_newest(tmp_path: Path, stack: ExitStack) -> None:
+    """The history exceeds the quota, and its keys come last in the order of a copy."""
+    site = Site(tmp_path, stack, has_users=False)
+    site.environ["RAFTKV_URL"] = f"http://127.0.0.1:{site.nodes[0].port}"
+    site.shell("raftkv quota set q/ --keys 1200")
+    site.fill(b"q/old/", 1_000, 0)
+    site.fill(b"q/z/", 300, 0)
+    site.shell("etcdctl del q/old/ --prefix; etcdctl del q/z/ --prefix")
+    site.fill(b"q/new/", 1_100, 0)
+    assert "cannot come along" in site.move("--cut=true")
+    site.wait_equal()
+
+
+def test_leases_that_ended_in_the_history_stay_behind(tmp_path: Path, stack: ExitStack) -> None:
+    """One had a key in the copied state, and one got its key later."""
+    site = Site(tmp_path, stack, has_users=False)
+    for lease in (1, 2, 3):
+        site.etcd.call("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=600), pb.LeaseGrantResponse)
+        site.shell(f"etcdctl put {lease} held --lease {lease}")
+    site.shell("etcdctl lease revoke 1; etcdctl lease revoke 2")
+    assert "revisions before 2 count" in site.move("--cut=true", "--history=4")
+    site.wait_equal()
+    assert site.raftkv.lease_ids() == {3}
 
 
 def test_a_move_goes_on_after_any_interruption(tmp_path: Path, stack: ExitStack) -> None:

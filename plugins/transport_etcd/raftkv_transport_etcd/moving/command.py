@@ -74,8 +74,8 @@ def move_command(
     accept: Accept = False,
     certificates: Certificates = False,
     history: Annotated[
-        int, typer.Option(min=0, help="Also bring that many earlier revisions, from which idle watches resume.")
-    ] = 0,
+        int, typer.Option(min=0, help="How many earlier revisions come along. Idle watches resume from them.")
+    ] = 10_000,
     cut: Annotated[
         str | None, typer.Option(metavar="COMMAND", help="Cuts etcd's clients off; it runs once both stores agree.")
     ] = None,

@@ -6,14 +6,14 @@ import heapq
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import groupby
+from itertools import groupby, islice
 from pathlib import Path
 from typing import Final
 
 from raftkv_core import commands
 from raftkv_core.commands import MovedKey
 from raftkv_core.errors import InvalidRequest, RaftkvError
-from raftkv_core.limits import ENTRY_COMMANDS_MAX
+from raftkv_core.limits import COMMAND_KEYS_MAX, ENTRY_COMMANDS_MAX
 from raftkv_server.backups import scratch_folder
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving import MOVE
@@ -50,11 +50,17 @@ def download(etcd: Server) -> Iterator[Snapshot]:
             yield snapshot
 
 
+def _changed_key(event: pb.Event) -> MovedKey:
+    return MovedKey(event.kv.key) if event.type == pb.Event.DELETE else moved_key(event.kv)
+
+
 class Follower:
     """Methods raise RaftkvError. All that it does may be repeated by another run."""
 
-    def __init__(self, etcd: Server, raftkv: Server, source: str, revision: int) -> None:
-        """`revision` is that of the last complete copy or replay; 0 if a copy is needed."""
+    def __init__(self, etcd: Server, raftkv: Server, source: str, revision: int, history: int) -> None:
+        """`revision` is that of the last complete copy or replay; 0 if a copy is needed. A copy brings up to
+        `history` earlier revisions."""
+        self._history = history
         self._etcd, self._raftkv, self.source, self.revision = etcd, raftkv, source, revision
         self._watch: Revisions | None = None
         self._silence_s = SILENCE_S
@@ -78,29 +84,24 @@ class Follower:
             self._send(batch)
 
     def copy(self, snapshot: Snapshot) -> None:
-        """Make RaftKV's keys those of the snapshot. It sends only those that differ."""
-        self.close()
-        self.propose([commands.move_copy(self.source, snapshot.revision, [], is_last=False)])
-        newest: list[MovedKey] = []
-        self.propose(copy_commands(self.source, snapshot.revision, self._differences(snapshot), newest))
-        try:
-            last = commands.move_copy(self.source, snapshot.revision, newest, is_last=True)
-        except InvalidRequest:
-            raise RaftkvError(
-                f"etcd's newest revision puts {len(newest):,} keys, which is too much to end a copy. Put any key in "
-                "etcd, and repeat this command"
-            ) from None
-        self.propose([last])
-        self.revision = snapshot.revision
-        say(f"copied revision {self.revision}; earlier revisions count as compacted here")
-
-    def copy_earlier(self, snapshot: Snapshot, revisions: int) -> None:
-        """Copy an earlier state, so that the replay gives RaftKV the history since then."""
-        snapshot.rewind(revisions)
-        try:
-            self.copy(snapshot)
-        except RaftkvError:  # the check has only seen the newest keys
-            self._copy_again(f"revision {snapshot.revision} cannot be copied")
+        """Bring RaftKV to the snapshot's revision, by way of an earlier one, whose replay writes the history."""
+        newest = snapshot.revision
+        if (start := self._find_history_start(snapshot)) < newest:
+            try:
+                snapshot.show_revision(start)
+                self._copy_keys(snapshot)
+                self.propose(self._replay_command(number, [*keys]) for number, keys in snapshot.changes(start))
+            except RaftkvError as error:  # the check has only seen the newest keys
+                self._raise_if_ended()
+                why = f" ({error})" * isinstance(error, CallFailed)
+                say(f"the history since revision {start} cannot come along{why}; copying the newest keys")
+                snapshot.show_revision(start := newest)
+                self._delete_outdated_keys(snapshot)
+        if start == newest:
+            self._copy_keys(snapshot)
+        self.revision = newest
+        self._known_leases.clear()  # an id may have been granted again
+        say(f"copied revision {newest}; revisions before {start} count as compacted here")
 
     def step(self, wait_s: float, until: int | None = None) -> None:
         """Replay the revisions that have come, but none above `until`."""
@@ -109,7 +110,9 @@ class Follower:
             self.close()
         if revisions:
             try:
-                self.propose(map(self._replay_command, revisions))
+                self.propose(
+                    self._replay_command(number, [*map(_changed_key, events)]) for number, events in revisions
+                )
             except InvalidRequest:
                 self._copy_again("a revision is too large to be replayed")
             except CallFailed as error:
@@ -150,6 +153,37 @@ class Follower:
 
     def _report_lag(self, revision: int) -> None:
         self._report(f"at revision {revision}, {self._etcd.header().revision - revision:,} behind etcd")
+
+    def _find_history_start(self, snapshot: Snapshot) -> int:
+        """A history has no gaps, so it begins at the last revision that no command can hold."""
+        begun = self._raftkv.call(MOVE, pb.MoveRequest(), pb.MoveResponse).revision  # a copy cannot go back
+        start = max(snapshot.compacted, snapshot.revision - self._history, self.revision, begun)
+        for number, keys in snapshot.changes(start) if self._history else ():
+            try:
+                commands.move_replay(self.source, number, [*islice(keys, COMMAND_KEYS_MAX + 1)])
+            except InvalidRequest:
+                start = number
+        return min(start, snapshot.revision)
+
+    def _delete_outdated_keys(self, snapshot: Snapshot) -> None:
+        """They may fill a quota that the snapshot's keys need."""
+        outdated = ((MovedKey(key.key), True) for key, is_here in self._differences(snapshot) if is_here)
+        self.propose(copy_commands(self.source, snapshot.revision, outdated, []))
+
+    def _copy_keys(self, snapshot: Snapshot) -> None:
+        """Make RaftKV's keys those of the snapshot. It sends only those that differ."""
+        self.close()
+        self.propose([commands.move_copy(self.source, snapshot.revision, [], is_last=False)])
+        newest: list[MovedKey] = []
+        self.propose(copy_commands(self.source, snapshot.revision, self._differences(snapshot), newest))
+        try:
+            last = commands.move_copy(self.source, snapshot.revision, newest, is_last=True)
+        except InvalidRequest:
+            raise RaftkvError(
+                f"etcd's newest revision puts {len(newest):,} keys, which is too much to end a copy. Put any key in "
+                "etcd, and repeat this command"
+            ) from None
+        self.propose([last])
 
     def _differences(self, snapshot: Snapshot) -> Iterator[tuple[MovedKey, bool]]:
         """Yield each key that differs, and whether RaftKV has a record of it."""
@@ -200,11 +234,9 @@ class Follower:
                 self.close()
         return revisions
 
-    def _replay_command(self, revision: Revision) -> bytes:
-        number, events = revision
+    def _replay_command(self, number: int, keys: list[MovedKey]) -> bytes:
         if time.monotonic() - self._reported_at >= 2 * REPORT_INTERVAL_S:
             self._report_lag(number)
-        keys = [MovedKey(each.kv.key) if each.type == pb.Event.DELETE else moved_key(each.kv) for each in events]
         return commands.move_replay(self.source, number, keys)
 
     def _copy_again(self, why: str) -> None:

@@ -65,16 +65,15 @@ class Move:
             return
         if state.header.revision > self.etcd.header().revision or (not state.source and self._has_keys(state)):
             raise ConfigError("RaftKV has keys of its own, or later revisions than etcd; use a new cluster")
-        follower = Follower(self.etcd, self.raftkv, source, state.header.revision * (state.phase == "following"))
+        revision = state.header.revision * (state.phase == "following")
+        follower = Follower(self.etcd, self.raftkv, source, revision, self.history)
         with closing(follower):
             with download(self.etcd) as snapshot:
                 findings = self._check(snapshot, state)
                 if self.only_checks:
                     return
                 findings.confirm(accept=self.accept)
-                if not follower.revision and self.history:
-                    follower.copy_earlier(snapshot, self.history)
-                elif not follower.revision:
+                if not follower.revision:
                     follower.copy(snapshot)
                 self._send_names(follower, findings.names)
                 sync_users = partial(self._sync_users, follower, findings, snapshot.has_auth, snapshot.auth_revision)

@@ -10,6 +10,7 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from functools import cached_property
+from itertools import groupby
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -18,7 +19,7 @@ from google.protobuf.message import DecodeError, Message
 from raftkv_core.commands import MovedKey
 from raftkv_server.backups import scratch_folder
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.moving.bolt import Bolt
+from raftkv_transport_etcd.moving.bolt import Bolt, Row
 
 __all__ = ["Snapshot", "moved_key", "open_snapshot"]
 
@@ -53,20 +54,30 @@ class Snapshot:
         self.has_auth = auth.get(b"authEnabled") == b"\1"
         self.auth_revision = int.from_bytes(auth.get(b"authRevision", b""), "big")
         marks = (row.value for row in bolt.rows(b"meta") if row.key.endswith(b"CompactRev"))
-        self._compacted = max([1, *(int.from_bytes(mark[:8], "big") for mark in marks)])
+        self.compacted = max([1, *(int.from_bytes(mark[:8], "big") for mark in marks)])
 
     @cached_property
     def revision(self) -> int:
         """Reading it the first time indexes the keys."""
         return self._index_keys(math.inf)
 
-    def rewind(self, revisions: int) -> None:
-        """Show the keys as they were that many revisions earlier, or where etcd's history begins."""
-        self.revision = self._index_keys(max(self._compacted, self.revision - revisions))
+    def show_revision(self, revision: int) -> None:
+        """Show the keys as they were then. That revision must not be compacted."""
+        self.revision = self._index_keys(revision)
+
+    def changes(self, after: int) -> Iterator[tuple[int, Iterator[MovedKey]]]:
+        """Yield each later revision that is not compacted, with its changes in order. Read those before the next."""
+        for revision, rows in groupby(self._bolt.rows(b"key"), lambda row: int.from_bytes(row.key[:8], "big")):
+            if revision > max(after, self.compacted):
+                yield revision, map(self._read_change, rows)
+
+    def _read_change(self, row: Row) -> MovedKey:
+        record = self._parse(pb.KeyValue, row.value)
+        return moved_key(record) if len(row.key) == _PLACE_BYTES else MovedKey(record.key)
 
     def _index_keys(self, until: float) -> int:
         """Return the last revision up to `until`."""
-        revision = self._compacted
+        revision = self.compacted
 
         def places() -> Iterator[tuple[bytes, int, int]]:
             nonlocal revision
