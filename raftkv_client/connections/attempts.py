@@ -141,8 +141,8 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
             request = call.request.encode(head + sequence.head if sequence else head)
             try:
                 answer: Response = yield node, request, attempt_timeout, rivals
-                if nodes.refused_epochs is not refused_epochs and "raftkv-succeeds" not in answer.headers:
-                    raise ConnectionError("another call has met a recovered cluster meanwhile")
+                if nodes.refused_epochs is not refused_epochs:
+                    _drop_superseded(nodes, answer, refused_epochs)
             except Overtaken as raised:
                 nodes.leave(node, raised.winner)
                 rivals = Rivals(rivals.nodes, rivals.after_s * 2)  # a distant node may be the only one that can serve
@@ -234,6 +234,17 @@ def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> 
                 retryable=True,
             ) from None
         nodes.sequence_numbers.abandoned.discard(sequence)
+
+
+def _drop_superseded(nodes: Nodes, answer: Response, sent: tuple[str, ...]) -> None:
+    """Raise ConnectionError if the answer may come from an epoch that was refused after the request was `sent`.
+
+    A cluster that was given up may have a predecessor too, so only the retry shows which of two is the newer.
+    """
+    predecessor = answer.headers.get("raftkv-succeeds", "")
+    if {*nodes.refused_epochs} - {*sent, predecessor}:
+        nodes.refuse_epoch(predecessor)
+        raise ConnectionError("another call has met a recovered cluster meanwhile")
 
 
 def _dedupe_s(answer: Response) -> float:

@@ -80,6 +80,33 @@ def test_a_late_answer_of_the_old_site_is_dropped(method: str) -> None:
     assert (node.host, b"raftkv-refused-epochs: e1" in request) == ("new", True)
 
 
+def answer_of_successor(epoch: str) -> Response:
+    made = answer(204)
+    made.headers["raftkv-succeeds"] = epoch
+    return made
+
+
+@pytest.mark.parametrize(("first", "late"), [("e2", "e1"), ("e1", "e2")])
+def test_a_late_answer_is_dropped_if_the_old_site_was_recovered_too(first: str, late: str) -> None:
+    """Both sites name a predecessor. In either order of their answers, the retry refuses both predecessors."""
+    nodes = Nodes("http://a:1,http://b:2", None, None, None)
+    steps = attempts(nodes, Call(Request("POST", "/"), lambda got: got.status, timeout=10), 0.0, lambda: 0.0)
+    next(steps)
+    execute([AWAY, answer_of_successor(first)], nodes=nodes)
+    _node, request, *_ = steps.send(answer_of_successor(late))
+    assert f"raftkv-refused-epochs: {first},{late}".encode() in request
+
+
+def test_a_late_answer_of_the_new_site_is_kept() -> None:
+    """Two calls meet the recovered cluster at the same time."""
+    nodes = Nodes("http://a:1", None, None, None)
+    steps = attempts(nodes, Call(Request("POST", "/"), lambda got: got.status, timeout=10), 0.0, lambda: 0.0)
+    next(steps)
+    execute([answer_of_successor("e1")], nodes=nodes)
+    with pytest.raises(StopIteration, match="204"):
+        steps.send(answer_of_successor("e1"))
+
+
 @pytest.mark.parametrize("failure", [SILENT, UNKNOWN, BAD_GATEWAY])
 def test_a_read_has_no_unknown_outcome(failure: Any) -> None:
     """A read changes nothing, so even a proxy's 502 only means that no node is available."""
