@@ -69,6 +69,9 @@ def _spare_members(survey: Survey) -> Iterator[Finding]:
     if away and spare == 0:
         summary = f"{count - len(away)} of {count} members are up: one more failure stops the cluster"
         yield Finding("spare_members", "warning", None, summary, f"Restart no other node until {away[0]} is back")
+    elif count == 1 and survey.observers:
+        summary = "there is only one voter: writes stop with it, and the latest are lost with its disk"
+        yield Finding("spare_members", "note", None, summary, "Run three voters; an observer can be promoted")
     elif count == 1:
         summary = "there is only one member: the store stops with it, and is lost with its disk"
         yield Finding("spare_members", "note", None, summary, "Make backups, or run three members")

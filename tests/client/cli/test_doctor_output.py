@@ -123,6 +123,18 @@ def test_the_number_of_members(served: Any, count: int, code: int, severities: l
     assert cluster.run("doctor")[0] == code
 
 
+def test_one_voter_with_observers_is_not_the_only_member(served: Any) -> None:
+    """The observers have the data too, and can be promoted."""
+    cluster = Cluster(served)
+    roles = {"node1": "leader", "node2": "observer", "node3": "observer"}
+
+    async def members() -> list[MemberStatus]:
+        return [MemberStatus(name, f"{name}:1", role, True, 9, 0) for name, role in roles.items()]
+
+    served.store.members = members
+    assert "there is only one voter" in cluster.run("doctor")[1]
+
+
 @pytest.mark.parametrize(("form", "severity"), [(4, "note"), (5, "warning")])
 def test_a_member_without_a_status(served: Any, form: int, severity: str) -> None:
     """Only a member of an older release has a good reason to send none. The doctor vouches for neither."""
