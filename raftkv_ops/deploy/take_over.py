@@ -85,7 +85,7 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
         if not choice:
             on_all(Host.ask, [host for host in hosts if not host.obstacle])  # the question may have taken long
             _refuse_live_cluster(cluster, hosts, reached)
-            _host_of(choice := _choose(inside, recorded), reached)
+            _host_of(choice := _choose(cluster, inside, recorded), reached)
         on_all(lambda host: _record_choice(cluster, host, choice), reached)
         if authority:
             _rewrite_folder(cluster, authority, zone, inside, choice.node_id)
@@ -146,7 +146,7 @@ def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host], asked_s
         say(f"{zone} has the writes up to {reach}.")
 
 
-def _choose(inside: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice:
+def _choose(cluster: Cluster, inside: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice:
     """Stop the zone's nodes, and return an earlier choice that may have been recovered, or else the newest node."""
 
     def survey(host: Host) -> dict[str, Any] | None:
@@ -169,6 +169,11 @@ def _choose(inside: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice:
                 "with `raftkv init --remove`"
             )
         return choice
+    for host in reached:  # if no other node has data, none has shown that this one was recovered
+        is_chosen = any(each.node_id == host.id and each.epoch not in epochs for each in recorded)
+        is_alone = all(each["node_id"] == host.id for each in found)
+        if is_chosen and is_alone and not host.status and (recovered := _ask_stopped(cluster, host, recorded)):
+            return recovered
     if len(epochs) != 1:
         raise RaftkvError(
             "the zone's nodes are stopped, and have no data or that of several epochs; see `raftkv recover`"
@@ -176,6 +181,15 @@ def _choose(inside: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice:
     newest = max(found, key=lambda each: (each["log_term"], each["log_index"]))
     say(f"{newest['node_id']} has the newest data")
     return _Choice(newest["history_id"], newest["node_id"])
+
+
+def _ask_stopped(cluster: Cluster, host: Host, recorded: Sequence[_Choice]) -> _Choice | None:
+    """Like `_find_recovered`, for a stopped node. Only a running one tells whether it is the only member."""
+    host.control("start")
+    wait_until(lambda: [host.ask()], lambda: bool(host.status.get("members")))
+    if not (choice := _find_recovered(cluster, [host], recorded)):
+        host.control("stop")
+    return choice
 
 
 def _survey(host: Host) -> dict[str, Any] | None:

@@ -121,6 +121,26 @@ def test_another_admin_finishes_it(sites: Sites, tmp_path: Path) -> None:
     assert sites.is_finished(other)
 
 
+def test_a_stopped_node_is_not_recovered_twice(sites: Sites, tmp_path: Path) -> None:
+    """The zone has one host, so no other node still has the old epoch. The repeat uses a folder from before."""
+    init(sites.folder, "--remove", "kv2")
+    init(sites.folder, "--remove", "kv4")
+    shutil.copytree(sites.folder, other := tmp_path / "other")
+    sites.take_over()
+    sites.running.clear()
+    sites.take_over(other)
+    assert (sites.recovered, sites.records, sites.running) == (["node3"], {"kv3": b"old node3\n"}, {"node3"})
+
+
+def test_a_stopped_node_takes_over_after_a_second_disaster(sites: Sites) -> None:
+    """The zone's only node was recovered once, and has been an observer again since."""
+    init(sites.folder, "--remove", "kv2")
+    init(sites.folder, "--remove", "kv4")
+    sites.records, sites.running = {"kv3": b"older node3"}, set()
+    sites.take_over()
+    assert (sites.recovered, sites.records) == (["node3"], {"kv3": b"old node3\n"})
+
+
 def test_a_choice_that_only_one_host_got_founds_no_third_cluster(sites: Sites) -> None:
     """The first run recorded node2 on one host. The second did not reach that host, and recovered node3."""
     sites.records = {"kv2": b"old node2", "kv3": b"old node3", "kv4": b"old node3"}
