@@ -58,8 +58,9 @@ def deploy_machines(
     with ExitStack() as stack:
         for host in hosts:  # in one order, so that one of two deployments gets all locks
             host.observes = cluster.observes(host.id)
+            is_needed = not (host.observes or _may_join(draft, host.id))
             try:
-                with stack.enter_context(closing(host.ssh)).limiting_time(is_needed=not host.observes):
+                with stack.enter_context(closing(host.ssh)).limiting_time(is_needed=is_needed):
                     host.ssh.lock()
             except CommandFailed as error:
                 host.obstacle = f"it cannot be reached as root ({error}); mend that, or use `raftkv init --remove`"
@@ -139,7 +140,7 @@ def inspect_host(draft: Draft, host: Host) -> None:
     """Raises ConfigError if the host does not belong to this folder."""
     cluster, options = draft.cluster, draft.options(f"{host.id}/{CONFIGURATION}")
     host.inspect(str(options.get(("node", "data_dir"), "data")))
-    host.may_join = not _has_begun(draft, host.id) and ("cluster", "members", host.id) not in options
+    host.may_join = _may_join(draft, host.id)
     if host.installed and host.options.get(("cluster", "id")) != cluster.choices.id:
         raise ConfigError(
             f"{host.place} has a node of another cluster; nothing was changed. To give that up, run there: "
@@ -167,6 +168,11 @@ def _inspect_or_skip(draft: Draft, host: Host) -> None:
 
 def _has_begun(draft: Draft, node_id: str) -> bool:
     return draft.get(f"{node_id}/{BEGUN}") is not None
+
+
+def _may_join(draft: Draft, node_id: str) -> bool:
+    is_founder = ("cluster", "members", node_id) in draft.options(f"{node_id}/{CONFIGURATION}")
+    return not (is_founder or _has_begun(draft, node_id))
 
 
 def _record_founders(draft: Draft) -> None:

@@ -30,13 +30,15 @@ SILENCE_S: Final = 90
 HEARTBEAT_INTERVAL_S: Final = 10
 HUNG_S: Final = 60
 _HOLD: Final = """exec 8>/run/raftkv-deploy.lock
-flock --wait 3 8 || {{ echo "taken $(cat /run/raftkv-deploy.holder 2>/dev/null)"; exit; }}
+flock --wait 3 8 || {{ {probe}echo "taken $(cat /run/raftkv-deploy.holder 2>/dev/null)"; exit; }}
 echo {holder} >/run/raftkv-deploy.holder
 clean() {{ flock /run/raftkv-install.lock rm -rf {uploads}; }}
 clean; mkdir -m 700 {uploads}; touch {proof}; echo locked
 while timeout {silence_s} sh -c 'read -r beat'; do :; done
 rm -f {proof}; clean; rm -f /run/raftkv-deploy.holder"""
 """Holds the lock until the heartbeats end, and then until an installer that still runs has finished."""
+_PROBE: Final = "touch -c {folder} && sync {folder} || :; "
+"""Hangs with the disk. The script of a run that gave the host up is stuck there too, and still has the lock."""
 
 
 class Ssh:
@@ -49,6 +51,7 @@ class Ssh:
         self._proof = f"{UPLOADS}/.held-{secrets.token_hex(8)}"
         """Exists while the lock is ours. A laptop that wakes up does not know at once that it has lost it."""
         self._timeout_s: float | None = None
+        self._is_hung = False
         self._closed = threading.Event()
         self._heartbeat = threading.Thread(target=self._beat, daemon=True)
 
@@ -60,12 +63,17 @@ class Ssh:
             yield
         finally:
             self._timeout_s = None
+        if self._is_hung:  # the caller may have ignored the command's error
+            raise CommandFailed("it does not answer")
 
     def lock(self) -> None:
         """Keep other deployments off the host until `close`. Raises RaftkvError if one is there."""
         who = f"{os.environ.get('USER') or f'user {os.getuid()}'} on {socket.gethostname()}, process {os.getpid()}"
         who += time.strftime(", since %Y-%m-%d %H:%M UTC", time.gmtime())
-        script = _HOLD.format(holder=shlex.quote(who), uploads=UPLOADS, proof=self._proof, silence_s=SILENCE_S)
+        probe = _PROBE.format(folder=Path(UPLOADS).parent) if self._timeout_s else ""
+        script = _HOLD.format(
+            holder=shlex.quote(who), uploads=UPLOADS, proof=self._proof, silence_s=SILENCE_S, probe=probe
+        )
         holder = self._holder = subprocess.Popen(  # noqa: S603
             self._command(script), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )
@@ -112,6 +120,7 @@ class Ssh:
         try:
             return run(command, stdin, self._timeout_s)
         except subprocess.TimeoutExpired:
+            self._is_hung = True
             self._holder.kill()
             self._holder.wait()
             raise CommandFailed("it does not answer") from None

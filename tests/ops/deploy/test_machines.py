@@ -72,6 +72,23 @@ def test_a_new_observer_waits_for_the_upgrade(plan: Plan, tmp_path: Path) -> Non
     assert ("admit" in said, "finish-upgrade" in said, said.count(": restart")) == (False, True, 3)
 
 
+def test_a_hung_host_of_a_new_node_is_not_waited_for(
+    plan: Plan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A take-over turns a hung observer into such a node, and the zone's other hosts must still become voters."""
+
+    def lock(ssh: Ssh) -> None:
+        assert bool(ssh._timeout_s) == (ssh._host == "kv4")
+        if ssh._timeout_s:
+            raise CommandFailed("it does not answer")
+
+    init(tmp_path, "--add", "kv4")
+    init(tmp_path, "--add", "kv5")
+    (tmp_path / "node5/begun").touch()
+    monkeypatch.setattr(Ssh, "lock", lock)
+    assert "node4 on kv4: it cannot be reached" in plan(3, DEPLOYED)
+
+
 def test_lists_of_tables_name_files_and_hide_secrets(plan: Plan, tmp_path: Path) -> None:
     """As several issuers of JWTs do. The operator hears that git would take the secret."""
     (tmp_path / "raftkv.toml").write_text('[[sign_in.own.issuers]]\nkeys_file = "ci.pem"\nclient_secret = "hush"\n')

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -52,7 +52,36 @@ def test_a_hung_host_is_given_up(monkeypatch):
         host.lock()
     with closing(ssh.Ssh("kv1", "")) as host:
         host.lock()
-        with host.limiting_time(), pytest.raises(CommandFailed, match="not answer"):
+        with pytest.raises(CommandFailed, match="not answer"), host.limiting_time():
             host.run("true")
         with pytest.raises(CommandFailed, match="was lost"):
             host.run("true")
+
+
+def test_a_hung_host_is_given_up_although_the_error_was_ignored(monkeypatch):
+    """`Node.ask` takes any failure for a node that does not run, but the host's lock is gone by then."""
+    commands = iter([["sh", "-c", "echo locked; exec tail -f /dev/null"], ["tail", "-f", "/dev/null"]])
+    monkeypatch.setattr(ssh.Ssh, "_command", lambda _ssh, _script: next(commands))
+    monkeypatch.setattr(ssh, "HUNG_S", 0.01)
+    with closing(ssh.Ssh("kv1", "")) as host:
+        host.lock()
+        with pytest.raises(CommandFailed, match="not answer"), host.limiting_time(), suppress(CommandFailed):
+            host.run("raftkv status")
+
+
+@pytest.mark.parametrize("is_frozen", [True, False])
+def test_a_lock_that_is_stuck_on_a_frozen_disk_is_no_deployment(tmp_path, monkeypatch, is_frozen):
+    """An earlier run gave the host up, and its script still has the lock. On a sound host, the holder is named."""
+
+    def command(_ssh, script):
+        frozen = "touch() { exec tail -f /dev/null; }\n" * is_frozen
+        return ["sh", "-ec", frozen + script.replace("/run/raftkv", f"{tmp_path}/raftkv").replace("wait 3", "wait 0")]
+
+    monkeypatch.setattr(ssh.Ssh, "_command", command)
+    monkeypatch.setattr(ssh, "UPLOADS", tmp_path / "uploads")
+    monkeypatch.setattr(ssh, "HUNG_S", 0.3 if is_frozen else 3_600)
+    with (tmp_path / "raftkv-deploy.lock").open("w") as earlier, closing(ssh.Ssh("kv1", "")) as host:
+        fcntl.flock(earlier, fcntl.LOCK_EX)
+        refusal = "does not answer" if is_frozen else "another deployment"
+        with pytest.raises(RaftkvError, match=refusal), host.limiting_time():
+            host.lock()
