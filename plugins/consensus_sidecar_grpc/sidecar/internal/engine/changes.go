@@ -286,7 +286,9 @@ func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *
 		err = e.caughtUp(ctx, running.raft, address, true)
 		e.changing.Lock()
 		fed = 0 // other changes may have come since
-		if now, _ := find(e.servers(), address.NodeID); now.Suffrage == raft.Voter || now.Address != address.Encode() {
+		now, _ := find(e.servers(), address.NodeID)
+		isRepeat := err == nil && now.Address == address.EncodeObserver() // a request like this one came first
+		if now.Suffrage == raft.Voter || now.Address != address.Encode() && !isRepeat {
 			return notChanged(unavailable("another request has added or removed %s meanwhile", address.NodeID), "")
 		}
 	} else {

@@ -614,6 +614,35 @@ func TestSlowObserverBlocksNoChange(t *testing.T) {
 	})
 }
 
+// A request that is repeated during the observer's copy succeeds, like the first one.
+func TestObserverIsAddedTwiceAtOnce(t *testing.T) {
+	testnode.Long(t)
+	t.Parallel()
+	leader := begin(t, 1, nil).members[0]
+	leader.mustSubmit("before")
+	observer := newMember(t, "o1", nil)
+	observer.again()
+	goOn, request, added := observer.node.Stall(), addOf(observer), make(chan *pb.ChangeResponse, 2)
+	request.GetAdd().Observer, request.TimeoutMs = true, uint64(5*patience.Milliseconds())
+	for range cap(added) {
+		before := leader.engine.Status().GetLastIndex()
+		go func() {
+			answer := leader.engine.Change(context.Background(), request)
+			for strings.Contains(answer.GetReason(), "under way") {
+				answer = leader.engine.Change(context.Background(), request)
+			}
+			added <- answer
+		}()
+		waitFor(t, "a learner", func() bool { return leader.engine.Status().GetLastIndex() > before })
+	}
+	goOn()
+	for range cap(added) {
+		if answer := <-added; answer.GetOutcome() != pb.Outcome_OUTCOME_DONE {
+			t.Fatal(answer)
+		}
+	}
+}
+
 // The leader waits for a new member that is still starting, and makes other changes meanwhile.
 func TestNewcomerThatStartsLate(t *testing.T) {
 	t.Parallel()
