@@ -10,7 +10,7 @@ import json
 import time
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -89,7 +89,7 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
         on_all(lambda host: _record_choice(cluster, host, choice), reached)
         if authority:
             _rewrite_folder(cluster, authority, zone, inside, choice.node_id)
-        _recover(_host_of(choice, reached), choice.epoch)
+        _recover(cluster, _host_of(choice, reached), choice.epoch, is_repeat=bool(own))
     for host in hosts:
         if host not in inside and not host.obstacle:
             retire(cluster, host.id, Ssh(host.place, login))
@@ -183,10 +183,16 @@ def _choose(cluster: Cluster, inside: Sequence[Host], recorded: Sequence[_Choice
     return _Choice(newest["history_id"], newest["node_id"])
 
 
+def _start_and_ask(host: Host) -> None:
+    """Leave the status empty if the node cannot run, as it may still be recovered."""
+    with suppress(CommandFailed):
+        host.control("start")
+        wait_until(lambda: [host.ask()], lambda: bool(host.status.get("members")))
+
+
 def _ask_stopped(cluster: Cluster, host: Host, recorded: Sequence[_Choice]) -> _Choice | None:
     """Like `_find_recovered`, for a stopped node. Only a running one tells whether it is the only member."""
-    host.control("start")
-    wait_until(lambda: [host.ask()], lambda: bool(host.status.get("members")))
+    _start_and_ask(host)
     if not (choice := _find_recovered(cluster, [host], recorded)):
         host.control("stop")
     return choice
@@ -227,10 +233,14 @@ def _rewrite_folder(cluster: Cluster, authority: Authority, zone: str, inside: S
     save(cluster, written | cluster.record_choices("URL") | cluster.record_hosts(), [*cluster.hosts])
 
 
-def _recover(host: Host, epoch: str) -> None:
+def _recover(cluster: Cluster, host: Host, epoch: str, *, is_repeat: bool) -> None:
     if host.ask().get("history_id", epoch) == epoch:
         host.control("stop")
         if (found := _survey(host)) and found["history_id"] == epoch:
+            if is_repeat:  # the folder has forgotten the old site, so only this node can tell whether it is back
+                _start_and_ask(host)
+                _refuse_live_cluster(cluster, [host], [host])
+                host.control("stop")
             done = json.loads(host.recover("--json", "--force-new-cluster", "--yes"))
             say(f"{host.id} begins the new cluster with the writes up to revision {done['revision']}")
         host.control("start")

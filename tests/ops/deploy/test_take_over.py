@@ -182,12 +182,15 @@ def test_a_folder_whose_choice_was_overruled_founds_no_third_cluster(sites: Site
     assert sites.recovered == []
 
 
-def test_a_repeat_recovers_no_node_that_has_a_leader_again(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("running", [{"node3"}, set()], ids=["restarted", "still stopped"])
+def test_a_repeat_recovers_no_node_that_has_a_leader_again(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch, running: set[str]
+) -> None:
     """The run ended before the recovery. The old site has returned since, and the chosen node follows it."""
     with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
         patched.setattr(take_over, "_recover", Mock(side_effect=KeyboardInterrupt))
         sites.take_over()
-    sites.running.add("node3")
+    sites.running |= running
     read = sites.read_status
     monkeypatch.setattr(
         sites, "read_status", lambda host: read(host).replace(b'"leader": null', b'"leader": "node1"')
