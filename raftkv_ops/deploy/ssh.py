@@ -74,29 +74,34 @@ class Ssh:
         script = _HOLD.format(
             holder=shlex.quote(who), uploads=UPLOADS, proof=self._proof, silence_s=SILENCE_S, probe=probe
         )
-        holder = self._holder = subprocess.Popen(  # noqa: S603
-            self._command(script), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-        )
-        line = b"it does not answer"
-        watchdog = threading.Timer(self._timeout_s or threading.TIMEOUT_MAX, holder.kill)
-        watchdog.start()
-        try:
-            for line in holder.stdout or ():
-                if line.startswith((b"locked\n", b"taken ")):
-                    break
-        finally:
-            watchdog.cancel()
-        if line == b"locked\n":
-            self._heartbeat.start()
-            return
-        if line.startswith(b"taken "):
+        if (line := self._start_holder(script)).startswith(b"taken "):
             other = printable(line.removeprefix(b"taken").decode(errors="replace").strip()) or "an older release"
             raise RaftkvError(
                 f"another deployment is at work on {self._host} ({other}); repeat this when it has ended. If it "
                 "has lost its connection, the host is free two minutes later, once its installer has finished"
             )
-        holder.wait()
-        raise CommandFailed(line.decode(errors="replace").strip())
+        self._heartbeat.start()
+
+    def _start_holder(self, script: str) -> bytes:
+        """Return the line in which the script says whether it has the lock."""
+        with TemporaryFile() as errors:  # a ControlMaster would keep a pipe open after the holder is killed
+            holder = self._holder = subprocess.Popen(  # noqa: S603
+                self._command(script), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors
+            )
+            line = b""
+            watchdog = threading.Timer(self._timeout_s or threading.TIMEOUT_MAX, holder.kill)
+            watchdog.start()
+            try:
+                for line in holder.stdout or ():
+                    if line.startswith((b"locked\n", b"taken ")):
+                        return line
+            finally:
+                watchdog.cancel()
+            if holder.wait() < 0:
+                raise CommandFailed("it does not answer")
+            errors.seek(0)
+            said = b" ".join([line.strip(), *errors.read().strip().splitlines()[-1:]])
+        raise CommandFailed(said.decode(errors="replace").strip() or "it does not answer")
 
     def _beat(self) -> None:
         assert self._holder is not None

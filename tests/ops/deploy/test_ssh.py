@@ -85,3 +85,31 @@ def test_a_lock_that_is_stuck_on_a_frozen_disk_is_no_deployment(tmp_path, monkey
         refusal = "does not answer" if is_frozen else "another deployment"
         with pytest.raises(RaftkvError, match=refusal), host.limiting_time():
             host.lock()
+
+
+@pytest.mark.parametrize("answer", ["", "echo locked;"], ids=["before the lock", "later"])
+def test_a_hung_host_is_given_up_behind_a_control_master(tmp_path, monkeypatch, answer):
+    """The master of a shared connection keeps the stderr of a killed ssh open until the host ends the session."""
+    os.mkfifo(session := tmp_path / "session")
+    script = f"cat <&3 >/dev/null & {answer} exec tail -f /dev/null"
+    monkeypatch.setattr(ssh.Ssh, "_command", lambda _ssh, _script: ["sh", "-c", f"exec 3<{session}; {script}"])
+    monkeypatch.setattr(ssh, "HUNG_S", 0.3)
+    with session.open("r+b", buffering=0), closing(ssh.Ssh("kv1", "")) as host:
+        if answer:
+            host.lock()
+        with pytest.raises(CommandFailed, match="not answer"), host.limiting_time():
+            host.run("true") if answer else host.lock()
+
+
+@pytest.mark.parametrize(
+    ("script", "reason"),
+    [
+        ("echo Warning >&2; echo Permission denied >&2", "^Permission denied$"),
+        ("echo Warning >&2; echo Please login as admin", "^Please login as admin"),
+    ],
+)
+def test_a_failed_login_says_why(monkeypatch, script, reason):
+    """ssh gives its reason on stderr, and a cloud image on stdout."""
+    monkeypatch.setattr(ssh.Ssh, "_command", lambda _ssh, _script: ["sh", "-c", script])
+    with closing(ssh.Ssh("kv1", "")) as host, pytest.raises(CommandFailed, match=reason):
+        host.lock()
