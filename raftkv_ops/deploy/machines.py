@@ -58,9 +58,8 @@ def deploy_machines(
     with ExitStack() as stack:
         for host in hosts:  # in one order, so that one of two deployments gets all locks
             host.observes = cluster.observes(host.id)
-            is_needed = not (host.observes or _may_join(draft, host.id))
             try:
-                with stack.enter_context(closing(host.ssh)).limiting_time(is_needed=is_needed):
+                with stack.enter_context(closing(host.ssh)).limiting_time(is_needed=_is_needed(draft, host)):
                     host.ssh.lock()
             except CommandFailed as error:
                 host.obstacle = f"it cannot be reached as root ({error}); mend that, or use `raftkv init --remove`"
@@ -155,13 +154,17 @@ def inspect_host(draft: Draft, host: Host) -> None:
         raise ConfigError(f"{host.place} has {host.installed}, which this folder does not know; update your copy")
 
 
+def _is_needed(draft: Draft, host: Host) -> bool:
+    """The broken host of an observer or a new node must not block a deployment."""
+    return not (host.observes or _may_join(draft, host.id))
+
+
 def _inspect_or_skip(draft: Draft, host: Host) -> None:
-    """An observer's broken host must not block a deployment."""
     try:
-        with host.ssh.limiting_time(is_needed=not host.observes):
+        with host.ssh.limiting_time(is_needed=_is_needed(draft, host)):
             inspect_host(draft, host)
     except CommandFailed as error:
-        if not host.observes:
+        if _is_needed(draft, host):
             raise
         host.obstacle = f"it cannot be read ({error}); mend that, or use `raftkv init --remove`"
 
@@ -303,7 +306,8 @@ def retire(cluster: Cluster, node_id: str, ssh: Ssh) -> None:
     )
     try:
         with closing(ssh):
-            ssh.lock()
+            with ssh.limiting_time():  # it may have been removed because it hangs
+                ssh.lock()
             ssh.run(f"if {is_there}; then systemctl disable --now raftkv; fi")
         say(f"{node_id}: stopped; its data stays")
     except CommandFailed as error:

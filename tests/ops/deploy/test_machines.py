@@ -9,11 +9,13 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv_core.errors import ConfigError, RaftkvError
+from raftkv_ops.deploy import machines
 from raftkv_ops.deploy.host import Host
 from raftkv_ops.deploy.machines import deploy_machines
 from raftkv_ops.deploy.rollout import CommandFailed, Rollout
 from raftkv_ops.deploy.ssh import Ssh
 from raftkv_ops.init.cluster import Cluster, Files
+from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.options import parse
 from tests.ops.init.folders import contents, init
 
@@ -87,6 +89,34 @@ def test_a_hung_host_of_a_new_node_is_not_waited_for(
     (tmp_path / "node5/begun").touch()
     monkeypatch.setattr(Ssh, "lock", lock)
     assert "node4 on kv4: it cannot be reached" in plan(3, DEPLOYED)
+
+
+def test_a_new_nodes_host_that_hangs_after_the_lock_is_left_out(
+    plan: Plan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only its data disk hangs, so the lock succeeds."""
+    inspect_host = machines.inspect_host
+
+    def inspect(draft: Draft, host: Host) -> None:
+        if host.id == "node4":
+            assert host.ssh._timeout_s
+            raise CommandFailed("it does not answer")
+        inspect_host(draft, host)
+
+    init(tmp_path, "--add", "kv4")
+    monkeypatch.setattr(machines, "inspect_host", inspect)
+    assert "node4 on kv4: it cannot be read" in plan(3, DEPLOYED)
+
+
+def test_a_removed_host_that_hangs_is_not_waited_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """`deploy` advises to remove such a host, and then tries to stop its node."""
+    init(tmp_path, "--hosts", "kv1")
+    monkeypatch.setattr(Ssh, "_command", lambda _ssh, _script: ["tail", "-f", "/dev/null"])
+    monkeypatch.setattr("raftkv_ops.deploy.ssh.HUNG_S", 0.01)
+    machines.retire(Cluster.read(tmp_path), "node4", Ssh("kv4", ""))
+    assert "node4: not stopped (it does not answer)" in capsys.readouterr().out
 
 
 def test_lists_of_tables_name_files_and_hide_secrets(plan: Plan, tmp_path: Path) -> None:
