@@ -59,7 +59,7 @@ def deploy_machines(
         for host in hosts:  # in one order, so that one of two deployments gets all locks
             host.observes = cluster.observes(host.id)
             try:
-                with stack.enter_context(closing(host.ssh)).limiting_time(is_needed=not host.observes):
+                with stack.enter_context(closing(host.ssh)).limiting_time(is_needed=_is_needed(draft, host)):
                     host.ssh.lock()
             except CommandFailed as error:
                 host.obstacle = f"it cannot be reached as root ({error}); mend that, or use `raftkv init --remove`"
@@ -139,7 +139,7 @@ def inspect_host(draft: Draft, host: Host) -> None:
     """Raises ConfigError if the host does not belong to this folder."""
     cluster, options = draft.cluster, draft.options(f"{host.id}/{CONFIGURATION}")
     host.inspect(str(options.get(("node", "data_dir"), "data")))
-    host.may_join = not _has_begun(draft, host.id) and ("cluster", "members", host.id) not in options
+    host.may_join = _may_join(draft, host.id)
     if host.installed and host.options.get(("cluster", "id")) != cluster.choices.id:
         raise ConfigError(
             f"{host.place} has a node of another cluster; nothing was changed. To give that up, run there: "
@@ -154,19 +154,28 @@ def inspect_host(draft: Draft, host: Host) -> None:
         raise ConfigError(f"{host.place} has {host.installed}, which this folder does not know; update your copy")
 
 
+def _is_needed(draft: Draft, host: Host) -> bool:
+    """The broken host of an observer or a new node must not block a deployment."""
+    return not (host.observes or _may_join(draft, host.id))
+
+
 def _inspect_or_skip(draft: Draft, host: Host) -> None:
-    """An observer's broken host must not block a deployment."""
     try:
-        with host.ssh.limiting_time(is_needed=not host.observes):
+        with host.ssh.limiting_time(is_needed=_is_needed(draft, host)):
             inspect_host(draft, host)
     except CommandFailed as error:
-        if not host.observes:
+        if _is_needed(draft, host):
             raise
         host.obstacle = f"it cannot be read ({error}); mend that, or use `raftkv init --remove`"
 
 
 def _has_begun(draft: Draft, node_id: str) -> bool:
     return draft.get(f"{node_id}/{BEGUN}") is not None
+
+
+def _may_join(draft: Draft, node_id: str) -> bool:
+    is_founder = ("cluster", "members", node_id) in draft.options(f"{node_id}/{CONFIGURATION}")
+    return not (is_founder or _has_begun(draft, node_id))
 
 
 def _record_founders(draft: Draft) -> None:
@@ -297,7 +306,8 @@ def retire(cluster: Cluster, node_id: str, ssh: Ssh) -> None:
     )
     try:
         with closing(ssh):
-            ssh.lock()
+            with ssh.limiting_time():  # it may have been removed because it hangs
+                ssh.lock()
             ssh.run(f"if {is_there}; then systemctl disable --now raftkv; fi")
         say(f"{node_id}: stopped; its data stays")
     except CommandFailed as error:

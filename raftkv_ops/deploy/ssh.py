@@ -30,13 +30,15 @@ SILENCE_S: Final = 90
 HEARTBEAT_INTERVAL_S: Final = 10
 HUNG_S: Final = 60
 _HOLD: Final = """exec 8>/run/raftkv-deploy.lock
-flock --wait 3 8 || {{ echo "taken $(cat /run/raftkv-deploy.holder 2>/dev/null)"; exit; }}
+flock --wait 3 8 || {{ {probe}echo "taken $(cat /run/raftkv-deploy.holder 2>/dev/null)"; exit; }}
 echo {holder} >/run/raftkv-deploy.holder
 clean() {{ flock /run/raftkv-install.lock rm -rf {uploads}; }}
 clean; mkdir -m 700 {uploads}; touch {proof}; echo locked
 while timeout {silence_s} sh -c 'read -r beat'; do :; done
 rm -f {proof}; clean; rm -f /run/raftkv-deploy.holder"""
 """Holds the lock until the heartbeats end, and then until an installer that still runs has finished."""
+_PROBE: Final = "touch -c {folder} && sync {folder} || :; "
+"""Hangs with the disk. The script of a run that gave the host up is stuck there too, and still has the lock."""
 
 
 class Ssh:
@@ -49,6 +51,7 @@ class Ssh:
         self._proof = f"{UPLOADS}/.held-{secrets.token_hex(8)}"
         """Exists while the lock is ours. A laptop that wakes up does not know at once that it has lost it."""
         self._timeout_s: float | None = None
+        self._is_hung = False
         self._closed = threading.Event()
         self._heartbeat = threading.Thread(target=self._beat, daemon=True)
 
@@ -60,35 +63,45 @@ class Ssh:
             yield
         finally:
             self._timeout_s = None
+        if self._is_hung:  # the caller may have ignored the command's error
+            raise CommandFailed("it does not answer")
 
     def lock(self) -> None:
         """Keep other deployments off the host until `close`. Raises RaftkvError if one is there."""
         who = f"{os.environ.get('USER') or f'user {os.getuid()}'} on {socket.gethostname()}, process {os.getpid()}"
         who += time.strftime(", since %Y-%m-%d %H:%M UTC", time.gmtime())
-        script = _HOLD.format(holder=shlex.quote(who), uploads=UPLOADS, proof=self._proof, silence_s=SILENCE_S)
-        holder = self._holder = subprocess.Popen(  # noqa: S603
-            self._command(script), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        probe = _PROBE.format(folder=Path(UPLOADS).parent) if self._timeout_s else ""
+        script = _HOLD.format(
+            holder=shlex.quote(who), uploads=UPLOADS, proof=self._proof, silence_s=SILENCE_S, probe=probe
         )
-        line = b"it does not answer"
-        watchdog = threading.Timer(self._timeout_s or threading.TIMEOUT_MAX, holder.kill)
-        watchdog.start()
-        try:
-            for line in holder.stdout or ():
-                if line.startswith((b"locked\n", b"taken ")):
-                    break
-        finally:
-            watchdog.cancel()
-        if line == b"locked\n":
-            self._heartbeat.start()
-            return
-        if line.startswith(b"taken "):
+        if (line := self._start_holder(script)).startswith(b"taken "):
             other = printable(line.removeprefix(b"taken").decode(errors="replace").strip()) or "an older release"
             raise RaftkvError(
                 f"another deployment is at work on {self._host} ({other}); repeat this when it has ended. If it "
                 "has lost its connection, the host is free two minutes later, once its installer has finished"
             )
-        holder.wait()
-        raise CommandFailed(line.decode(errors="replace").strip())
+        self._heartbeat.start()
+
+    def _start_holder(self, script: str) -> bytes:
+        """Return the line in which the script says whether it has the lock."""
+        with TemporaryFile() as errors:  # a ControlMaster would keep a pipe open after the holder is killed
+            holder = self._holder = subprocess.Popen(  # noqa: S603
+                self._command(script), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors
+            )
+            line = b""
+            watchdog = threading.Timer(self._timeout_s or threading.TIMEOUT_MAX, holder.kill)
+            watchdog.start()
+            try:
+                for line in holder.stdout or ():
+                    if line.startswith((b"locked\n", b"taken ")):
+                        return line
+            finally:
+                watchdog.cancel()
+            if holder.wait() < 0:
+                raise CommandFailed("it does not answer")
+            errors.seek(0)
+            said = b" ".join([line.strip(), *errors.read().strip().splitlines()[-1:]])
+        raise CommandFailed(said.decode(errors="replace").strip() or "it does not answer")
 
     def _beat(self) -> None:
         assert self._holder is not None
@@ -112,6 +125,7 @@ class Ssh:
         try:
             return run(command, stdin, self._timeout_s)
         except subprocess.TimeoutExpired:
+            self._is_hung = True
             self._holder.kill()
             self._holder.wait()
             raise CommandFailed("it does not answer") from None
