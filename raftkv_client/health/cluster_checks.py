@@ -104,7 +104,7 @@ def _absences(survey: Survey) -> Iterator[Finding]:
             summary = f"{node_id} is away: it cannot be reached at {address}"
             remedy, command = "Start it, or check its machine, the network and cluster.members", ""
             if survey.leader:
-                remedy += ". If its disk is lost, start a new node and replace it"
+                remedy += ". If its disk is lost, start a new node and replace it (node.auto_join does that itself)"
                 command = f"raftkv members replace {node_id} NEW_ID"
             yield Finding("member_away", "warning", node_id, summary, remedy, command)
         elif survey.has_asked_all and node_id not in survey.statuses:
@@ -152,7 +152,10 @@ def _digests(survey: Survey) -> Iterator[Finding]:
             )
     for summary, member in found:
         if member in (*survey.voters, *observers):
-            remedy = "Stop that node, keep its data directory for inspection, start a new node and replace it"
+            remedy = (
+                "Stop that node, keep its data directory for inspection, start a new node and replace it "
+                "(node.auto_join does that itself)"
+            )
             yield Finding("digests", "critical", member, summary, remedy, f"raftkv members replace {member} NEW_ID")
             return
         if not member:

@@ -49,7 +49,8 @@ def test_the_worst_comes_first_and_a_shared_remedy_once(served: Any) -> None:
     assert cluster.run("doctor") == (
         1,
         "critical  the data of node3 differs at index 9\n"
-        "          Stop that node, keep its data directory for inspection, start a new node and replace it:\n"
+        "          Stop that node, keep its data directory for inspection, start a new node and replace it "
+        "(node.auto_join does that itself):\n"
         "            raftkv members replace node3 NEW_ID\n\n"
         "warning   node2 is 10,001 log entries behind\n"
         "warning   node3 is 61 s behind\n"
