@@ -205,9 +205,14 @@ class LocalStore(ReadingStore):
     async def members(self) -> Sequence[MemberStatus]:
         found = await self._engine.ask_member_statuses(min(MEMBERS_S, self._timeout_s))
         node = self._status.config.node
-        if not found and Layout(node.data_dir).beginning_file.exists():  # so that no other node begins a cluster too
-            address = node.raft_advertise or node.raft_bind
+        if found or not node.auto_join:
+            return found
+        # An empty list would let another node begin a cluster, and an engine may know no members while it starts.
+        layout, address = Layout(node.data_dir), node.raft_advertise or node.raft_bind
+        if layout.beginning_file.exists():
             return [MemberStatus(node.id, address, "learner", reachable=True, match_index=None, lag=None)]
+        if layout.has_joined():
+            return [MemberStatus(node.id, address, None, reachable=True, match_index=None, lag=None)]
         return found
 
     async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:

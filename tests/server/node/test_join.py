@@ -341,6 +341,29 @@ def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
 
 
 @pytest.mark.pysyncobj
+def test_a_member_shows_itself_while_its_engine_knows_no_members(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that has joined never looks empty, as it would while the sidecar starts. A new node does."""
+    monkeypatch.setattr(runtime, "LEADER_WAIT_S", 0.0)
+
+    async def work() -> None:
+        config = joining(config_of(tmp_path), f"127.0.0.1:{free_ports(1)[0]}")
+        config.consensus.name, config.node.bootstrap, config.node.auto_join = "pysyncobj", False, True
+        with DataDirectory.open(config, environ={}) as data:
+            node = NodeRuntime(config, Registry.discover(), data, logger=logger)
+            await node.start()
+            before = await node.store.members()
+            data.end_joining()
+            after = await node.store.members()
+            await node.stop()
+        assert not before
+        assert [each.node_id for each in after] == ["node4"]
+
+    run(work())
+
+
+@pytest.mark.pysyncobj
 def test_a_begin_during_the_start_is_kept(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
