@@ -191,7 +191,7 @@ class Layout:
             raise DataDirectoryError(
                 f"a member of a cluster has answered at {address}, so this restored node begins no second one. To "
                 f"join that cluster, move {self.path} away. To keep the restored data, empty the other nodes, and "
-                f"then delete {self.overtaken_file} or restore again"
+                f"then delete {self.overtaken_file}, or restore again into an empty directory"
             )
 
     def forget(self) -> None:
