@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from raftkv_core.errors import RaftkvError
 from raftkv_ops.chart.beginning import begin_once
@@ -76,13 +76,21 @@ class _ChartRollout(Rollout):
         # A pod that is dropped while it joins would remain as a dead member.
         wait_until(lambda: on_all(Node.ask, self._surplus), lambda: not any(map(_is_joining, self._surplus)))
         while True:
-            if not self._await_leader():
+            if not (self._await_leader() and wait_until(self._list_members, self._lists_leader)):
                 raise RaftkvError("no pod was removed, as the cluster has no leader; see `raftkv doctor`")
-            self._best.status["members"] = json.loads(self._best.raftkv("members", "list", "--json"))  # the leader's
             self._workload.shrink(max(self._surplus_members().values(), default=len(self._staying) - 1) + 1)
             if not (leaving := self.leaving):
                 return
             self._members("remove", leaving[0])
+
+    def _list_members(self) -> list[dict[str, Any]]:
+        """The node asks the leader, whose list is the newest."""
+        self._best.status["members"] = json.loads(self._best.raftkv("members", "list", "--json"))
+        return [self._best.status]
+
+    def _lists_leader(self) -> bool:
+        """A node that restarts lists no other member for a moment, and all their volumes would go."""
+        return any(each["role"] == "leader" for each in self.members.values())
 
     def _surplus_members(self) -> dict[str, int]:
         """Return the number of each member's pod, if that is to go."""

@@ -22,7 +22,7 @@ class Site(MemoryNamespace, pod.Namespace):
         super().__init__()
         self.members, self.volumes = ([f"c-{number}" for number in range(members)] for _ in range(2))
         self.spec, self.broken, self.ending = {"replicas": pods}, set(), set()
-        self.roles = {}
+        self.roles = {"c-0": "leader"}
 
     def get(self, name):
         kind, _, place = name.partition("/")
@@ -105,6 +105,15 @@ def test_a_surplus_observer_leaves_before_its_pod(run_job):
     site.roles["c-4"] = "observer"
     run_job(site)
     assert site.members == ["c-0", "c-1", "c-2"]
+
+
+def test_no_pod_goes_because_a_restarting_node_lists_no_members(run_job, monkeypatch):
+    """The Job asks again, and removes the surplus members first."""
+    site, answers = Site(members=5, pods=5), [b"[]"]
+    change_members = site.change_members
+    monkeypatch.setattr(site, "change_members", lambda *words: answers.pop() if answers else change_members(*words))
+    run_job(site)
+    assert site.members == site.volumes == ["c-0", "c-1", "c-2"]
 
 
 def test_a_surplus_pod_that_is_starting_stays_until_it_has_joined(run_job):
