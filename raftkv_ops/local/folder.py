@@ -52,8 +52,12 @@ class StoreFolder:
 
     def other_owner(self) -> Owner | None:
         """Return whose store it is, if this is root and that is another user. Whoever owns the folder can replace
-        `node1`, for example by a link to something of root's."""
-        return other_owner(self.node) or other_owner(self.path)
+        `node1`, for example by a link to something of root's or of a third user's."""
+        with suppress(FileNotFoundError):
+            if owner := other_owner(self.node):
+                entry = self.node.lstat()
+                return owner if entry.st_uid in (0, owner.uid) else Owner(entry.st_uid, entry.st_gid, self.node)
+        return other_owner(self.path)
 
     def has_links(self) -> bool:
         return any(each.is_symlink() for each in self.path.rglob("*"))

@@ -318,6 +318,22 @@ def test_a_link_to_roots_folder_gives_the_server_no_rights(tmp_path: Path, monke
 
 
 @pytest.mark.needs("root")
+@pytest.mark.parametrize(("maker", "user"), [(NOBODY, NOBODY), (0, NOBODY - 1)])
+def test_only_roots_link_lets_the_server_run_as_a_third_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, maker: int, user: int
+) -> None:
+    """The folder's owner could otherwise choose any user, and point the server's log at that user's files."""
+    for name, uid in (("store", NOBODY), ("third", NOBODY - 1)):
+        (tmp_path / name).mkdir()
+        os.chown(tmp_path / name, uid, uid)
+    (folder := StoreFolder(str(tmp_path / "store"))).node.symlink_to(tmp_path / "third")
+    os.lchown(folder.node, maker, maker)
+    monkeypatch.setattr(subprocess, "Popen", Mock(side_effect=OSError))
+    with pytest.raises(OSError, match=f"as user {user}"):
+        launch_server(sys.executable, folder)
+
+
+@pytest.mark.needs("root")
 def test_root_opens_a_store_in_its_owners_place_only_without_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
