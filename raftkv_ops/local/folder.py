@@ -39,8 +39,8 @@ class StoreFolder:
             for path in (self.path, self.host.path):
                 if not path.exists():
                     owner = other_owner(path)
-                    if self.node.exists() and (user := other_owner(self.node)):  # maybe not the folder's owner
-                        owner = user._replace(top=path)
+                    if self.path.exists() and (user := other_owner(self.node) or other_owner(self.path)):
+                        owner = user._replace(top=path)  # also where others may write the folder
                     make_folder(path)
                     if owner:
                         owner.give_back()

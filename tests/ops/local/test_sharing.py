@@ -394,6 +394,15 @@ def test_root_does_not_lock_a_user_out_of_a_store_in_anothers_folder(tmp_path: P
 
 
 @pytest.mark.needs("root")
+def test_root_does_not_lock_a_user_out_of_a_folder_that_all_may_write(tmp_path: Path) -> None:
+    """As on a bind mount after `chmod 777`. The server runs as the folder's owner, also for a new store."""
+    os.chown(tmp_path, NOBODY, NOBODY)
+    tmp_path.chmod(0o777)
+    (folder := StoreFolder(str(tmp_path))).create()
+    assert folder.host.path.stat().st_uid == NOBODY
+
+
+@pytest.mark.needs("root")
 def test_the_stores_own_folder_can_keep_the_owner_out() -> None:
     """As after a user's store was copied into a private folder of root's."""
     with tempfile.TemporaryDirectory() as store:
