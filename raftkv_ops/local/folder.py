@@ -38,9 +38,9 @@ class StoreFolder:
         try:
             for path in (self.path, self.host.path):
                 if not path.exists():
-                    owner = other_owner(path)
-                    if self.path.exists() and (user := other_owner(self.node) or other_owner(self.path)):
-                        owner = user._replace(top=path)  # also where others may write the folder
+                    owner = self.other_owner()  # the server runs as that user, so no other may get them
+                    if owner and self.path.exists():
+                        owner = owner._replace(top=path)
                     make_folder(path)
                     if owner:
                         owner.give_back()
