@@ -158,6 +158,7 @@ def _choose(cluster: Cluster, inside: Sequence[Host], recorded: Sequence[_Choice
             return None
 
     reached = [host for host in inside if not host.obstacle]
+    were_stopped = not any(host.status for host in reached)
     found = [each for each in on_all(survey, reached) if each and each["history_id"]]
     epochs = {each["history_id"] for each in found}
     unrecovered = {_Choice(each["history_id"], each["node_id"]) for each in found}
@@ -179,8 +180,11 @@ def _choose(cluster: Cluster, inside: Sequence[Host], recorded: Sequence[_Choice
             "the zone's nodes are stopped, and have no data or that of several epochs; see `raftkv recover`"
         )
     newest = max(found, key=lambda each: (each["log_term"], each["log_index"]))
-    say(f"{newest['node_id']} has the newest data")
-    return _Choice(newest["history_id"], newest["node_id"])
+    choice = _Choice(newest["history_id"], newest["node_id"])
+    if were_stopped:  # the voters may be out of this command's reach, or of the folder
+        _refuse_returned_voters(cluster, _host_of(choice, reached))
+    say(f"{choice.node_id} has the newest data")
+    return choice
 
 
 def _start_and_ask(host: Host) -> None:
@@ -188,6 +192,13 @@ def _start_and_ask(host: Host) -> None:
     with suppress(CommandFailed):
         host.control("start")
         wait_until(lambda: [host.ask()], lambda: bool(host.status.get("members")))
+
+
+def _refuse_returned_voters(cluster: Cluster, host: Host) -> None:
+    """Start a stopped node to learn whether it reaches the voters. If it does, it goes on running."""
+    _start_and_ask(host)
+    _refuse_live_cluster(cluster, [host], [host])
+    host.control("stop")
 
 
 def _ask_stopped(cluster: Cluster, host: Host, recorded: Sequence[_Choice]) -> _Choice | None:
@@ -238,9 +249,7 @@ def _recover(cluster: Cluster, host: Host, epoch: str, *, is_repeat: bool) -> No
         host.control("stop")
         if (found := _survey(host)) and found["history_id"] == epoch:
             if is_repeat:  # the folder has forgotten the old site, so only this node can tell whether it is back
-                _start_and_ask(host)
-                _refuse_live_cluster(cluster, [host], [host])
-                host.control("stop")
+                _refuse_returned_voters(cluster, host)
             done = json.loads(host.recover("--json", "--force-new-cluster", "--yes"))
             say(f"{host.id} begins the new cluster with the writes up to revision {done['revision']}")
         host.control("start")

@@ -277,3 +277,16 @@ def test_the_revision_is_printed_as_watch_takes_it(sites: Sites, capsys: pytest.
     """It has no commas."""
     sites.take_over()
     assert capsys.readouterr().out.count("up to revision 1234") == 2
+
+
+def test_stopped_nodes_are_not_recovered_while_the_voters_run(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run stopped the nodes and was interrupted. The old site is back, but the folder has forgotten it."""
+    init(sites.folder, "--remove", "kv1")
+    sites.running.clear()
+    read = sites.read_status
+    monkeypatch.setattr(
+        sites, "read_status", lambda host: read(host).replace(b'"leader": null', b'"leader": "node1"')
+    )
+    with pytest.raises(ConfigError, match="a majority of the voters answers"):
+        sites.take_over()
+    assert (sites.recovered, sites.records) == ([], {})
