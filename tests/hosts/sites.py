@@ -37,8 +37,8 @@ def lose_the_first_site(lab: Lab) -> None:
     for host in WEST:
         lab.on(host, "raftkv get site/key")
     lab.hosts(f"cut {' '.join(map(str, EAST))}")
-    began = time.monotonic()
     lab.run("until raftkv deploy mycluster --take-over west --dry-run; do sleep 1; done")
+    began = time.monotonic()
     print(said := lab.deploy("--take-over west"), f"the take-over took {time.monotonic() - began:.0f} s", flush=True)
     assert "acknowledged before" in said
     assert (roles(lab).keys(), observers(lab)) == ({*WEST}, set())
