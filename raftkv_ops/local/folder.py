@@ -10,9 +10,11 @@ D/raftkv-sharing/server/socket
 from __future__ import annotations
 
 import os
+import stat
 from contextlib import suppress
 from pathlib import Path
 
+from raftkv_core import system
 from raftkv_core._util.files import make_folder
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.owners import Owner, other_owner
@@ -35,6 +37,8 @@ class StoreFolder:
 
     def create(self) -> None:
         """Make the two private folders that a host or a server needs, unless they exist. Raises OSError."""
+        if (maker := self._find_link_maker()) and not self.host.path.exists():
+            self._refuse_foreign_link(maker)
         try:
             for path in (self.path, self.host.path):
                 if not path.exists():
@@ -50,14 +54,30 @@ class StoreFolder:
                 "another directory"
             ) from error
 
+    def _refuse_foreign_link(self, maker: Owner) -> None:
+        """The link's maker would get the folder for sharing, which would lock the data's owner out."""
+        if (owner := self._find_data_owner()) and owner.uid != maker.uid:
+            raise OSError(
+                f"user {maker.uid} has made the link {self.node}, but the store belongs to user {owner.uid}; open it "
+                "as its owner, not as root"
+            )
+
     def other_owner(self) -> Owner | None:
-        """Return whose store it is, if this is root and that is another user. Whoever owns the folder can replace
-        `node1`, for example by a link to something of root's or of a third user's."""
-        with suppress(FileNotFoundError):
-            if owner := other_owner(self.node):
-                entry = self.node.lstat()
-                return owner if entry.st_uid in (0, owner.uid) else Owner(entry.st_uid, entry.st_gid, self.node)
-        return other_owner(self.path)
+        """Return whose store it is, if this is root and that is another user. Whoever may write the folder can
+        replace `node1`, for example by a link to something of root's or of a third user's."""
+        owner, maker = self._find_data_owner(), self._find_link_maker()
+        return maker if maker and not (owner and owner.uid == maker.uid) else owner
+
+    def _find_data_owner(self) -> Owner | None:
+        return (other_owner(self.node) if os.path.lexists(self.node) else None) or other_owner(self.path)
+
+    def _find_link_maker(self) -> Owner | None:
+        """Return the user who made `node1` a link, if this is root and that is another user."""
+        if system.IS_LINUX and not os.geteuid():
+            with suppress(FileNotFoundError, NotADirectoryError):
+                if stat.S_ISLNK((entry := self.node.lstat()).st_mode) and entry.st_uid:
+                    return Owner(entry.st_uid, entry.st_gid, self.node)
+        return None
 
     def has_links(self) -> bool:
         return any(each.is_symlink() for each in self.path.rglob("*"))

@@ -318,6 +318,30 @@ def test_a_link_to_roots_folder_gives_the_server_no_rights(tmp_path: Path, monke
 
 
 @pytest.mark.needs("root")
+def test_a_users_link_in_roots_folder_gives_the_server_no_rights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A group may write the folder. Root would otherwise run the node with the settings and plugins of that user."""
+    (folder := StoreFolder(str(tmp_path))).node.symlink_to(".")
+    os.lchown(folder.node, NOBODY, NOBODY)
+    monkeypatch.setattr(subprocess, "Popen", Mock(side_effect=OSError))
+    with pytest.raises(OSError, match=f"as user {NOBODY}"):
+        launch_server(sys.executable, folder)
+
+
+@pytest.mark.needs("root")
+def test_root_does_not_lock_a_user_out_of_a_store_behind_anothers_link(tmp_path: Path) -> None:
+    """A deploying user has linked `node1` to the data of the service's user. Root refuses, and creates nothing."""
+    (data := tmp_path / "data").mkdir()
+    os.chown(data, NOBODY, NOBODY)
+    (folder := StoreFolder(str(tmp_path))).node.symlink_to(data)
+    os.lchown(folder.node, NOBODY - 1, NOBODY - 1)
+    with pytest.raises(OSError, match=f"belongs to user {NOBODY}"):
+        folder.create()
+    assert not folder.host.path.exists()
+
+
+@pytest.mark.needs("root")
 @pytest.mark.parametrize(("maker", "user"), [(NOBODY, NOBODY), (0, NOBODY - 1)])
 def test_only_roots_link_lets_the_server_run_as_a_third_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, maker: int, user: int
