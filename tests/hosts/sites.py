@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from tests.hosts.lab import Lab
 
@@ -29,6 +30,13 @@ def add_observers(lab: Lab, zone: str, hosts: tuple[int, ...]) -> None:
     assert observers(lab) == {*hosts}
 
 
+def wait_for_write(lab: Lab) -> float:
+    """Return when the second site took its first write."""
+    urls = ",".join(f"https://kv{host}.example.org:8080" for host in WEST)
+    lab.run(f"for _ in $(seq 200); do raftkv put site/first 1 --url {urls} --timeout 2 && exit; sleep 1; done; false")
+    return time.monotonic()
+
+
 def lose_the_first_site(lab: Lab) -> None:
     """A take-over is refused while the voters run, and a second one changes nothing."""
     add_observers(lab, "west", WEST)
@@ -39,7 +47,10 @@ def lose_the_first_site(lab: Lab) -> None:
     lab.hosts(f"cut {' '.join(map(str, EAST))}")
     lab.run("until raftkv deploy mycluster --take-over west --dry-run; do sleep 1; done")
     began = time.monotonic()
-    print(said := lab.deploy("--take-over west"), f"the take-over took {time.monotonic() - began:.0f} s", flush=True)
+    with ThreadPoolExecutor() as pool:
+        served = pool.submit(wait_for_write, lab)
+        print(said := lab.deploy("--take-over west"), f"all vote after {time.monotonic() - began:.0f} s", flush=True)
+    print(f"the zone took a write after {served.result() - began:.0f} s", flush=True)
     assert "acknowledged before" in said
     assert (roles(lab).keys(), observers(lab)) == ({*WEST}, set())
     assert lab.run("raftkv get site/key").strip() == "east"
