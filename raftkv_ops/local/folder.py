@@ -37,6 +37,10 @@ class StoreFolder:
 
     def create(self) -> None:
         """Make the two private folders that a host or a server needs, unless they exist. Raises OSError."""
+        if os.path.islink(self.node) and not os.path.exists(self.node):  # noqa: PTH110, PTH114 - these never raise
+            raise OSError(
+                f"the target of the link {self.node} is missing or closed to this user; mount or restore it"
+            )
         if (maker := self._find_link_maker()) and not self.host.path.exists():
             self._refuse_foreign_link(maker)
         try:
@@ -69,7 +73,11 @@ class StoreFolder:
         return maker if maker and not (owner and owner.uid == maker.uid) else owner
 
     def _find_data_owner(self) -> Owner | None:
-        return (other_owner(self.node) if os.path.lexists(self.node) else None) or other_owner(self.path)
+        if owner := (other_owner(self.node) if os.path.lexists(self.node) else None) or other_owner(self.path):
+            return owner
+        # `node1` may be a volume of root's that a group may write. A link there could name any user.
+        is_folder = os.path.isdir(self._data) and not os.path.islink(self._data)  # noqa: PTH112, PTH114
+        return other_owner(Path(self._data)) if is_folder else None
 
     def _find_link_maker(self) -> Owner | None:
         """Return the user who made `node1` a link, if this is root and that is another user."""

@@ -342,6 +342,23 @@ def test_root_does_not_lock_a_user_out_of_a_store_behind_anothers_link(tmp_path:
 
 
 @pytest.mark.needs("root")
+def test_root_does_not_lock_a_user_out_of_data_on_roots_volume(tmp_path: Path) -> None:
+    """If only the data belongs to a user, that user gets the folder for sharing."""
+    (data := tmp_path / "node1" / "data").mkdir(parents=True)
+    os.chown(data, NOBODY, NOBODY)
+    (folder := StoreFolder(str(tmp_path))).create()
+    assert folder.host.path.stat().st_uid == NOBODY
+
+
+def test_nothing_is_created_beside_a_dangling_link(tmp_path: Path) -> None:
+    """While the disk behind `node1` is not mounted, nobody can tell who must get the folder for sharing."""
+    (folder := StoreFolder(str(tmp_path))).node.symlink_to("unmounted")
+    with pytest.raises(OSError, match="mount or restore"):
+        folder.create()
+    assert not folder.host.path.exists()
+
+
+@pytest.mark.needs("root")
 @pytest.mark.parametrize(("maker", "user"), [(NOBODY, NOBODY), (0, NOBODY - 1)])
 def test_only_roots_link_lets_the_server_run_as_a_third_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, maker: int, user: int
