@@ -59,7 +59,7 @@ def deploy_machines(
         for host in hosts:  # in one order, so that one of two deployments gets all locks
             host.observes = cluster.observes(host.id)
             try:
-                with stack.enter_context(closing(host.ssh)).limiting_time(is_needed=_is_needed(draft, host)):
+                with stack.enter_context(closing(host.ssh)).limiting_time(is_needed=_is_needed(host)):
                     host.ssh.lock()
             except CommandFailed as error:
                 host.obstacle = f"it cannot be reached as root ({error}); mend that, or use `raftkv init --remove`"
@@ -98,6 +98,8 @@ def make_hosts(draft: Draft, user: str | None) -> tuple[list[Host], str]:
         Host(each, at, Machines(cluster).raft_address(each), Ssh(at, login), cluster.choices.id)
         for each, at in cluster.current.items()
     ]
+    for host in hosts:
+        host.may_join = _may_join(draft, host.id)
     return hosts, login
 
 
@@ -139,7 +141,6 @@ def inspect_host(draft: Draft, host: Host) -> None:
     """Raises ConfigError if the host does not belong to this folder."""
     cluster, options = draft.cluster, draft.options(f"{host.id}/{CONFIGURATION}")
     host.inspect(str(options.get(("node", "data_dir"), "data")))
-    host.may_join = _may_join(draft, host.id)
     if host.installed and host.options.get(("cluster", "id")) != cluster.choices.id:
         raise ConfigError(
             f"{host.place} has a node of another cluster; nothing was changed. To give that up, run there: "
@@ -154,17 +155,17 @@ def inspect_host(draft: Draft, host: Host) -> None:
         raise ConfigError(f"{host.place} has {host.installed}, which this folder does not know; update your copy")
 
 
-def _is_needed(draft: Draft, host: Host) -> bool:
+def _is_needed(host: Host) -> bool:
     """The broken host of an observer or a new node must not block a deployment."""
-    return not (host.observes or _may_join(draft, host.id))
+    return not (host.observes or host.may_join)
 
 
 def _inspect_or_skip(draft: Draft, host: Host) -> None:
     try:
-        with host.ssh.limiting_time(is_needed=_is_needed(draft, host)):
+        with host.ssh.limiting_time(is_needed=_is_needed(host)):
             inspect_host(draft, host)
     except CommandFailed as error:
-        if _is_needed(draft, host):
+        if _is_needed(host):
             raise
         host.obstacle = f"it cannot be read ({error}); mend that, or use `raftkv init --remove`"
 

@@ -136,6 +136,13 @@ class Rollout:
         return [node_id for node_id in self.members if node_id in self._former]
 
     @property
+    def _removable(self) -> list[str]:
+        """A leaving voter or observer stays while a new one, which may be its successor, cannot be admitted."""
+        held_up = [node for node in self._nodes if node.may_join and node.obstacle and node.id not in self.admitted]
+        kinds = {bool(node.observes) for node in held_up}
+        return [node_id for node_id in self.leaving if (node_id in self.observers) not in kinds]
+
+    @property
     def changing(self) -> list[Node]:
         return [node for node in self._nodes if node.changes and not node.obstacle]
 
@@ -175,10 +182,11 @@ class Rollout:
         steps = [
             *(f"admit {node.id}{' as an observer' * bool(node.observes)}" for node in self._joining),
             *map(" ".join, self._role_changes),
-            *(f"remove {each}" for each in self.leaving),
+            *(f"remove {each}" for each in self._removable),
         ]
-        say("\n".join(steps))
-        voting = {*self.voters, *(node.id for node in self._joining)} - {*self.leaving}
+        kept = [each for each in self.leaving if each not in self._removable]
+        say("\n".join([*steps, *(f"keep {each} until a new node takes its place" for each in kept)]))
+        voting = {*self.voters, *(node.id for node in self._joining)} - {*self._removable}
         voting |= {node.id for node in self._nodes if node.observes is False and node.id in self.observers}
         voting -= {node.id for node in self._nodes if node.observes}
         stopped = [node for node in self.changing if node.running and node.needs_start]
@@ -279,7 +287,7 @@ class Rollout:
         self._watch(node)
 
     def _remove_leaving(self) -> None:
-        for node_id in self.leaving:
+        for node_id in self._removable:
             self._members("remove", node_id)
 
     def _is_member(self, node: Node) -> bool:
@@ -318,6 +326,7 @@ class Rollout:
                 for each in others
                 if not each.status.get("ready")
             ]
+            unwell += [f"; {each} does not count, as it is leaving" for each in self.leaving if each in voters]
             raise RaftkvError(f"{node.running} was not stopped, as the rest is no healthy majority{''.join(unwell)}")
 
     def _await_leader(self) -> bool:

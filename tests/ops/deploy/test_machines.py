@@ -91,6 +91,22 @@ def test_a_hung_host_of_a_new_node_is_not_waited_for(
     assert "node4 on kv4: it cannot be reached" in plan(3, DEPLOYED)
 
 
+@pytest.mark.parametrize(("flags", "step"), [((), "keep node3 until"), (("--observer",), "remove node3")])
+def test_a_member_stays_while_its_successor_is_out_of_reach(
+    plan: Plan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], step: str
+) -> None:
+    """A mistyped host must not cost the cluster a voter. A new observer succeeds no voter."""
+
+    def lock(ssh: Ssh) -> None:
+        if ssh._host == "kv4":
+            raise CommandFailed("no such host")
+
+    init(tmp_path, "--add", "kv4", *flags)
+    init(tmp_path, "--remove", "node3")
+    monkeypatch.setattr(Ssh, "lock", lock)
+    assert [line[: len(step)] for line in plan(3, DEPLOYED).splitlines() if " node3" in line] == [step]
+
+
 def test_a_new_nodes_host_that_hangs_after_the_lock_is_left_out(
     plan: Plan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -126,7 +126,7 @@ class Site(Member):
 
     def read_status(self) -> bytes:
         members = [{"node_id": node_id, "role": role} for node_id, role in self.roles.items()]
-        own = {"role": self.roles[self.id], "members": members, "ready": True, "leader": "node1"}
+        own = {"role": self.roles.get(self.id), "members": members, "ready": True, "leader": "node1"}
         return json.dumps(json.loads(super().read_status()) | own).encode()
 
     def raftkv(self, *words: str) -> bytes:
@@ -166,6 +166,18 @@ def test_a_new_voter_waits_for_no_new_observer(capsys: pytest.CaptureFixture[str
     nodes[0].ask()
     Rollout("c", nodes).confirm(dry_run=True, yes=True)
     assert "admit node6\nadmit node5 as an observer" in capsys.readouterr().out
+
+
+def test_a_voter_is_not_removed_before_its_successor_can_join() -> None:
+    """It does not count for the majority either, as the folder no longer asks it."""
+    nodes, events = two_sites()
+    del nodes[5].roles["node6"]
+    nodes[5].is_up, nodes[5].may_join, nodes[5].obstacle = False, True, "it cannot be reached"
+    for node in nodes:
+        node.ask()
+    with pytest.raises(RaftkvError, match="no healthy majority; node3 does not count, as it is leaving"):
+        Rollout("c", [node for node in nodes if node.id != "node3"], ["node3"]).carry_out()
+    assert events == []
 
 
 def test_observers_neither_block_nor_make_a_majority(capsys: pytest.CaptureFixture[str]) -> None:
