@@ -26,8 +26,14 @@ IS_SUPPORTED: Final = sys.maxsize > 1 << 32
 
 _TABLE: Final = struct.Struct("=6xH32xQ")
 """`MDB_db`: the depth of the tree, and its root page."""
-_PAGE: Final = struct.Struct("=Q4xH2x")
-"""`MDB_page`: its number, and where the offsets of its nodes end."""
+_PAGE: Final = struct.Struct("=Q2xHHH")
+"""`MDB_page`: its number, flags, where the offsets of its nodes end, and where the nodes begin."""
+_BRANCH, _LEAF, _KINDS = 1, 2, 0b1111
+"""Flags of a page."""
+_ONE_KEY_END: Final = _PAGE.size + 2
+"""Where the offsets end on a page with one key. No page of a tree has fewer."""
+_NO_PAGE: Final = (1 << 64) - 1
+"""The root of an empty table."""
 _NODE: Final = struct.Struct("=IHH")
 """`MDB_node`: the size of the value, flags, and the size of the key. In a branch, the first two are a page number."""
 _CHILD: Final = struct.Struct("=I")
@@ -55,15 +61,18 @@ class LeafSizes:
         self.file_bytes = os.fstat(file).st_size // page_bytes * page_bytes
         view = memoryview(mmap.mmap(file, self.file_bytes, access=mmap.ACCESS_READ))
         self._numbers, self._ends = view.cast("Q")[:: page_bytes // 8], view.cast("H")[6 :: page_bytes // 2]
+        self._flags = view.cast("H")[5 :: page_bytes // 2]
         self._page_bytes = page_bytes
 
     def add_up(self, numbers: list[int]) -> int:
-        """Raises StorageDamaged if a page is not the one that was asked for, or states an impossible size."""
+        """Raises StorageDamaged if a page is not the leaf that was asked for, or states an impossible size."""
         pick = itemgetter(*numbers, numbers[0])  # with a single number, it would return no tuple
         with suppress(IndexError):
-            if [*pick(self._numbers)[:-1]] == numbers:
+            if [*pick(self._numbers)[:-1]] == numbers and all(
+                each & _KINDS == _LEAF for each in {*pick(self._flags)}
+            ):
                 ends = pick(self._ends)[:-1]
-                if min(ends) > _PAGE.size and max(ends) < self._page_bytes // 2:
+                if min(ends) >= _ONE_KEY_END and max(ends) < self._page_bytes // 2:
                     return int(sum(ends) - _PAGE.size * len(ends)) // 2
         raise _damaged(f"a leaf near page {numbers[0]} is implausible")
 
@@ -99,10 +108,8 @@ class Heads:
 
     def count(self, start: bytes, end: bytes, add_up: Callable[[list[int]], int]) -> Iterator[int]:
         """Yield the numbers of keys in the parts of a range. `add_up` is like that of `LeafSizes`."""
-        if self._depth > _DEPTH_MAX:
-            raise _damaged(f"a tree has {self._depth} levels")
         try:
-            if self._depth and start < end:
+            if self._root != _NO_PAGE and start < end:
                 yield from self._count(self._root, self._depth, start, end, add_up)
         except struct.error as error:
             raise _damaged(error) from error
@@ -111,7 +118,7 @@ class Heads:
         self, number: int, depth: int, start: bytes | None, end: bytes | None, add_up: Callable[[list[int]], int]
     ) -> Iterator[int]:
         """None stands for a bound that lies outside this page."""
-        page, nodes = self._nodes(number)
+        page, nodes = self._nodes(number, depth)
         first = 0 if start is None else _place(page, nodes, start, depth) - (depth > 1)
         nodes = nodes[first : None if end is None else _place(page, nodes, end, depth)]
         if depth == 1:
@@ -134,7 +141,7 @@ class Heads:
         self, number: int, depth: int, bound: bytes | None, reverse: bool
     ) -> Iterator[tuple[bytes, tuple[int, ...]]]:
         """Yield the leaves below a page, each with the offsets of its nodes that lie past `bound`, in order."""
-        page, nodes = self._nodes(number)
+        page, nodes = self._nodes(number, depth)
         if bound is not None:
             at = _place(page, nodes, bound, depth)
             nodes = nodes[:at] if reverse else nodes[at - (depth > 1) :]
@@ -148,10 +155,15 @@ class Heads:
             yield from self._leaves(high << 32 | low, depth - 1, bound, reverse)
             bound = None
 
-    def _nodes(self, number: int) -> tuple[bytes, tuple[int, ...]]:
-        """Return a leaf or a branch, and the offsets of its nodes."""
+    def _nodes(self, number: int, depth: int) -> tuple[bytes, tuple[int, ...]]:
+        """Return a leaf (at depth 1) or a branch, and the offsets of its nodes. A leaf that passed for a branch could
+        lead back to itself."""
         page = self._page(number, self._page_bytes)
-        return page, struct.unpack_from(f"={(_PAGE.unpack_from(page)[1] - _PAGE.size) // 2}H", page, _PAGE.size)
+        _number, flags, end, nodes_at = _PAGE.unpack_from(page)
+        is_expected = 0 < depth <= _DEPTH_MAX and flags & _KINDS == (_LEAF if depth == 1 else _BRANCH)
+        if not (is_expected and _ONE_KEY_END <= end <= nodes_at):
+            raise _damaged(f"page {number} is implausible")
+        return page, struct.unpack_from(f"={(end - _PAGE.size) // 2}H", page, _PAGE.size)
 
     def _page(self, number: int, size: int) -> bytes:
         page = self._read(size, number * self._page_bytes)

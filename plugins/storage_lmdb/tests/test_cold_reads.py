@@ -6,6 +6,7 @@ import mmap
 import os
 import random
 from bisect import bisect_left
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -112,12 +113,30 @@ def test_counts_from_leaves_agree_with_scans(opens: Opens) -> None:
                 )
 
 
-@pytest.mark.parametrize(("offset", "junk"), [(0, bytes(8)), (12, bytes(2)), (12, b"\xff\xff")])
-def test_a_count_notices_an_implausible_leaf(opens: Opens, directory: Path, offset: int, junk: bytes) -> None:
-    """Its number, or the end of its nodes, is wrong."""
+@pytest.mark.parametrize("row", [b"key-01001row", b"key-01999row"])
+@pytest.mark.parametrize(
+    ("offset", "junk"), [(0, bytes(8)), (10, b"\1\0"), (12, bytes(2)), (12, b"\x11\0"), (12, b"\xff\xff")]
+)
+def test_a_count_notices_an_implausible_leaf(
+    opens: Opens, directory: Path, row: bytes, offset: int, junk: bytes
+) -> None:
+    """A leaf in the middle or at the end of the range has a wrong number, kind or end of its nodes."""
     storage = opens()
     fill(storage, {"kv": {b"key-%05d" % number: b"row" for number in range(2_000)}})
     with (directory / "generation-1/data.mdb").open("r+b") as file:
-        os.pwrite(file.fileno(), junk, file.read().index(b"key-01001row") // mmap.PAGESIZE * mmap.PAGESIZE + offset)
+        os.pwrite(file.fileno(), junk, file.read().index(row) // mmap.PAGESIZE * mmap.PAGESIZE + offset)
     with storage.read() as txn, pytest.raises(StorageDamaged, match="replace this node"):
         sum(txn.count_keys("kv", b"", b"z"))
+
+
+@pytest.mark.parametrize("depth", [0, 1, 2, 4, 7, 19])
+def test_a_count_notices_a_wrong_depth_of_the_tree(opens: Opens, directory: Path, depth: int) -> None:
+    """A tree of three levels that states another depth gives an error, not a wrong or endless count."""
+    storage = opens()
+    fill(storage, {"kv": {b"%0400d" % number: bytes(20) for number in range(300)}})
+    with storage.read() as txn, (directory / "generation-1/data.mdb").open("r+b") as file:
+        table = txn.txn.get(b"kv")
+        assert table[6] == 3
+        os.pwrite(file.fileno(), bytes((depth,)), file.read().index(table) + 6)
+        with pytest.raises(StorageDamaged):
+            sum(islice(txn.count_keys("kv", b"", b"z"), 10_000))
