@@ -189,11 +189,9 @@ class StateMachine(Applier):
         """Whether a committed key begins with `prefix`, which ends with a slash."""
         return bool(range_rows(self._buffer.txn, prefix, prefix[:-1] + b"0", limit=1, keys_only=True)[0])
 
-    def count_stored(self, start: bytes, end: bytes | None, limit: int) -> int:
-        """Count the committed keys of a range, up to `limit`."""
-        return len(
-            self._buffer.txn.scan_keys("kv", KEY_PREFIX + start, KEYS_END if end is None else KEY_PREFIX + end, limit)
-        )
+    def scan_sizes(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes, int]]:
+        """Iterate over the committed rows of a range of keys, like `ReadTransaction.scan_sizes`."""
+        return self._buffer.txn.scan_sizes("kv", KEY_PREFIX + start, KEYS_END if end is None else KEY_PREFIX + end, 0)
 
     def changed_since(self, revision: int) -> list[tuple[int, bytes]]:
         """Return revision and key of each change above `revision`, in order. Call this before a commit begins,

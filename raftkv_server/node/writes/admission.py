@@ -48,7 +48,8 @@ from raftkv_server.node.writes.size_gate import SizeGate, has_short_key
 __all__ = ["Admission"]
 
 STEP_PARTS: Final = 8_192
-"""Compares and operations that are checked before the event loop may run, which takes about 15 milliseconds."""
+"""Compares and operations that are checked before the event loop may run, which takes about 15 milliseconds. Each
+row that is read to weigh a range counts as one."""
 PART_BYTES: Final = 256
 """This many bytes of a command count as one more part: attributes take long to check."""
 
@@ -181,6 +182,7 @@ class Admission:
                 sink.failed(Batch(sink, number, [command], deadline), error)
                 continue
             weight, cost = operation.weight(), self._pricing.cost_of(operation)
+            self._checked_parts += self._pricing.take_looked_rows()
             is_revoke = isinstance(operation, LeaseRevoke)
             if not (cost or is_revoke or lacking or self.write_gate):
                 if renews != isinstance(operation, LeaseKeepalive):

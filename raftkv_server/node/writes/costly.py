@@ -35,8 +35,10 @@ COST_MIN: Final = COST_MAX // 40
 _KEY_COST: Final = VALUE_BYTES_MAX // ROW_BYTES
 LOOKS_MAX: Final = 4
 """A transaction with more different ranges gets no look."""
-LOOKED_KEYS: Final = (16, 512)
-"""A second look is taken only if the first does not reach the range's end."""
+LOOKED_ROWS_MAX: Final = 512
+"""A look cannot pause, so it gives up after this many rows. Long keys and large values count as several."""
+_KEY_ROW_BYTES: Final = 256
+"""This many bytes of a key take about as long to read as one more row."""
 _CHANGE_BYTES_MIN: Final = 32
 """Each key that is written adds at least this to the history."""
 
@@ -72,9 +74,15 @@ class Pricing:
 
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
+        self._looked_rows = 0
 
     def cost_of(self, operation: TypedOperation) -> int:
         return cost_of(operation, self._machine.state, self._count_few)
+
+    def take_looked_rows(self) -> int:
+        """Return how many rows the looks have read since the last call."""
+        rows, self._looked_rows = self._looked_rows, 0
+        return rows
 
     def growth_from_now(self, cost: int) -> Callable[[], int]:
         """Return a function that says by how much a cost may have grown. Looks do not see uncommitted writes."""
@@ -83,10 +91,14 @@ class Pricing:
         return lambda: ranges_max * max(0, machine.state.history_total - seen_bytes) // _CHANGE_BYTES_MIN
 
     def _count_few(self, bounds: Bounds) -> int | None:
+        keys, rows_max = 0, self._looked_rows + LOOKED_ROWS_MAX
         with suppress(StorageError):  # apply meets the fault too, and handles it
-            for limit in LOOKED_KEYS:
-                if (keys := self._machine.count_stored(*bounds, limit + 1)) <= limit:
-                    return keys
+            for key, _head, size in self._machine.scan_sizes(*bounds):
+                keys += 1
+                self._looked_rows += 1 + len(key) // _KEY_ROW_BYTES + size // ROW_BYTES
+                if self._looked_rows > rows_max:
+                    return None
+            return keys
         return None
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import pairwise
+from itertools import pairwise, repeat
 from types import SimpleNamespace
 
 import msgpack
@@ -56,13 +56,18 @@ class Bench:
         sealed: bool = False,
         known: tuple[bytes, int] = (b"", 0),
         form: int = 3,
+        keys: int = 0,
     ) -> None:
         self.queue, self.sink = Queue(), Sink()
         self.check = SimpleNamespace(faulty="")
         self.admission = Admission(
             self.queue,
             SimpleNamespace(
-                is_sealed=sealed, remembers=lambda key, turn: (key, turn) == known, state=State(), pending_bytes=0
+                is_sealed=sealed,
+                remembers=lambda key, turn: (key, turn) == known,
+                state=State(keys=keys),
+                pending_bytes=0,
+                scan_sizes=lambda start, _end: repeat((start, b"", 50), keys),
             ),
             SimpleNamespace(
                 may_refuse=low is not None, growth_refused=lambda: low, accepts_claims=lambda: accepts_claims
@@ -280,5 +285,20 @@ def test_large_commands_are_checked_over_several_turns(virtual) -> None:
         assert max(after - before for before, after in pairwise(counts)) == 4
         assert sorted(bench.queue.taken) == [*range(100, 120), 121, *range(200, 220)]
         assert (sum(len(batch.commands) for batch in bench.queue.batches), list(bench.sink.errors)) == (41, [120])
+
+    virtual(work())
+
+
+def test_ranges_are_weighed_over_several_turns(virtual) -> None:
+    """Short commands whose ranges take long to look at let the event loop run too."""
+    command = commands.txn([], [commands.op_delete_range(b"a", b"b%d" % number) for number in range(4)])
+
+    async def work() -> None:
+        bench = Bench(keys=1_000_000, form=7)
+        bench.propose(*[command] * 20)
+        assert len(bench.queue.taken) == 4
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert len(bench.queue.taken) == 20
 
     virtual(work())

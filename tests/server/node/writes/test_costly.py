@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,6 +23,8 @@ from tests.server.node.writes.proposer_bench import Bench, ticks
 
 PUT = c.op_put(b"a", b"")
 ALL_EXIST = c.compare(b"pub/", Target.VERSION, Operator.GREATER, 0, end=b"pub0")
+LOCK = decode_command(c.txn([], [PUT, c.op_range(b"lock/", b"lock0")])).operation
+SMALL_ROW = (b"lock/1", b"", 50)
 
 
 @pytest.mark.parametrize(
@@ -149,14 +152,16 @@ def test_a_put_does_not_wait_for_thirty_large_transactions(run: Run, connected: 
     run(work())
 
 
+def machine_with(rows: Iterable[tuple[bytes, bytes, int]], keys: int = 1_000_000) -> Any:
+    """Return a machine in which every range has these rows."""
+    return SimpleNamespace(state=State(keys=keys), pending_bytes=0, scan_sizes=lambda _start, _end: rows)
+
+
 def test_a_small_range_costs_the_same_in_any_store() -> None:
     """Until it may have grown: then it waits for all others in flight."""
-    machine = SimpleNamespace(
-        state=State(keys=1_000_000), pending_bytes=0, count_stored=lambda _start, _end, _limit: 2
-    )
-    lock = decode_command(c.txn([], [PUT, c.op_range(b"lock/", b"lock0")])).operation
-    cost = (pricing := Pricing(machine)).cost_of(lock)
-    assert cost == cost_of(lock, State())
+    machine = machine_with([SMALL_ROW] * 2)
+    cost = (pricing := Pricing(machine)).cost_of(LOCK)
+    assert cost == cost_of(LOCK, State())
     queue = CostlyQueue()
     for _ in range(3):
         batch = Batch(None, 0, [b"lock"], 0)
@@ -166,5 +171,13 @@ def test_a_small_range_costs_the_same_in_any_store() -> None:
     machine.state.history_total += 100 << 20
     assert not queue.take(cost)
     assert [each.cost for each in queue.take(0)] == [COST_MAX]
-    machine.count_stored = lambda _start, _end, limit: limit
-    assert pricing.cost_of(lock) > 1_000_000
+
+
+@pytest.mark.parametrize(
+    ("row", "read_rows"), [(SMALL_ROW, 513), ((bytes(4_096), b"", 50), 31), ((b"lock/1", b"", 1 << 20), 4)]
+)
+def test_a_look_reads_fewer_rows_if_they_are_large(row: tuple[bytes, bytes, int], read_rows: int) -> None:
+    """The event loop waits for the look. A range whose end the look does not reach counts as the whole store."""
+    rows = iter([row] * 1_000)
+    assert Pricing(machine_with(rows)).cost_of(LOCK) > 1_000_000
+    assert len([*rows]) == 1_000 - read_rows
