@@ -194,7 +194,7 @@ class Admission:
             end_run(number)
             alone = Batch(sink, number, [command], deadline, [weight])
             alone.cost = cost and max(cost, cost_of_bytes(len(command)))
-            alone.growth = self._pricing.growth_from_now(cost) if cost else None
+            alone.growth = self._pricing.growth_from_now(operation, cost) if cost else None
             alone.renews = isinstance(operation, LeaseKeepalive) and not cost
             queue = partial(self._queue_alone, alone, operation, principal_id, lacking)
             if self.write_gate is None:

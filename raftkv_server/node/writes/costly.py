@@ -55,18 +55,28 @@ def cost_of(
         return 0
     if isinstance(operation, StrictTxn):  # it steps over any number of deleted keys
         return COST_MAX
-    ranges = [each.bounds() for each in operation.all_compares() if each.end is not None]
-    for each in operation.key_operations():
-        if isinstance(each, KeyRead) and each.reads_history():
-            return COST_MAX
-        if each.is_range():
-            ranges.append(each.bounds())
-    costs = dict.fromkeys(ranges, whole := max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES))
+    if any(isinstance(each, KeyRead) and each.reads_history() for each in operation.key_operations()):
+        return COST_MAX
+    ranges = _ranges_of(operation)
+    costs = dict.fromkeys(ranges, whole := _cost_of_store(state))
     for bounds in costs if whole > COST_MIN and len(costs) <= LOOKS_MAX else ():
         if (keys := count_few(bounds)) is not None:
             costs[bounds] = min(whole, max(COST_MIN, keys * _KEY_COST))
-    cost = sum(map(costs.__getitem__, ranges)) + (operation.count_parts() - 1 - len(ranges)) * _KEY_COST
+    cost = sum(map(costs.__getitem__, ranges)) + _cost_of_single_keys(operation, len(ranges))
     return cost if cost >= COST_MIN else 0
+
+
+def _ranges_of(operation: TypedOperation) -> list[Bounds]:
+    compared = [each.bounds() for each in operation.all_compares() if each.end is not None]
+    return compared + [each.bounds() for each in operation.key_operations() if each.is_range()]
+
+
+def _cost_of_store(state: State) -> int:
+    return max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES)
+
+
+def _cost_of_single_keys(operation: TypedOperation, ranges: int) -> int:
+    return (operation.count_parts() - 1 - ranges) * _KEY_COST
 
 
 class Pricing:
@@ -84,11 +94,21 @@ class Pricing:
         rows, self._looked_rows = self._looked_rows, 0
         return rows
 
-    def growth_from_now(self, cost: int) -> Callable[[], int]:
-        """Return a function that says by how much a cost may have grown. Looks do not see uncommitted writes."""
-        machine, ranges_max = self._machine, cost // COST_MIN
-        seen_bytes = machine.state.history_total - machine.pending_bytes
-        return lambda: ranges_max * max(0, machine.state.history_total - seen_bytes) // _CHANGE_BYTES_MIN
+    def growth_from_now(self, operation: TypedOperation, cost: int) -> Callable[[], int]:
+        """Return a function that says by how much the operation's cost may have grown. Looks do not see uncommitted
+        writes, and no range grows beyond the whole store."""
+        machine, ranges = self._machine, len(_ranges_of(operation))
+        ranges_cost = cost - _cost_of_single_keys(operation, ranges)
+        seen_history_bytes = machine.state.history_total - machine.pending_bytes
+        seen_live_bytes = machine.state.live_bytes - machine.pending_bytes
+
+        def measure_growth() -> int:
+            state = machine.state
+            rows = (state.history_total - seen_history_bytes) // _CHANGE_BYTES_MIN
+            rows += max(0, state.live_bytes - seen_live_bytes) // ROW_BYTES  # the history has only the older values
+            return max(0, min(ranges * rows, ranges * _cost_of_store(state) - ranges_cost))
+
+        return measure_growth
 
     def _count_few(self, bounds: Bounds) -> int | None:
         keys, rows_max = 0, self._looked_rows + LOOKED_ROWS_MAX

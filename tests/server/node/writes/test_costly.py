@@ -165,7 +165,7 @@ def test_a_small_range_costs_the_same_in_any_store() -> None:
     queue = CostlyQueue()
     for _ in range(3):
         batch = Batch(None, 0, [b"lock"], 0)
-        batch.cost, batch.growth = cost, pricing.growth_from_now(cost)
+        batch.cost, batch.growth = cost, pricing.growth_from_now(LOCK, cost)
         queue.add(batch)
     assert len(queue.take(COST_MAX - cost)) == 1
     machine.state.history_total += 100 << 20
@@ -181,3 +181,18 @@ def test_a_look_reads_fewer_rows_if_they_are_large(row: tuple[bytes, bytes, int]
     rows = iter([row] * 1_000)
     assert Pricing(machine_with(rows)).cost_of(LOCK) > 1_000_000
     assert len([*rows]) == 1_000 - read_rows
+
+
+@pytest.mark.parametrize(
+    ("keys", "history_bytes", "live_bytes", "growth"),
+    [(2, 100 << 20, 0, 0), (30_000, 100 << 20, 0, 20_000), (1_000_000, 3_200, 100 << 20, 12_900)],
+)
+def test_a_range_grows_by_keys_and_values_up_to_the_whole_store(
+    keys: int, history_bytes: int, live_bytes: int, growth: int
+) -> None:
+    """A busy writer does not hold back the locks of a small store, and new values count by their size."""
+    pricing = Pricing(machine := machine_with([SMALL_ROW] * 2, keys))
+    measure_growth = pricing.growth_from_now(LOCK, pricing.cost_of(LOCK))
+    machine.state.history_total += history_bytes
+    machine.state.live_bytes += live_bytes
+    assert measure_growth() == growth
