@@ -152,8 +152,8 @@ class Database:
         assert row is not None
         return Heads(row, partial(self._read_file, read), self._page_bytes, head_bytes)
 
-    def add_up(self, read: LmdbRead, leaves: list[int]) -> int:
-        """Return the number of keys on some leaves of that snapshot."""
+    def add_up(self, read: LmdbRead, leaves: list[int]) -> int | None:
+        """Return the number of keys on some leaves of that snapshot, or None if the system refuses a second map."""
         try:
             with self.lock:
                 read.check_open()
@@ -161,8 +161,8 @@ class Database:
                 if sizes is None or max(leaves) * self._page_bytes >= sizes.file_bytes:
                     sizes = self._leaf_sizes = LeafSizes(self._file, self._page_bytes)
             return sizes.add_up(leaves)
-        except OSError as error:
-            raise StorageError(f"lmdb: mapping the file failed: {error}") from error
+        except OSError:
+            return None
         finally:
             with self.lock:  # as in `_read_file`
                 read.check_open()

@@ -44,6 +44,7 @@ _DEPTH_MAX: Final = 32
 """That of LMDB's cursors."""
 
 _Rows = Iterator[tuple[bytes, bytes]]
+_AddUp = Callable[[list[int]], int | None]
 
 
 class Head(bytes):
@@ -106,8 +107,9 @@ class Heads:
         except struct.error as error:
             raise _damaged(error) from error
 
-    def count(self, start: bytes, end: bytes, add_up: Callable[[list[int]], int]) -> Iterator[int]:
-        """Yield the numbers of keys in the parts of a range. `add_up` is like that of `LeafSizes`."""
+    def count(self, start: bytes, end: bytes, add_up: _AddUp) -> Iterator[int]:
+        """Yield the numbers of keys in the parts of a range. `add_up` is like that of `LeafSizes`; where it returns
+        None, each leaf is read from the file."""
         try:
             if self._root != _NO_PAGE and start < end:
                 yield from self._count(self._root, self._depth, start, end, add_up)
@@ -115,7 +117,7 @@ class Heads:
             raise _damaged(error) from error
 
     def _count(
-        self, number: int, depth: int, start: bytes | None, end: bytes | None, add_up: Callable[[list[int]], int]
+        self, number: int, depth: int, start: bytes | None, end: bytes | None, add_up: _AddUp
     ) -> Iterator[int]:
         """None stands for a bound that lies outside this page."""
         page, nodes = self._nodes(number, depth)
@@ -131,11 +133,11 @@ class Heads:
             yield from self._count(children.pop(0), depth - 1, start, None if children else end, add_up)
         if end is not None and children:
             yield from self._count(children.pop(), depth - 1, None, end, add_up)
-        if depth > 2:
-            for child in children:
-                yield from self._count(child, depth - 1, None, None, add_up)
-        elif children:
-            yield add_up(children)
+        if depth == 2 and children and (keys := add_up(children)) is not None:
+            yield keys
+            return
+        for child in children:
+            yield from self._count(child, depth - 1, None, None, add_up)
 
     def _leaves(
         self, number: int, depth: int, bound: bytes | None, reverse: bool

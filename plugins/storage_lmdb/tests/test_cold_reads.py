@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import random
 from bisect import bisect_left
 from itertools import islice
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from raftkv_storage_lmdb import read_ahead
@@ -111,6 +113,14 @@ def test_counts_from_leaves_agree_with_scans(opens: Opens) -> None:
                 assert sum(txn.count_keys("kv", start, end)) == bisect_left(ordered, end) - bisect_left(
                     ordered, start
                 )
+
+
+def test_a_count_works_without_a_second_map(opens: Opens) -> None:
+    """Under `ulimit -v`, LMDB's own map may have taken the address space."""
+    storage = opens()
+    fill(storage, {"kv": {b"key-%05d" % number: b"row" for number in range(2_000)}})
+    with storage.read() as txn, mock.patch.object(mmap, "mmap", side_effect=OSError(errno.ENOMEM, "no memory")):
+        assert sum(txn.count_keys("kv", b"key-00010", b"z")) == 1_990
 
 
 @pytest.mark.parametrize("row", [b"key-01001row", b"key-01999row"])
