@@ -225,12 +225,13 @@ def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int
     if not all(found.values()):
         sys.exit(f"wrk printed something unexpected:\n{output}")
     refused = re.search(r"Non-2xx or 3xx responses: (\d+)", output)
+    broken = re.search(r"Socket errors: connect (\d+), read (\d+), write (\d+)", output)
     text = {name: match[1] for name, match in found.items() if match}
     return Measured(
         float(text["rate"]),
         milliseconds(text["p50"]),
         milliseconds(text["p99"]),
-        int(refused[1]) if refused else 0,
+        sum(int(each) for match in (refused, broken) if match for each in match.groups()),
     )
 
 

@@ -68,11 +68,15 @@ class HttpWork:
 
 @dataclass(frozen=True)
 class HttpList:
-    """The same read as a path of RaftKV, and as a range from the list's first key for etcd's gateway."""
+    """The same read as a path of RaftKV, and as a range from the list's first key for etcd's gateway.
+
+    One answer is decoded beforehand, and must have `rows` rows of `count`. The measured ones must be as long."""
 
     title: str
     path: str
     range_end: bytes
+    rows: int
+    count: int
     options: tuple[tuple[str, int], ...] = ()
     callers: int = 1
 
@@ -83,18 +87,34 @@ class HttpList:
             method, path = "POST", "/v3/kv/range"
             body = json.dumps({"key": key, "range_end": end, **dict(self.options)})
         with closing(http.client.HTTPConnection(urlsplit(server.http_url).netloc, timeout=60)) as connection:
-            began, done = time.monotonic(), 0
-            while (elapsed_s := time.monotonic() - began) < seconds:
+
+            def fetch() -> bytes:
                 connection.request(method, path, body)
                 reply = connection.getresponse()
                 content = reply.read()
                 if reply.status != 200:
                     sys.exit(f"{server.name} answered {reply.status} to '{self.title}': {content[:200]!r}")
+                return content
+
+            if (found := _rows_and_count(first := fetch())) != (self.rows, self.count):
+                sys.exit(f"{server.name} answered '{self.title}' with {found[0]} rows of {found[1]}")
+            began, done = time.monotonic(), 0
+            while (elapsed_s := time.monotonic() - began) < seconds:
+                if len(content := fetch()) != len(first):
+                    sys.exit(f"{server.name} changed its answer to '{self.title}': {content[-200:]!r}")
                 done += 1
         return done / elapsed_s
 
 
 Work = GrpcWork | HttpWork | HttpList
+
+
+def _rows_and_count(content: bytes) -> tuple[int, int]:
+    """Read a list of either server, or an export. An export that breaks off has status 200 too, and no count."""
+    *rows, last = map(json.loads, content.splitlines())
+    if rows:
+        return len(rows), last.get("rows", 0)
+    return len(last.get("rows", last.get("kvs", ()))), int(last.get("count", 0))
 
 
 def _checked_rate(found: Measured, server: Server, title: str) -> float:

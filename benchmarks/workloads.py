@@ -5,8 +5,8 @@
 It prints one table in Markdown, in about 15 minutes. Each server has default settings, 50,000 keys of 1 KiB for
 the lists, and 10,000 of 256 bytes for puts and gets. They take turns, and each figure is the median of the rounds.
 etcd's Go client sends the requests to the leader and checks the answers (`etcd_grpc/workloads.go`). The rows "HTTP"
-compare RaftKV's own API with etcd's JSON gateway; those answers are read but not decoded. Memory is the proportional
-set size of all processes, before the keys are written.
+compare RaftKV's own API with etcd's JSON gateway; those answers are decoded only outside the measured time. Memory is
+the proportional set size of all processes, before the keys are written.
 
 RaftKV remembers the counts of large ranges. In the rows "new range", each request or list has a new upper bound.
 
@@ -88,10 +88,19 @@ HTTP_WORK: Final = (
         "HTTP: a page of 500, with its count",
         "/v1/kv?prefix=list/&limit=500&count",
         b"list0",
-        (("limit", 500),),
+        rows=500,
+        count=50_000,
+        options=(("limit", 500),),
     ),
-    HttpList("HTTP: count of 50,000 keys", "/v1/kv?prefix=list/&limit=0&count", b"list0", (("count_only", True),)),
-    HttpList("HTTP: export of 10,000 keys", "/v1/export?prefix=list/0", b"list/1"),
+    HttpList(
+        "HTTP: count of 50,000 keys",
+        "/v1/kv?prefix=list/&limit=0&count",
+        b"list0",
+        rows=0,
+        count=50_000,
+        options=(("count_only", True),),
+    ),
+    HttpList("HTTP: export of 10,000 keys", "/v1/export?prefix=list/0", b"list/1", rows=10_000, count=10_000),
 )
 CLUSTERS: Final = (
     Cluster("three nodes, sidecar", 3, "sidecar", (*GRPC_WORK, *HTTP_WORK), has_costs=True),

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -136,7 +137,10 @@ func readingTxn(ctx context.Context, client *clientv3.Client, _ string) error {
 	if err != nil {
 		return err
 	}
-	return expect((*clientv3.GetResponse)(answer.Responses[1].GetResponseRange()), 1, 1)
+	return errors.Join(
+		expect((*clientv3.GetResponse)(answer.Responses[0].GetResponseRange()), 1, 1),
+		expect((*clientv3.GetResponse)(answer.Responses[1].GetResponseRange()), 1, 1),
+	)
 }
 
 func batch(_ *clientv3.Client, worker int) request {
@@ -196,11 +200,17 @@ func renew(client *clientv3.Client, _ int) request {
 	}
 }
 
+// putThenGet reads the key that it has just written, and fails if the answer is older than the put.
 func putThenGet(ctx context.Context, client *clientv3.Client, key string) error {
-	if err := put(ctx, client, key); err != nil {
+	written, err := client.Put(ctx, key, value)
+	if err != nil {
 		return err
 	}
-	return get(ctx, client, key)
+	answer, err := client.Get(ctx, key)
+	if err == nil && (len(answer.Kvs) != 1 || answer.Kvs[0].ModRevision < written.Header.Revision) {
+		return fmt.Errorf("a get of %s missed the put of revision %d", key, written.Header.Revision)
+	}
+	return err
 }
 
 // lock takes and releases the one mutex that all workers share.
