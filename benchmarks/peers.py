@@ -31,6 +31,7 @@ __all__ = [
     "etcd",
     "etcd_grpc",
     "etcd_urls",
+    "is_leader",
     "median",
     "need",
     "progress",
@@ -174,12 +175,13 @@ def etcd(folder: Path, nodes: int = 1, *, installed: bool = False) -> Iterator[l
             argv += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", cluster]
             wait = [f"{url}/health" for url in urls] if number == nodes - 1 else []
             stack.enter_context(running(argv, wait, folder / f"etcd{number}.log", environ))
+        yield sorted(urls, key=is_leader, reverse=True)
 
-        def leads(url: str) -> bool:
-            status = answer(f"{url}/v3/maintenance/status", b"{}")
-            return bool(status["leader"] == status["header"]["member_id"])
 
-        yield sorted(urls, key=leads, reverse=True)
+def is_leader(etcd_url: str) -> bool:
+    """Ask a member of etcd, or a node of RaftKV at its port for etcd's clients."""
+    status = answer(f"{etcd_url}/v3/maintenance/status", b"{}")
+    return bool(status.get("leader") == status["header"]["member_id"])
 
 
 def answer(url: str, body: bytes | None = None, timeout_s: float = 10.0) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from __future__ import annotations
 import argparse
 import os
 import statistics
+import sys
 import tempfile
 import time
 from collections import defaultdict
@@ -29,7 +30,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks import coordination
-from benchmarks.peers import GRPC, answer, etcd, etcd_urls, need, progress, raftkv
+from benchmarks.peers import GRPC, answer, etcd, etcd_urls, is_leader, need, progress, raftkv
 from benchmarks.processes import command_line, processes, proportional_memory_mib
 from benchmarks.report import Result, draw_chart, format_table
 from benchmarks.work import GrpcWork, HttpList, HttpWork, Server, Work
@@ -146,6 +147,8 @@ def measure_work(work: Work, servers: Sequence[Server], rounds: int, seconds: fl
         progress(f"{title_of(work)}: round {number + 1}")
         for server in reversed(servers) if number % 2 else servers:  # each leaves some work behind
             found[server.name].append(work.measure_rate(server, seconds))
+            if not is_leader(server.grpc_url):
+                sys.exit(f"{server.name} changed its leader during '{title_of(work)}'; repeat on a quieter machine")
     rates = {name: statistics.median(each) for name, each in found.items()}
     ratios = [*map(truediv, found["RaftKV"], found["etcd"])]
     return Result(title_of(work), rates["RaftKV"], rates["etcd"], before=rates.get("before"), ratios=ratios)
