@@ -143,7 +143,8 @@ class ReadTransaction(ABC):
         return self.scan(table, start, end, reverse=reverse)
 
     def scan_sizes(self, table: str, start: bytes, end: bytes, _head: int, /) -> Iterator[tuple[bytes, bytes, int]]:
-        """Like an ascending `scan_heads`, but add the whole length of each value. `raftkv du` calls this."""
+        """Like an ascending `scan_heads`, but add the whole length of each value. `raftkv du` calls this, and so
+        does a node to weigh a transaction's range; it stops after a few hundred rows, so read them on demand."""
         return ((key, row, len(row)) for key, row in self.scan(table, start, end))
 
     def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
