@@ -35,8 +35,10 @@ COST_MIN: Final = COST_MAX // 40
 _KEY_COST: Final = VALUE_BYTES_MAX // ROW_BYTES
 LOOKS_MAX: Final = 4
 """A transaction with more different ranges gets no look."""
-LOOKED_KEYS: Final = (16, 512)
-"""A second look is taken only if the first does not reach the range's end."""
+LOOKED_ROWS_MAX: Final = 512
+"""A look cannot pause, so it gives up after this many rows. Long keys and large values count as several."""
+_KEY_ROW_BYTES: Final = 256
+"""This many bytes of a key take about as long to read as one more row."""
 _CHANGE_BYTES_MIN: Final = 32
 """Each key that is written adds at least this to the history."""
 
@@ -53,18 +55,28 @@ def cost_of(
         return 0
     if isinstance(operation, StrictTxn):  # it steps over any number of deleted keys
         return COST_MAX
-    ranges = [each.bounds() for each in operation.all_compares() if each.end is not None]
-    for each in operation.key_operations():
-        if isinstance(each, KeyRead) and each.reads_history():
-            return COST_MAX
-        if each.is_range():
-            ranges.append(each.bounds())
-    costs = dict.fromkeys(ranges, whole := max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES))
+    if any(isinstance(each, KeyRead) and each.reads_history() for each in operation.key_operations()):
+        return COST_MAX
+    ranges = _ranges_of(operation)
+    costs = dict.fromkeys(ranges, whole := _cost_of_store(state))
     for bounds in costs if whole > COST_MIN and len(costs) <= LOOKS_MAX else ():
         if (keys := count_few(bounds)) is not None:
             costs[bounds] = min(whole, max(COST_MIN, keys * _KEY_COST))
-    cost = sum(map(costs.__getitem__, ranges)) + (operation.count_parts() - 1 - len(ranges)) * _KEY_COST
+    cost = sum(map(costs.__getitem__, ranges)) + _cost_of_single_keys(operation, len(ranges))
     return cost if cost >= COST_MIN else 0
+
+
+def _ranges_of(operation: TypedOperation) -> list[Bounds]:
+    compared = [each.bounds() for each in operation.all_compares() if each.end is not None]
+    return compared + [each.bounds() for each in operation.key_operations() if each.is_range()]
+
+
+def _cost_of_store(state: State) -> int:
+    return max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES)
+
+
+def _cost_of_single_keys(operation: TypedOperation, ranges: int) -> int:
+    return (operation.count_parts() - 1 - ranges) * _KEY_COST
 
 
 class Pricing:
@@ -72,21 +84,41 @@ class Pricing:
 
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
+        self._looked_rows = 0
 
     def cost_of(self, operation: TypedOperation) -> int:
         return cost_of(operation, self._machine.state, self._count_few)
 
-    def growth_from_now(self, cost: int) -> Callable[[], int]:
-        """Return a function that says by how much a cost may have grown. Looks do not see uncommitted writes."""
-        machine, ranges_max = self._machine, cost // COST_MIN
-        seen_bytes = machine.state.history_total - machine.pending_bytes
-        return lambda: ranges_max * max(0, machine.state.history_total - seen_bytes) // _CHANGE_BYTES_MIN
+    def take_looked_rows(self) -> int:
+        """Return how many rows the looks have read since the last call."""
+        rows, self._looked_rows = self._looked_rows, 0
+        return rows
+
+    def growth_from_now(self, operation: TypedOperation, cost: int) -> Callable[[], int]:
+        """Return a function that says by how much the operation's cost may have grown. Looks do not see uncommitted
+        writes, and no range grows beyond the whole store."""
+        machine, ranges = self._machine, len(_ranges_of(operation))
+        ranges_cost = cost - _cost_of_single_keys(operation, ranges)
+        seen_history_bytes = machine.state.history_total - machine.pending_bytes
+        seen_live_bytes = machine.state.live_bytes - machine.pending_bytes
+
+        def measure_growth() -> int:
+            state = machine.state
+            rows = (state.history_total - seen_history_bytes) // _CHANGE_BYTES_MIN
+            rows += max(0, state.live_bytes - seen_live_bytes) // ROW_BYTES  # the history has only the older values
+            return max(0, min(ranges * rows, ranges * _cost_of_store(state) - ranges_cost))
+
+        return measure_growth
 
     def _count_few(self, bounds: Bounds) -> int | None:
+        keys, rows_max = 0, self._looked_rows + LOOKED_ROWS_MAX
         with suppress(StorageError):  # apply meets the fault too, and handles it
-            for limit in LOOKED_KEYS:
-                if (keys := self._machine.count_stored(*bounds, limit + 1)) <= limit:
-                    return keys
+            for key, _head, size in self._machine.scan_sizes(*bounds):
+                keys += 1
+                self._looked_rows += 1 + len(key) // _KEY_ROW_BYTES + size // ROW_BYTES
+                if self._looked_rows > rows_max:
+                    return None
+            return keys
         return None
 
 
