@@ -301,7 +301,10 @@ class Cluster:
             said = {status["node_id"]: status[what] for status in statuses}
             if len(set(said.values())) > 1:
                 found.append(f"at index {statuses[0]['applied_index']} the nodes differ in their {what}: {said}")
-        held = self.each(rows)
+        try:
+            held = self.each(rows)
+        except AssertionError as error:  # a node that knows of its damage refuses lists
+            return [*found, f"a node does not list its rows: {error}"]
         first, *others = held
         for other in others:
             if held[first] != held[other]:

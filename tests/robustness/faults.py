@@ -115,7 +115,8 @@ class Run:
     def failover(self, name: str) -> Iterator[None]:
         """Measure the time from the end of the block until a new write is acknowledged."""
         yield
-        self.pauses_s.setdefault(name, []).append(self.cluster.until_a_write())
+        pause_s = self.cluster.until_a_write()
+        self.pauses_s.setdefault(name, []).append(pause_s)
 
     @property
     def network(self) -> Network:

@@ -134,20 +134,21 @@ def run(
     stretch_s: float = 3.0,
     overlap: float = 0.0,
     patience_s: float = PATIENCE_S,
+    last_reads_s: float = FINAL_S,
     etcd: bool = True,
     heavy: bool = False,
     **options: Any,
 ) -> Outcome:
-    """Run a cluster under the faults that `schedule` injects. `options` go to the cluster, and `patience_s` is the
-    time for the nodes to agree at the end. With `etcd`, some clients and watchers use etcd's client. With
-    `heavy`, the history is compacted all the time, the nodes keep an audit log, and their event loops are measured.
+    """Run a cluster under the faults that `schedule` injects. `options` go to the cluster. At the end, the nodes have
+    `patience_s` to agree, and each kind of client `last_reads_s` for its checks. With `etcd`, some clients and
+    watchers use etcd's client. With `heavy`, the history is compacted all the time, the nodes keep an audit log, and
+    their event loops are measured.
 
     However `schedule` ends, even by an interrupt, the run so far is checked and the outcome gives the reason.
     """
     began = time.monotonic()
     broken_off: list[str] = []
     interrupted = False
-    last_reads_s = FINAL_S
 
     def unless_broken(work: Callable[[], ResultT]) -> ResultT | None:
         try:

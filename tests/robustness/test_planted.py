@@ -154,15 +154,16 @@ def test_half_an_entry_is_caught(tmp_path: Path, engine: str, report: Callable[[
         )
         run.cluster.wait_whole()
 
-    outcome = run(tmp_path, schedule, engine=engine, environ=planted("half_an_entry"), patience_s=UNLIKE_S)
+    environ = planted("half_an_entry")
+    outcome = run(tmp_path, schedule, engine=engine, environ=environ, patience_s=UNLIKE_S, last_reads_s=UNLIKE_S)
     report(outcome)
     assert outcome.differences
 
 
 @pytest.mark.needs("root", "loop_devices", "mount")
 def test_a_log_trimmed_too_far_is_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
-    """After a power loss, storage ends before the log begins: no node starts. That ends the run early, and the report
-    has the nodes' output and everything recorded until then.
+    """After a power loss, storage ends before the log begins: each node waits for a whole member, and none serves.
+    That ends the run early, and the report has everything recorded until then.
     """
 
     def schedule(run: Run) -> None:
@@ -170,10 +171,14 @@ def test_a_log_trimmed_too_far_is_caught(tmp_path: Path, engine: str, report: Ca
             run.one().served("PUT", f"/v1/kv/large{number % 8}", LARGE_VALUE)
         run.workload.wait_for(ENOUGH_WRITES)
         cut_power(run)
-        run.cluster.start()
+        nodes = run.cluster.nodes.values()
+        for node in nodes:
+            node.start(wait=False)
+        wait_for(lambda: all("looks for a member that is whole" in node.output() for node in nodes), "lost stores")
+        run.one().wait_ready(UNLIKE_S)
 
     with Mounts() as mounts:
         outcome = run(tmp_path, schedule, engine=engine, environ=planted("trimmed_too_far"), mounts=mounts)
     report(outcome)
     assert outcome.operations
-    assert "begins after" in outcome.faults[0]
+    assert "readiness of the node" in outcome.faults[0]

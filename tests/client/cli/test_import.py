@@ -269,7 +269,7 @@ def test_long_values_are_shown_where_they_differ(capsys: pytest.CaptureFixture[s
 @pytest.mark.needs("etcd", "etcdctl")
 def test_moving_from_a_live_etcd(run: Run, db: Client, tmp_path: Path) -> None:
     """The manual's recipe copies every key exactly, except those with a lease; a snapshot is named as one."""
-    recipe = "etcdctl get '' --prefix -w json > etcd.json"
+    recipe = "etcdctl --command-timeout 10m get '' --prefix -w json > etcd.json"
     assert f"$ {recipe}\n" in (Path(__file__).parents[3] / "docs/use/import-export.md").read_text("utf-8")
     url, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
     command = ["etcd", "--data-dir", "etcd", "--listen-client-urls", url, "--advertise-client-urls", url]
@@ -282,7 +282,7 @@ def test_moving_from_a_live_etcd(run: Run, db: Client, tmp_path: Path) -> None:
     ]
 
     def shell(line: str, *, check: bool = True) -> subprocess.CompletedProcess[str]:
-        script = f"export ETCDCTL_API=3 ETCDCTL_ENDPOINTS={url} ETCDCTL_COMMAND_TIMEOUT=60s; {line}"
+        script = f"export ETCDCTL_API=3 ETCDCTL_ENDPOINTS={url}; {line}"
         return subprocess.run(["sh", "-ec", script], cwd=tmp_path, capture_output=True, text=True, check=check)
 
     with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.DEVNULL) as etcd:

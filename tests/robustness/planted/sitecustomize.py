@@ -50,10 +50,10 @@ def no_sync() -> None:
 def same_disk() -> None:
     """The engine is not told which data directory it has. So a wiped one passes for the old member, and nobody keeps
     marks of what a directory has synced."""
-    from raftkv_server.node import assembly
+    from raftkv_server.node.assembly import consensus
 
-    identity = assembly.Identity
-    assembly.Identity = lambda **fields: identity(**{**fields, "directory_id": ""})
+    identity = consensus.Identity
+    consensus.Identity = lambda **fields: identity(**{**fields, "directory_id": ""})
 
 
 def half_an_entry() -> None:
