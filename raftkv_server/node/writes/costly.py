@@ -37,6 +37,8 @@ LOOKS_MAX: Final = 4
 """A transaction with more different ranges gets no look."""
 LOOKED_ROWS_MAX: Final = 512
 """A look cannot pause, so it gives up after this many rows. Long keys and large values count as several."""
+_LOOK_ROWS_MIN: Final = 32
+"""Each look counts as this many rows more: to find the range's end, an engine may copy the next key's large value."""
 _KEY_ROW_BYTES: Final = 256
 """This many bytes of a key take about as long to read as one more row."""
 _CHANGE_BYTES_MIN: Final = 32
@@ -111,6 +113,7 @@ class Pricing:
         return measure_growth
 
     def _count_few(self, bounds: Bounds) -> int | None:
+        self._looked_rows += _LOOK_ROWS_MIN
         keys, rows_max = 0, self._looked_rows + LOOKED_ROWS_MAX
         with suppress(StorageError):  # apply meets the fault too, and handles it
             for key, _head, size in self._machine.scan_sizes(*bounds):

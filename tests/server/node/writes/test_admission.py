@@ -57,6 +57,7 @@ class Bench:
         known: tuple[bytes, int] = (b"", 0),
         form: int = 3,
         keys: int = 0,
+        range_keys: int = 1_000,
     ) -> None:
         self.queue, self.sink = Queue(), Sink()
         self.check = SimpleNamespace(faulty="")
@@ -67,7 +68,7 @@ class Bench:
                 remembers=lambda key, turn: (key, turn) == known,
                 state=State(keys=keys),
                 pending_bytes=0,
-                scan_sizes=lambda start, _end: repeat((start, b"", 50), keys),
+                scan_sizes=lambda start, _end: repeat((start, b"", 50), range_keys),
             ),
             SimpleNamespace(
                 may_refuse=low is not None, growth_refused=lambda: low, accepts_claims=lambda: accepts_claims
@@ -285,6 +286,18 @@ def test_large_commands_are_checked_over_several_turns(virtual) -> None:
         assert max(after - before for before, after in pairwise(counts)) == 4
         assert sorted(bench.queue.taken) == [*range(100, 120), 121, *range(200, 220)]
         assert (sum(len(batch.commands) for batch in bench.queue.batches), list(bench.sink.errors)) == (41, [120])
+
+    virtual(work())
+
+
+def test_empty_ranges_are_weighed_over_several_turns(virtual) -> None:
+    """A look that finds no key takes time too, as the engine may read the large value that follows the range."""
+    command = commands.txn([], [commands.op_delete_range(b"a", b"b%d" % number) for number in range(4)])
+
+    async def work() -> None:
+        bench = Bench(keys=1_000_000, form=7, range_keys=0)
+        bench.propose(*[command] * 200)
+        assert 0 < len(bench.queue.taken) < 100
 
     virtual(work())
 
