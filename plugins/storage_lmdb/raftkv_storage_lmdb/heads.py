@@ -32,6 +32,8 @@ _BRANCH, _LEAF, _KINDS = 1, 2, 0b1111
 """Flags of a page."""
 _ONE_KEY_END: Final = _PAGE.size + 2
 """Where the offsets end on a page with one key. No page of a tree has fewer."""
+_PAGES_MAX: Final = 1 << 48
+"""A branch cannot point to more pages, and their offsets would overflow."""
 _NO_PAGE: Final = (1 << 64) - 1
 """The root of an empty table."""
 _NODE: Final = struct.Struct("=IHH")
@@ -168,7 +170,7 @@ class Heads:
         return page, struct.unpack_from(f"={(end - _PAGE.size) // 2}H", page, _PAGE.size)
 
     def _page(self, number: int, size: int) -> bytes:
-        page = self._read(size, number * self._page_bytes)
+        page = self._read(size, number * self._page_bytes) if number < _PAGES_MAX else b""
         if len(page) != size or _PAGE.unpack_from(page)[0] != number:
             raise _damaged(f"page {number} is another")
         return page

@@ -90,6 +90,16 @@ def test_heads_end_with_their_snapshot(opens: Opens) -> None:
         next(heads)
 
 
+def test_heads_notice_a_page_number_that_no_file_has(opens: Opens, directory: Path) -> None:
+    """A wrong high bit in the page number of a large value is reported as damage, not as an OverflowError."""
+    storage = opens()
+    fill(storage, {"kv": {b"a": bytes(9_000), b"marked": bytes(9_000)}})
+    with (directory / "generation-1/data.mdb").open("r+b") as file:
+        os.pwrite(file.fileno(), b"\x10", file.read().index(b"marked") + len(b"marked") + 7)
+    with storage.read() as txn, pytest.raises(StorageDamaged, match="replace this node"):
+        list(txn.scan_sizes("kv", b"", b"z", 0))
+
+
 def test_heads_notice_a_damaged_page(opens: Opens, directory: Path) -> None:
     """They return no bytes from a page that is not the one they asked for."""
     storage = opens()
