@@ -15,7 +15,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain, repeat
-from operator import itemgetter
+from operator import itemgetter, le
 from typing import Final
 
 from raftkv_core.errors import StorageDamaged
@@ -64,7 +64,7 @@ class LeafSizes:
         self.file_bytes = os.fstat(file).st_size // page_bytes * page_bytes
         view = memoryview(mmap.mmap(file, self.file_bytes, access=mmap.ACCESS_READ))
         self._numbers, self._ends = view.cast("Q")[:: page_bytes // 8], view.cast("H")[6 :: page_bytes // 2]
-        self._flags = view.cast("H")[5 :: page_bytes // 2]
+        self._flags, self._nodes_at = view.cast("H")[5 :: page_bytes // 2], view.cast("H")[7 :: page_bytes // 2]
         self._page_bytes = page_bytes
 
     def add_up(self, numbers: list[int]) -> int:
@@ -75,7 +75,8 @@ class LeafSizes:
                 each & _KINDS == _LEAF for each in {*pick(self._flags)}
             ):
                 ends = pick(self._ends)[:-1]
-                if min(ends) >= _ONE_KEY_END and max(ends) < self._page_bytes // 2:
+                is_in_page = min(ends) >= _ONE_KEY_END and max(ends) < self._page_bytes // 2
+                if is_in_page and all(map(le, ends, pick(self._nodes_at))):
                     return int(sum(ends) - _PAGE.size * len(ends)) // 2
         raise _damaged(f"a leaf near page {numbers[0]} is implausible")
 

@@ -135,7 +135,8 @@ def test_a_count_works_without_a_second_map(opens: Opens) -> None:
 
 @pytest.mark.parametrize("row", [b"key-01001row", b"key-01999row"])
 @pytest.mark.parametrize(
-    ("offset", "junk"), [(0, bytes(8)), (10, b"\1\0"), (12, bytes(2)), (12, b"\x11\0"), (12, b"\xff\xff")]
+    ("offset", "junk"),
+    [(0, bytes(8)), (10, b"\1\0"), (12, bytes(2)), (12, b"\x11\0"), (12, b"\0\7"), (12, b"\xff\xff")],
 )
 def test_a_count_notices_an_implausible_leaf(
     opens: Opens, directory: Path, row: bytes, offset: int, junk: bytes
