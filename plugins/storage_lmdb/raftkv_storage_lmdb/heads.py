@@ -15,7 +15,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain, repeat
-from operator import itemgetter
+from operator import itemgetter, le
 from typing import Final
 
 from raftkv_core.errors import StorageDamaged
@@ -32,6 +32,8 @@ _BRANCH, _LEAF, _KINDS = 1, 2, 0b1111
 """Flags of a page."""
 _ONE_KEY_END: Final = _PAGE.size + 2
 """Where the offsets end on a page with one key. No page of a tree has fewer."""
+_PAGES_MAX: Final = 1 << 48
+"""A branch cannot point to more pages, and their offsets would overflow."""
 _NO_PAGE: Final = (1 << 64) - 1
 """The root of an empty table."""
 _NODE: Final = struct.Struct("=IHH")
@@ -62,7 +64,7 @@ class LeafSizes:
         self.file_bytes = os.fstat(file).st_size // page_bytes * page_bytes
         view = memoryview(mmap.mmap(file, self.file_bytes, access=mmap.ACCESS_READ))
         self._numbers, self._ends = view.cast("Q")[:: page_bytes // 8], view.cast("H")[6 :: page_bytes // 2]
-        self._flags = view.cast("H")[5 :: page_bytes // 2]
+        self._flags, self._nodes_at = view.cast("H")[5 :: page_bytes // 2], view.cast("H")[7 :: page_bytes // 2]
         self._page_bytes = page_bytes
 
     def add_up(self, numbers: list[int]) -> int:
@@ -73,7 +75,8 @@ class LeafSizes:
                 each & _KINDS == _LEAF for each in {*pick(self._flags)}
             ):
                 ends = pick(self._ends)[:-1]
-                if min(ends) >= _ONE_KEY_END and max(ends) < self._page_bytes // 2:
+                is_in_page = min(ends) >= _ONE_KEY_END and max(ends) < self._page_bytes // 2
+                if is_in_page and all(map(le, ends, pick(self._nodes_at))):
                     return int(sum(ends) - _PAGE.size * len(ends)) // 2
         raise _damaged(f"a leaf near page {numbers[0]} is implausible")
 
@@ -168,7 +171,7 @@ class Heads:
         return page, struct.unpack_from(f"={(end - _PAGE.size) // 2}H", page, _PAGE.size)
 
     def _page(self, number: int, size: int) -> bytes:
-        page = self._read(size, number * self._page_bytes)
+        page = self._read(size, number * self._page_bytes) if number < _PAGES_MAX else b""
         if len(page) != size or _PAGE.unpack_from(page)[0] != number:
             raise _damaged(f"page {number} is another")
         return page

@@ -90,6 +90,16 @@ def test_heads_end_with_their_snapshot(opens: Opens) -> None:
         next(heads)
 
 
+def test_heads_notice_a_page_number_that_no_file_has(opens: Opens, directory: Path) -> None:
+    """A wrong high bit in the page number of a large value is reported as damage, not as an OverflowError."""
+    storage = opens()
+    fill(storage, {"kv": {b"a": bytes(9_000), b"marked": bytes(9_000)}})
+    with (directory / "generation-1/data.mdb").open("r+b") as file:
+        os.pwrite(file.fileno(), b"\x10", file.read().index(b"marked") + len(b"marked") + 7)
+    with storage.read() as txn, pytest.raises(StorageDamaged, match="replace this node"):
+        list(txn.scan_sizes("kv", b"", b"z", 0))
+
+
 def test_heads_notice_a_damaged_page(opens: Opens, directory: Path) -> None:
     """They return no bytes from a page that is not the one they asked for."""
     storage = opens()
@@ -125,7 +135,8 @@ def test_a_count_works_without_a_second_map(opens: Opens) -> None:
 
 @pytest.mark.parametrize("row", [b"key-01001row", b"key-01999row"])
 @pytest.mark.parametrize(
-    ("offset", "junk"), [(0, bytes(8)), (10, b"\1\0"), (12, bytes(2)), (12, b"\x11\0"), (12, b"\xff\xff")]
+    ("offset", "junk"),
+    [(0, bytes(8)), (10, b"\1\0"), (12, bytes(2)), (12, b"\x11\0"), (12, b"\0\7"), (12, b"\xff\xff")],
 )
 def test_a_count_notices_an_implausible_leaf(
     opens: Opens, directory: Path, row: bytes, offset: int, junk: bytes
