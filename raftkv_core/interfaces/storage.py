@@ -112,7 +112,7 @@ class ReadTransaction(ABC):
 
         `start` b"" means the first row; `end` None means no upper bound. Both may be longer than any key. An empty or
         inverted range yields nothing. The iterator is valid while the transaction is open; in a write transaction,
-        only until the next write.
+        only until the next write. Read the rows on demand, as a caller without a `limit` may stop early.
         """
 
     def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
