@@ -219,11 +219,15 @@ class Admission:
 
     def _check_more(self) -> None:
         self._checked_parts = 0
-        while self._unchecked and self._checked_parts < STEP_PARTS:
-            self._unchecked[0]()
-            self._unchecked.popleft()  # only now, so that `_defer` schedules no second call
-        if self._unchecked:
-            asyncio.get_running_loop().call_soon(self._check_more)
+        try:
+            while self._unchecked and self._checked_parts < STEP_PARTS:
+                try:
+                    self._unchecked[0]()
+                finally:
+                    self._unchecked.popleft()  # only now, so that `_defer` schedules no second call
+        finally:  # a check that raises must not block the other batches
+            if self._unchecked:
+                asyncio.get_running_loop().call_soon(self._check_more)
 
     def _check(self, command: bytes) -> tuple[bytes, TypedOperation, int]:
         """Return the principal and the operation of a command that may be proposed, and the sizes that the store

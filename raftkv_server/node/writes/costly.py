@@ -19,7 +19,6 @@ from raftkv_core.commands.principal import split_principal, user_of
 from raftkv_core.commands.typed.base import Bounds, TypedOperation
 from raftkv_core.commands.typed.keys import KeyRead
 from raftkv_core.commands.typed.transactions import StrictTxn, WideTxn
-from raftkv_core.errors import StorageError
 from raftkv_core.limits import COMMAND_BYTES_MAX, VALUE_BYTES_MAX, WIDE_EXAMINED_ROWS_MAX
 from raftkv_server.fsm.keys.wide import ROW_BYTES
 from raftkv_server.fsm.state import StateMachine
@@ -115,7 +114,7 @@ class Pricing:
     def _count_few(self, bounds: Bounds) -> int | None:
         self._looked_rows += _LOOK_ROWS_MIN
         keys, rows_max = 0, self._looked_rows + LOOKED_ROWS_MAX
-        with suppress(StorageError):  # apply meets the fault too, and handles it
+        with suppress(Exception):  # an engine may raise anything; apply meets the fault too, and handles it
             for key, _head, size in self._machine.scan_sizes(*bounds):
                 keys += 1
                 self._looked_rows += 1 + len(key) // _KEY_ROW_BYTES + size // ROW_BYTES

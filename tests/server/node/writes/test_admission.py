@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise, repeat
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgpack
 import pytest
@@ -315,3 +316,35 @@ def test_ranges_are_weighed_over_several_turns(virtual) -> None:
         assert len(bench.queue.taken) == 20
 
     virtual(work())
+
+
+def test_a_transaction_is_queued_if_the_look_at_its_range_fails(virtual) -> None:
+    """Whatever the engine raises, the range counts as the whole store, and no command is lost."""
+    command = commands.txn([], [commands.op_delete_range(b"a", b"b")])
+
+    async def work() -> None:
+        bench = Bench(keys=1_000_000, form=7)
+        bench.admission._machine.scan_sizes = Mock(side_effect=ValueError("a bug in the engine"))
+        bench.propose(*[command] * 400)
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert [batch.cost for batch in bench.queue.batches] == [1_000_000] * 400
+
+    virtual(work())
+
+
+def test_a_deferred_check_that_raises_does_not_block_other_batches() -> None:
+    """The event loop gets the exception, and the batch that waits behind the failed one is queued."""
+    large = commands.txn([], [commands.op_delete(b"a")] * 1_024, [commands.op_delete(b"b")] * 1_024)
+
+    async def work() -> None:
+        asyncio.get_running_loop().set_exception_handler(handler := Mock())
+        bench = Bench()
+        bench.propose(*[large] * 4)
+        bench.admission.propose(SimpleNamespace(failed=Mock(side_effect=ValueError)), 200, [b""], 5.0)
+        bench.admission.propose(bench.sink, 300, [large], 5.0)
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert (handler.call_count, sorted(bench.queue.taken)) == (1, [100, 101, 102, 103, 300])
+
+    asyncio.run(work())
