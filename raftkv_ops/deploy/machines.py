@@ -283,13 +283,12 @@ def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str,
     _record_secrets(history, hosts)
     draft.changes[_DEPLOYMENTS] = (draft.get(_DEPLOYMENTS) or b"") + deployment
     _record_members(draft, rollout, hosts)
-    leaving = {each: Address.parse(rollout.members[each]["address"]).host for each in rollout.leaving}
     try:
         rollout.carry_out()
     finally:
         _record_members(draft, rollout, hosts)
-        for node_id, place in leaving.items():
-            if rollout.members and node_id not in rollout.members and place not in draft.cluster.current.values():
+        for node_id, address in rollout.removed.items():
+            if (place := Address.parse(address).host) not in draft.cluster.current.values():
                 retire(draft.cluster, node_id, Ssh(place, user))
 
 

@@ -111,6 +111,8 @@ class Rollout:
         """`former` has the ids of the nodes that were removed or replaced."""
         self._name, self._nodes, self._former = name, nodes, former
         self._begun: set[str] = set()
+        self.removed: dict[str, str] = {}
+        """The address of each member that this run has taken out. A node may list it a moment longer."""
 
     @property
     def members(self) -> dict[str, dict[str, Any]]:
@@ -133,7 +135,7 @@ class Rollout:
     @property
     def leaving(self) -> list[str]:
         """The members that the folder has removed or replaced."""
-        return [node_id for node_id in self.members if node_id in self._former]
+        return [node_id for node_id in self.members if node_id in self._former and node_id not in self.removed]
 
     @property
     def _removable(self) -> list[str]:
@@ -282,13 +284,20 @@ class Rollout:
         wait_until(lambda: [node.ask()], lambda: bool(node.status))
         old = [each for each in self.leaving if self.members[each]["address"] == node.address]
         old += [each for each in self.leaving if (each in self.observers) == bool(node.observes)]
-        add = ["add", "--observer"] if node.observes else ["add"]
-        self._members(*(["replace", old[0]] if old else add), node.id, node.address)
+        if old:
+            self._take_out("replace", old[0], node.id, node.address)
+        else:
+            self._members("add", *["--observer"] * bool(node.observes), node.id, node.address)
         self._watch(node)
 
     def _remove_leaving(self) -> None:
         for node_id in self._removable:
-            self._members("remove", node_id)
+            self._take_out("remove", node_id)
+
+    def _take_out(self, command: str, node_id: str, *successor: str) -> None:
+        address = self.members[node_id]["address"]
+        self._members(command, node_id, *successor)
+        self.removed[node_id] = address
 
     def _is_member(self, node: Node) -> bool:
         """Whether the process in this node's place may be a member; in doubt it is, unless it is a predecessor."""

@@ -125,7 +125,7 @@ class Site(Member):
     roles: dict[str, str]
 
     def read_status(self) -> bytes:
-        members = [{"node_id": node_id, "role": role} for node_id, role in self.roles.items()]
+        members = [{"node_id": node_id, "role": role, "address": node_id} for node_id, role in self.roles.items()]
         own = {"role": self.roles.get(self.id), "members": members, "ready": True, "leader": "node1"}
         return json.dumps(json.loads(super().read_status()) | own).encode()
 
@@ -178,6 +178,16 @@ def test_a_voter_is_not_removed_before_its_successor_can_join() -> None:
     with pytest.raises(RaftkvError, match="no healthy majority; node3 does not count, as it is leaving"):
         Rollout("c", [node for node in nodes if node.id != "node3"], ["node3"]).carry_out()
     assert events == []
+
+
+def test_a_removed_member_is_known_as_such_while_nodes_still_list_it() -> None:
+    """Its host must be told to stop it, also if no node answered when the plan was made."""
+    nodes, events = two_sites()
+    for node in nodes:
+        node.status, node.changes = {}, []
+    nodes[0].running, nodes[0].changes, nodes[0].is_up = "", ["it does not run"], False
+    (plan := Rollout("c", nodes[:5], ["node6"])).carry_out()
+    assert (events, plan.removed, plan.leaving) == (["node1", "remove node6"], {"node6": "node6"}, [])
 
 
 def test_observers_neither_block_nor_make_a_majority(capsys: pytest.CaptureFixture[str]) -> None:
