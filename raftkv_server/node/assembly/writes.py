@@ -110,6 +110,7 @@ class WriteParts:
             size_gate=SizeGate(machine, self._proposer, members=self._member_ids, now=self._env.clock.boottime),
             value_bytes=config.limits.value_bytes,
             check_format=partial(check_format, machine, self._member_ids),
+            logger=self._env.logger,
         )
 
     def on_leadership(self, term: int | None) -> None:

@@ -11,7 +11,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftkv_core import limits
 from raftkv_core.commands.decode import BadCommand, decode_command
@@ -74,6 +74,7 @@ class Admission:
         size_gate: SizeGate,
         value_bytes: int,
         check_format: Callable[..., None],
+        logger: Any,
     ) -> None:
         """`value_bytes` is this node's limit for values. `check_format` is that of `formats.py`, for this
         node's machine and members."""
@@ -84,7 +85,7 @@ class Admission:
         """Set while the store is damaged."""
         self._proposer = proposer
         self._machine = machine
-        self._pricing = Pricing(machine)
+        self._pricing = Pricing(machine, logger)
         self._space = space
         self._digest_check = digest_check
         self._value_bytes = value_bytes

@@ -12,8 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from raftkv_core.commands.principal import split_principal, user_of
 from raftkv_core.commands.typed.base import Bounds, TypedOperation
@@ -83,9 +82,11 @@ def _cost_of_single_keys(operation: TypedOperation, ranges: int) -> int:
 class Pricing:
     """Weighs operations by the store as it is now."""
 
-    def __init__(self, machine: StateMachine) -> None:
+    def __init__(self, machine: StateMachine, logger: Any) -> None:
         self._machine = machine
+        self._logger = logger
         self._looked_rows = 0
+        self._has_warned = False
 
     def cost_of(self, operation: TypedOperation) -> int:
         return cost_of(operation, self._machine.state, self._count_few)
@@ -114,14 +115,18 @@ class Pricing:
     def _count_few(self, bounds: Bounds) -> int | None:
         self._looked_rows += _LOOK_ROWS_MIN
         keys, rows_max = 0, self._looked_rows + LOOKED_ROWS_MAX
-        with suppress(Exception):  # an engine may raise anything; apply meets the fault too, and handles it
+        try:
             for key, _head, size in self._machine.scan_sizes(*bounds):
                 keys += 1
                 self._looked_rows += 1 + len(key) // _KEY_ROW_BYTES + size // ROW_BYTES
                 if self._looked_rows > rows_max:
                     return None
-            return keys
-        return None
+        except Exception as error:  # noqa: BLE001 - an engine may raise anything; apply meets the fault too
+            if not self._has_warned:  # every later transaction may repeat it
+                self._has_warned = True
+                self._logger.warning("a range could not be read, so it counts as the whole store", error=repr(error))
+            return None
+        return keys
 
 
 def cost_of_bytes(size_bytes: int) -> int:

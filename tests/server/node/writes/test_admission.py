@@ -60,7 +60,7 @@ class Bench:
         keys: int = 0,
         range_keys: int = 1_000,
     ) -> None:
-        self.queue, self.sink = Queue(), Sink()
+        self.queue, self.sink, self.logger = Queue(), Sink(), Mock()
         self.check = SimpleNamespace(faulty="")
         self.admission = Admission(
             self.queue,
@@ -79,6 +79,7 @@ class Bench:
             size_gate=SimpleNamespace(),
             value_bytes=value_bytes,
             check_format=self._check_format,
+            logger=self.logger,
         )
         self.form = form
 
@@ -319,7 +320,7 @@ def test_ranges_are_weighed_over_several_turns(virtual) -> None:
 
 
 def test_a_transaction_is_queued_if_the_look_at_its_range_fails(virtual) -> None:
-    """Whatever the engine raises, the range counts as the whole store, and no command is lost."""
+    """Whatever the engine raises, the range counts as the whole store. The log says so once; no command is lost."""
     command = commands.txn([], [commands.op_delete_range(b"a", b"b")])
 
     async def work() -> None:
@@ -329,6 +330,8 @@ def test_a_transaction_is_queued_if_the_look_at_its_range_fails(virtual) -> None
         for _ in range(5):
             await asyncio.sleep(0)
         assert [batch.cost for batch in bench.queue.batches] == [1_000_000] * 400
+        [warning] = bench.logger.warning.call_args_list
+        assert warning.kwargs == {"error": "ValueError('a bug in the engine')"}
 
     virtual(work())
 

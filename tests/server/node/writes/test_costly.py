@@ -160,7 +160,7 @@ def machine_with(rows: Iterable[tuple[bytes, bytes, int]], keys: int = 1_000_000
 def test_a_small_range_costs_the_same_in_any_store() -> None:
     """Until it may have grown: then it waits for all others in flight."""
     machine = machine_with([SMALL_ROW] * 2)
-    cost = (pricing := Pricing(machine)).cost_of(LOCK)
+    cost = (pricing := Pricing(machine, logger=None)).cost_of(LOCK)
     assert cost == cost_of(LOCK, State())
     queue = CostlyQueue()
     for _ in range(3):
@@ -179,7 +179,7 @@ def test_a_small_range_costs_the_same_in_any_store() -> None:
 def test_a_look_reads_fewer_rows_if_they_are_large(row: tuple[bytes, bytes, int], read_rows: int) -> None:
     """The event loop waits for the look. A range whose end the look does not reach counts as the whole store."""
     rows = iter([row] * 1_000)
-    assert Pricing(machine_with(rows)).cost_of(LOCK) > 1_000_000
+    assert Pricing(machine_with(rows), logger=None).cost_of(LOCK) > 1_000_000
     assert len([*rows]) == 1_000 - read_rows
 
 
@@ -191,7 +191,7 @@ def test_a_range_grows_by_keys_and_values_up_to_the_whole_store(
     keys: int, history_bytes: int, live_bytes: int, growth: int
 ) -> None:
     """A busy writer does not hold back the locks of a small store, and new values count by their size."""
-    pricing = Pricing(machine := machine_with([SMALL_ROW] * 2, keys))
+    pricing = Pricing(machine := machine_with([SMALL_ROW] * 2, keys), logger=None)
     measure_growth = pricing.growth_from_now(LOCK, pricing.cost_of(LOCK))
     machine.state.history_total += history_bytes
     machine.state.live_bytes += live_bytes
