@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["Activity", "is_stopped", "read_activity"]
+__all__ = ["Activity", "read_activity"]
 
 
 class Activity(NamedTuple):
@@ -35,13 +35,6 @@ def read_activity(pid: int) -> Activity:
     is_runnable = any(_state(thread) == b"R" for thread in (folder / "task").iterdir())
     processor_s = (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
     return Activity(is_runnable, processor_s, moved_bytes, resident_bytes)
-
-
-def is_stopped(child_pid: int) -> bool:
-    """Return whether a signal such as SIGSTOP has stopped a child of this process."""
-    with suppress(ChildProcessError):  # it has just ended
-        return os.waitid(os.P_PID, child_pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is not None
-    return False
 
 
 def _state(folder: Path) -> bytes:

@@ -17,6 +17,7 @@ import os
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import IO, Final
 
 from raftkv_server._util.gc_tuning import tune_gc
@@ -28,6 +29,7 @@ __all__ = [
     "Child",
     "die_with_parent",
     "follow_supervisor",
+    "is_stopped",
     "notify_ready",
     "wait_for_node",
 ]
@@ -85,6 +87,13 @@ def wait_for_node() -> None:
         fd = int(number)
         os.read(fd, 1)
         os.close(fd)
+
+
+def is_stopped(child_pid: int) -> bool:
+    """Return whether a signal such as SIGSTOP has stopped a child of this process."""
+    with suppress(ChildProcessError):  # it has just ended
+        return os.waitid(os.P_PID, child_pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is not None
+    return False
 
 
 def _execute(

@@ -13,7 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv_server.process.activity import Activity, is_stopped, read_activity
+from raftkv_server.process.activity import Activity, read_activity
+from raftkv_server.process.children import is_stopped
 from raftkv_server.process.heartbeat_table import INTERVAL_S, STACK_SIGNAL, HeartbeatTable, Kind, Silence
 from raftkv_server.process.launch import LogFunction
 
