@@ -81,6 +81,19 @@ def test_a_disk_that_hangs_costs_a_deadline(tmp_path: Path) -> None:
         assert unsound(node) == []
 
 
+def stop_before_a_storage_commit(node: Deployment, pid: int) -> bool:
+    """Write a key and stop the node. If storage has that write already, continue the node and return False."""
+    value = os.urandom(8)
+    assert node.served("PUT", "/v1/kv/last", value).status == 204
+    os.kill(pid, signal.SIGSTOP)
+    threads = Path(f"/proc/{pid}/task")
+    wait_for(lambda: all("(stopped)" in each.read_text() for each in threads.glob("*/status")), "the stop")
+    if node.request("GET", "/v1/kv/last?level=stale").body != value:
+        return True
+    os.kill(pid, signal.SIGCONT)
+    return False
+
+
 def test_a_node_that_stands_still_costs_a_deadline(tmp_path: Path) -> None:
     """While it is stopped (SIGSTOP), workers answer in time that the outcome is unknown, and stale reads go on;
     afterwards everything goes on."""
@@ -90,12 +103,11 @@ def test_a_node_that_stands_still_costs_a_deadline(tmp_path: Path) -> None:
         with Load(node) as load:
             load.wait_for(50)
             assert node.served("GET", "/v1/kv/nothing").status == 404  # stale reads need a first storage commit
-            os.kill(pid, signal.SIGSTOP)
             try:
+                wait_for(lambda: stop_before_a_storage_commit(node, pid), "a write that storage lacks")
                 answer = node.request("PUT", "/v1/kv/slow", b"1")
                 assert (answer.status, answer.json()["outcome"]) == (504, "unknown")
-                # The worker needs the node only if storage lacks an acknowledged write, which depends on the moment.
-                assert node.request("GET", "/v1/kv/nothing").status in (404, 503)
+                assert node.request("GET", "/v1/kv/nothing").status == 503  # only the node can commit that write
                 assert node.request("GET", "/v1/kv/nothing?level=stale").status == 404
             finally:
                 os.kill(pid, signal.SIGCONT)
@@ -103,6 +115,7 @@ def test_a_node_that_stands_still_costs_a_deadline(tmp_path: Path) -> None:
         assert load.hung == 0
         assert node.pids("node") == [pid]
         found = rows(node)
+        del found[b"last"]
         assert found.pop(b"slow", b"1") == b"1"  # it was in flight, and may have been applied
         assert load.ledger.faults(found) == []
 
