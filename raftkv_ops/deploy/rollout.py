@@ -222,6 +222,7 @@ class Rollout:
             self._admit(node)
         for words in self._role_changes:
             self._members(*words)
+            self._await_leader()
         self._remove_leaving()
         while left := self.changing:
             on_all(Node.ask, self._nodes)
@@ -288,11 +289,13 @@ class Rollout:
             self._take_out("replace", old[0], node.id, node.address)
         else:
             self._members("add", *["--observer"] * bool(node.observes), node.id, node.address)
+        self._await_leader()
         self._watch(node)
 
     def _remove_leaving(self) -> None:
         for node_id in self._removable:
             self._take_out("remove", node_id)
+            self._await_leader()
 
     def _take_out(self, command: str, node_id: str, *successor: str) -> None:
         address = self.members[node_id]["address"]
@@ -305,7 +308,6 @@ class Rollout:
 
     def _members(self, *words: str) -> None:
         say(self._best.raftkv("members", *words).decode())
-        self._await_leader()
 
     def _apply(self, node: Node) -> None:
         say(f"{node.id}: {'starting' if node.needs_start else 'updating'}")

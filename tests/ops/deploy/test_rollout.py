@@ -190,6 +190,24 @@ def test_a_removed_member_is_known_as_such_while_nodes_still_list_it() -> None:
     assert (events, plan.removed, plan.leaving) == (["node1", "remove node6"], {"node6": "node6"}, [])
 
 
+def test_a_removed_member_is_known_as_such_after_ctrl_c() -> None:
+    """The next deployment would not find it among the members, so this one must stop it."""
+    nodes, events = two_sites()
+    for node in nodes:
+        node.changes = []
+    plan = Rollout("c", nodes[:5], ["node6"])
+
+    def interrupt_after_the_removal() -> bool:
+        if events:
+            raise KeyboardInterrupt
+        return True
+
+    plan._await_leader = interrupt_after_the_removal
+    with pytest.raises(KeyboardInterrupt):
+        plan.carry_out()
+    assert (events, plan.removed) == (["remove node6"], {"node6": "node6"})
+
+
 def test_observers_neither_block_nor_make_a_majority(capsys: pytest.CaptureFixture[str]) -> None:
     """One that cannot be reached is named. With a voter down, no other voter is stopped."""
     nodes, events = two_sites()
