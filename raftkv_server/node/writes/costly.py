@@ -86,7 +86,7 @@ class Pricing:
         self._machine = machine
         self._logger = logger
         self._looked_rows = 0
-        self._has_warned = False
+        self._logged_faults: set[type[Exception]] = set()
 
     def cost_of(self, operation: TypedOperation) -> int:
         return cost_of(operation, self._machine.state, self._count_few)
@@ -121,10 +121,10 @@ class Pricing:
                 self._looked_rows += 1 + len(key) // _KEY_ROW_BYTES + size // ROW_BYTES
                 if self._looked_rows > rows_max:
                     return None
-        except Exception as error:  # noqa: BLE001 - an engine may raise anything; apply meets the fault too
-            if not self._has_warned:  # every later transaction may repeat it
-                self._has_warned = True
-                self._logger.warning("a range could not be read, so it counts as the whole store", error=repr(error))
+        except Exception as error:
+            if type(error) not in self._logged_faults:  # every later transaction may repeat it
+                self._logged_faults.add(type(error))
+                self._logger.exception("a range could not be read, so it counts as the whole store")
             return None
         return keys
 

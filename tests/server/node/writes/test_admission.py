@@ -320,7 +320,7 @@ def test_ranges_are_weighed_over_several_turns(virtual) -> None:
 
 
 def test_a_transaction_is_queued_if_the_look_at_its_range_fails(virtual) -> None:
-    """Whatever the engine raises, the range counts as the whole store. The log says so once; no command is lost."""
+    """Whatever the engine raises, the range counts as the whole store. Each kind of fault is logged once."""
     command = commands.txn([], [commands.op_delete_range(b"a", b"b")])
 
     async def work() -> None:
@@ -330,8 +330,11 @@ def test_a_transaction_is_queued_if_the_look_at_its_range_fails(virtual) -> None
         for _ in range(5):
             await asyncio.sleep(0)
         assert [batch.cost for batch in bench.queue.batches] == [1_000_000] * 400
-        [warning] = bench.logger.warning.call_args_list
-        assert warning.kwargs == {"error": "ValueError('a bug in the engine')"}
+        assert bench.logger.exception.call_count == 1
+        bench.admission._machine.scan_sizes = Mock(side_effect=KeyError("another bug"))
+        bench.propose(command)
+        await asyncio.sleep(0)
+        assert bench.logger.exception.call_count == 2
 
     virtual(work())
 
