@@ -107,6 +107,8 @@ class MachineStore:
         self.commands: list[bytes] = []
         """Every proposed command, whatever its outcome."""
         self.held: list[asyncio.Future[None]] = []
+        self.never_held: set[str] = set()
+        """The methods that `hold` leaves out."""
         self.facts: dict[str, Any] = {"ready": True, "reasons": []}
         self.metrics: dict[str, Mapping[str, float]] = {}
         """The metrics that each transport has reported."""
@@ -236,7 +238,7 @@ class MachineStore:
 
     async def _enter(self, what: str, **options: Any) -> None:
         self.asked.append((what, options))
-        if self._holding:
+        if self._holding and what not in self.never_held:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self.held.append(waiter)
             await waiter

@@ -115,6 +115,7 @@ class Host(ABC):
         self.listeners: Sequence[Listener] = plugin.listeners(settings)
         self.loop = Loop()
         self.store = self.loop.call(MachineStore)
+        self.store.never_held.add("status")  # a worker may ask for it by itself, and tests count the held requests
 
     @abstractmethod
     def start(self) -> None:

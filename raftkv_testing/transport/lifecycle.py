@@ -19,6 +19,7 @@ __all__ = ["LifecycleContract"]
 LONG_S: Final = 3_600.0
 """A deadline that no test reaches."""
 SHORT_S: Final = 0.3
+REFUSAL_ROUNDS_MAX: Final = 5
 
 ENGINE: Final = "raftkv_storage_memory.memory_storage"
 """The storage engine in the configuration of a process under test."""
@@ -169,6 +170,16 @@ class LifecycleContract(TransportKit):
             self._assert_refused(served)
 
     def _assert_refused(self, served: Served) -> None:
+        """A late worker may ask for the status once by itself. If a request causes that, it happens in each round."""
+        for _ in range(REFUSAL_ROUNDS_MAX):
+            self._send_without_credential(served)
+            asked = served.call(served.store.asked.copy)
+            if {what for what, _options in asked} != {"status"}:
+                break
+            served.call(served.store.asked.clear)
+        assert not asked, f"a refused request must not reach the store: {asked}"
+
+    def _send_without_credential(self, served: Served) -> None:
         requests = {operation.name: operation.run for operation in self.operations()}
         if "watch" in self.claims:
             requests["watch"] = lambda client: next(client.watch(0))
@@ -180,7 +191,6 @@ class LifecycleContract(TransportKit):
                 refusal = error
             assert refusal, f"protected means that who shows no credential is refused; {name} was served"
             assert not isinstance(refusal, OutcomeUnknown), f"{name}: nothing was done, and must be said to be"
-        assert not served.store.asked, f"a refused request must not reach the store: {served.store.asked}"
 
 
 def _listening(address: Address) -> socket.socket:
