@@ -87,7 +87,7 @@ class Api:
         """Requests and their answers, by idempotency key."""
 
     def answer(self, request: Request, said: Answer) -> Answer:
-        idempotency_key = request.headers.get("Idempotency-Key")
+        idempotency_key = None if is_reading_transaction(request) else request.headers.get("Idempotency-Key")
         if idempotency_key in self.remembered:
             first, answer = self.remembered[idempotency_key]
             if request != first:
@@ -392,6 +392,14 @@ class Api:
             self.revision += 1
             self.past[self.revision] = self.keys
         return {"raftkv-revision": str(self.revision)}
+
+
+def is_reading_transaction(request: Request) -> bool:
+    """Such a transaction ignores its idempotency key. An empty one counts as a write."""
+    if request.route != "transact":
+        return False
+    operations = [*request.body["then"], *request.body["else"]]
+    return bool(request.body["compare"] or operations) and all(each["op"] == "get" for each in operations)
 
 
 def replayed(request: Request, answer: Answer) -> Answer:

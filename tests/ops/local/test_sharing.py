@@ -292,16 +292,17 @@ def test_root_starts_the_server_as_the_owner(monkeypatch: pytest.MonkeyPatch) ->
     folder = Path(tempfile.mkdtemp())  # pytest's own are closed to other users
     try:
         os.chown(folder, NOBODY, 0)
+        is_closed = launch.is_closed_to_owner(sys.executable, StoreFolder(str(folder)))
         with client(folder) as db:
-            try:
-                db.add("count")
-            except Unavailable as error:  # this Python is in a folder that only root can read
-                assert f"cannot start its server as user {NOBODY}" in str(error)  # noqa: PT017
-                return
-            server = psutil.Process(server_pid(folder))
-            assert {*server.uids(), *server.gids()} == {NOBODY}
-            assert "SECRET_OF_ROOT" not in server.environ()
-            assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
+            assert db.add("count") == 1
+            if is_closed:  # this Python is in a folder that only root can read, so root opens the store itself
+                assert not (folder / "raftkv-sharing/server/lock").exists()
+            else:
+                server = psutil.Process(server_pid(folder))
+                assert {*server.uids(), *server.gids()} == {NOBODY}
+                assert "SECRET_OF_ROOT" not in server.environ()
+                assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
+        assert {each.stat().st_uid for each in folder.rglob("*")} == {NOBODY}
     finally:
         shutil.rmtree(folder)
 

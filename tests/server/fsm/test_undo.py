@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv_core import commands, limits
-from raftkv_core.commands import Operator, Status, Target
+from raftkv_core.commands import Op, Operator, Status, Target
 from raftkv_server.fsm.storage import reads
-from tests.server.fsm.checks import Pending, digests_from_rows, dump
+from tests.server.fsm.checks import Pending, digests_from_rows, dump, logical
 from tests.server.fsm.harness import Node, Storages, genesis, small_bounds
 from tests.server.fsm.model import Model
 from tests.server.fsm.strategies import Sender, actions, examples, long_lists
@@ -19,11 +19,11 @@ from tests.server.fsm.strategies import Sender, actions, examples, long_lists
 MIB = 1 << 20
 
 
-def trace(node: Node) -> Any:
-    """Return all state that a command could change."""
+def trace(node: Node, *, may_trim: bool = False) -> Any:
+    """Return all state that a command could change; with `may_trim`, without the history that a commit may drop."""
     machine = node.machine
-    tables = dump(Pending(machine))
-    del tables["meta"][b"state"]
+    tables = (logical if may_trim else dump)(Pending(machine))
+    tables["meta"].pop(b"state", None)
     state = machine.state.copy()
     state.index = state.term = 0
     filling = {
@@ -192,7 +192,23 @@ def test_a_transaction_without_effect_is_no_revision(begun: Node) -> None:
     assert reads.changes(Pending(begun.machine), 0).revision == 1
 
 
+PUT = (Op.PUT, b"a", b"", (0, 0), None, False)
+PAUSES_AND_IS_REFUSED = (
+    Op.TXN_WIDE,
+    [],
+    [PUT, (Op.DELETE, (b"a", None), False), (*PUT[:3], (7, 1_000), None, False)],
+    [],
+)
+TRIMS_DURING_A_REFUSAL = [
+    (Op.LEASE_GRANT, 7, 1, None),
+    *[(Op.PUT, PUT, None)] * 9,
+    (Op.SETTINGS, {"history_revisions": 0}),
+    (Op.TXN_WIDE, PAUSES_AND_IS_REFUSED, None),
+]
+
+
 @given(long_lists(actions, 40), st.integers(2, 5), st.integers(60, 400))
+@example(TRIMS_DURING_A_REFUSAL, 2, 60)
 @examples(60)
 def test_no_refusal_of_any_kind_leaves_a_trace(storages: Storages, plan: list, keys: int, size: int) -> None:
     """Under tight limits, random commands that are refused or replayed change nothing."""
@@ -204,10 +220,12 @@ def test_no_refusal_of_any_kind_leaves_a_trace(storages: Storages, plan: list, k
         for number, action in enumerate(plan):
             command = sender.encode(action, 1)
             sender.model.execute(command.data, 1, valid=command.valid)
-            before = trace(node)
+            is_writing = node.layer is not None and not node.written  # the commit goes on if the command pauses
+            before = {may_trim: trace(node, may_trim=may_trim) for may_trim in {False, is_writing}}
             (outcome,) = node.do(command.data)
             if outcome.status != Status.OK or outcome.replayed:
-                assert trace(node) == before
+                has_committed = is_writing and node.written
+                assert trace(node, may_trim=has_committed) == before[has_committed]
             if number % 7 == 3:
                 node.begin_commit()
             if number % 7 == 5:
