@@ -106,6 +106,7 @@ class Rig(Site):
         await until(lambda: self.figure("full_revision") == self.store.revision)
 
     async def rounds(self, count: int) -> None:
-        """Wait until the service has asked for its status so many times; it cuts about as often."""
-        self.store.asked.clear()
-        await until(lambda: sum(what == "status" for what, _options in self.store.asked) >= count)
+        """Wait until the service has read the status and reported so many times; it cuts about as often."""
+        for _ in range(count):
+            last = self.store.metrics.get("backup")
+            await until(lambda: self.store.metrics.get("backup") is not last)  # noqa: B023
