@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import Mock
 
 from raftkv_server._util.scratch_folders import SCRATCH_PREFIX, scratch_folder
 
@@ -15,3 +19,33 @@ def test_only_a_killed_runs_folder_is_removed(tmp_path):
         with scratch_folder(tmp_path) as second:
             assert {*tmp_path.iterdir()} == {running, second}
     assert [*tmp_path.iterdir()] == []
+
+
+def test_a_run_that_starts_leaves_an_ending_runs_folder_alone(tmp_path, monkeypatch):
+    """It starts just before the other removes the folder. A new lock file there would make that run fail."""
+    rmdir, listings = os.rmdir, []
+
+    def start_another_first(path, **options):
+        monkeypatch.undo()
+        Path(path, "seen by the other a moment ago").touch()
+        with monkeypatch.context() as patch:
+            patch.setattr(shutil, "rmtree", Mock())  # it has not got that far yet
+            with scratch_folder(tmp_path):
+                Path(path, "seen by the other a moment ago").unlink(missing_ok=True)
+        listings.append([*Path(path).iterdir()])
+        rmdir(path, **options)
+
+    with scratch_folder(tmp_path) as ending:
+        (ending / "backup").write_text("secret")
+        monkeypatch.setattr(os, "rmdir", start_another_first)
+    assert (listings, ending.exists()) == ([[]], False)
+
+
+def test_the_lock_file_goes_last(tmp_path, monkeypatch):
+    """A run that is killed while it cleans up must leave a folder that the next run can lock."""
+    monkeypatch.setattr(TemporaryDirectory, "__exit__", lambda self, *_error: self._finalizer.detach() and None)
+    with scratch_folder(tmp_path) as folder:
+        (folder / "store").mkdir()
+        (folder / "store/data").write_text("secret")
+        (folder / "backup").write_text("secret")
+    assert [each.name for each in folder.iterdir()] == [".lock"]
