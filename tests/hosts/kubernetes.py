@@ -19,7 +19,7 @@ def start_kubernetes(lab: Lab) -> None:
     lab.run(
         "kubectl create namespace infra; kubectl label namespace infra pod-security.kubernetes.io/enforce=restricted"
     )
-    wait_for(lambda: lab.run(f"{KUBECTL} get serviceaccount default --ignore-not-found"), "the namespace")
+    wait_for(lambda: lab.read(f"{KUBECTL} get serviceaccount default --ignore-not-found"), "the namespace")
 
 
 def lose_volume(lab: Lab, *pods: str) -> None:

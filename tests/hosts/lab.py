@@ -77,18 +77,23 @@ class Lab:
     def kubernetes(self, programs: Path) -> None:
         self._inside(shlex.join(["env", f"KUBE_BIN={programs}", str(HERE / "kube.sh"), "up"]))
 
-    def start(self, script: str) -> subprocess.Popen[str]:
+    def start(self, script: str, stderr: int = subprocess.STDOUT) -> subprocess.Popen[str]:
         command = [*self.enter, "bash", "-ec", f"[ ! -e mycluster/admin.env ] || . mycluster/admin.env; {script}"]
         pipe = subprocess.PIPE
-        return subprocess.Popen(
-            command, env=self.environ, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True
-        )
+        return subprocess.Popen(command, env=self.environ, stdin=pipe, stdout=pipe, stderr=stderr, text=True)
 
     def run(self, script: str, stdin: str = "") -> str:
         """Run commands as the admin. They must succeed; returns all their output."""
         process = self.start(script)
         output, _ = process.communicate(stdin)
         assert process.returncode == 0, f"{script}\n{output}"
+        return output
+
+    def read(self, script: str) -> str:
+        """Like `run`, but returns only standard output: kubectl may log a line even when it succeeds."""
+        process = self.start(script, subprocess.PIPE)
+        output, errors = process.communicate("")
+        assert process.returncode == 0, f"{script}\n{output}{errors}"
         return output
 
     def on(self, host: int, script: str, stdin: str = "") -> str:

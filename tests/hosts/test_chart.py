@@ -62,7 +62,7 @@ def follow(lab: Lab, heading: str) -> str:
 
 def pods(lab: Lab) -> dict[str, str]:
     """Return the uid of each pod with a node."""
-    found = json.loads(lab.run("kubectl get pods -l app.kubernetes.io/name=raftkv -o json"))["items"]
+    found = json.loads(lab.read("kubectl get pods -l app.kubernetes.io/name=raftkv -o json"))["items"]
     return {each["metadata"]["name"]: each["metadata"]["uid"] for each in found}
 
 
@@ -71,16 +71,16 @@ def replaced(lab: Lab, before: dict[str, str]) -> list[str]:
 
 
 def status(lab: Lab, pod: str = "store-0") -> dict:
-    return json.loads(lab.run(f"kubectl exec {pod} -- raftkv status --json --config /etc/raftkv/raftkv.toml"))
+    return json.loads(lab.read(f"kubectl exec {pod} -- raftkv status --json --config /etc/raftkv/raftkv.toml"))
 
 
 def check(lab: Lab, count: int = 3) -> None:
     """So many members are well, and there are no other pods or volumes."""
     doctor = "kubectl exec store-0 -- raftkv doctor || true"
     wait_for(lambda: f"{count} of {count} members: nothing needs" in lab.run(doctor), "the doctor", PATIENCE_S)
-    wait_for(lambda: lab.run("kubectl get pvc -o name").count("data-store") == count, "the volumes", PATIENCE_S)
+    wait_for(lambda: lab.read("kubectl get pvc -o name").count("data-store") == count, "the volumes", PATIENCE_S)
     assert len(pods(lab)) == count
-    assert lab.run("kubectl exec store-0 -- raftkv get hello").strip() == "world"
+    assert lab.read("kubectl exec store-0 -- raftkv get hello").strip() == "world"
 
 
 def check_waiting(lab: Lab, *names: str) -> None:
@@ -131,7 +131,7 @@ def bad_options(lab: Lab) -> None:
     assert not replaced(lab, before)
     assert "belongs to storage" in lab.run(f"! {UPGRADE} --set config.storage.use=memory")
     assert len(replaced(lab, before)) == 1
-    history = json.loads(lab.run("helm history store -o json"))
+    history = json.loads(lab.read("helm history store -o json"))
     lab.run(f"{ROLLBACK} {history[-3]['revision']}")
     assert len(replaced(lab, before)) == 1
 
@@ -168,11 +168,11 @@ def rollout_with_a_pod_down(lab: Lab) -> None:
 def renewal(lab: Lab) -> None:
     """The CronJob replaces a certificate that is due, here for its names, and restarts nothing."""
     before, read = pods(lab), "kubectl get secret store-tls -o jsonpath='{.data.node\\.pem}'"
-    old = lab.run(read)
+    old = lab.read(read)
     renew = "kubectl create job {0} --from cronjob/store-renew"
     renew += "; kubectl wait --for condition=Complete job/{0} --timeout 5m"
     lab.run(renew.format("early"))
-    assert lab.run(read) == old
+    assert lab.read(read) == old
     lab.run(f"{UPGRADE} --no-hooks --set 'tls.extraHosts={{kv.example.org}}'; {renew.format('due')}")
     served = "openssl s_client -connect store:8080 </dev/null 2>/dev/null | openssl x509 -noout -text"
     wait_for(lambda: "kv.example.org" in lab.run(served), "the new certificate", PATIENCE_S)
@@ -224,7 +224,7 @@ def restart_after_restore(lab: Lab) -> None:
     """Neither the restore nor the beginning is repeated."""
     epoch = status(lab)["history_id"]
     lab.run(f"kubectl exec store-0 -- raftkv put later 1; {UPGRADE} --set podAnnotations.round=1")
-    assert (status(lab)["history_id"], lab.run("kubectl exec store-0 -- raftkv get later").strip()) == (epoch, "1")
+    assert (status(lab)["history_id"], lab.read("kubectl exec store-0 -- raftkv get later").strip()) == (epoch, "1")
 
 
 def test_nothing_begins_or_is_lost_in_silence(site: Lab) -> None:
@@ -259,7 +259,7 @@ def test_plain_manifests_with_secrets_by_reference(site: Lab) -> None:
     site.run("kubectl delete jobs --all")
     follow(site, "ArgoCD, and plain kubectl")
     assert not replaced(site, before)
-    assert site.run("kubectl get secrets -o name").split() == ["secret/certificate", "secret/mine"]
+    assert site.read("kubectl get secrets -o name").split() == ["secret/certificate", "secret/mine"]
     check(site)
 
 

@@ -27,7 +27,7 @@ done"""
 
 
 def pods(lab: Lab) -> str:
-    return lab.run(f"{KUBECTL} get pod store-0 store-2 -o jsonpath='{{.items[*].metadata.uid}}'")
+    return lab.read(f"{KUBECTL} get pod store-0 store-2 -o jsonpath='{{.items[*].metadata.uid}}'")
 
 
 def begin(lab: Lab) -> None:
@@ -64,7 +64,7 @@ def lost_majority(lab: Lab) -> None:
     lose_volume(lab, "store-1")
     lose_volume(lab, "store-2")
     lab.run("\n".join(re.findall(r"^\$ (.*)", (ROOT / "docs/run/deploy.md").read_text(), re.MULTILINE)))
-    assert lab.run(f"{KUBECTL} exec store-2 -- raftkv get hello").strip() == "world"
+    assert lab.read(f"{KUBECTL} exec store-2 -- raftkv get hello").strip() == "world"
 
 
 def test_pods_follow_their_folder(lab: Lab, wheel: Path) -> None:
