@@ -8,6 +8,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import Mock
 
+import pytest
+
 from raftkv_server._util.scratch_folders import SCRATCH_PREFIX, scratch_folder
 
 
@@ -49,3 +51,22 @@ def test_the_lock_file_goes_last(tmp_path, monkeypatch):
         (folder / "store/data").write_text("secret")
         (folder / "backup").write_text("secret")
     assert [each.name for each in folder.iterdir()] == [".lock"]
+
+
+def test_a_leftover_loses_its_lock_file_last(tmp_path, monkeypatch):
+    """The run that removes it may be killed too."""
+    (left := tmp_path / f"{SCRATCH_PREFIX}12345678").mkdir()
+    for name in (".lock", "backup"):
+        (left / name).touch()
+    monkeypatch.setattr(shutil, "rmtree", Mock(side_effect=SystemExit))
+    with pytest.raises(SystemExit), scratch_folder(tmp_path):
+        pass
+    assert [each.name for each in left.iterdir()] == [".lock"]
+
+
+def test_a_folder_without_a_lock_file_stays(tmp_path):
+    """A `fetch` of 0.1.5 takes no lock, so it may still be running."""
+    (older := tmp_path / f"{SCRATCH_PREFIX}12345678").mkdir()
+    (older / "backup").touch()
+    with scratch_folder(tmp_path):
+        assert [each.name for each in older.iterdir()] == ["backup"]
