@@ -16,6 +16,9 @@ __all__ = ["SCRATCH_PREFIX", "scratch_folder"]
 
 SCRATCH_PREFIX: Final = ".raftkv-fetch-"
 _LOCK: Final = ".lock"
+_CONTENT: Final = f"{SCRATCH_PREFIX}content"
+"""Has the data. It comes after the lock file and goes before it, so the next run can lock whatever a kill leaves.
+Nothing else has this name, so a link that somebody puts in the folder's place costs no other files."""
 
 
 @contextmanager
@@ -23,10 +26,10 @@ def scratch_folder(parent: Path | None = None) -> Iterator[Path]:
     """Make a private folder in `parent`, by default in TMPDIR, and remove it after the block."""
     for other in (parent or Path(gettempdir())).glob(SCRATCH_PREFIX + "?" * 8):
         with suppress(OSError):  # it is in use, or another user's
-            if not other.is_symlink() and any(each.name != _LOCK for each in other.iterdir()):  # else it may be new
+            if not other.is_symlink() and (other / _CONTENT).exists():  # else it may be new
                 with _lock_file(other) as descriptor:
                     system.lock(descriptor)
-                    _empty(other)
+                    shutil.rmtree(other / _CONTENT)
                 shutil.rmtree(other)
     with (
         TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=parent) as name,
@@ -34,20 +37,11 @@ def scratch_folder(parent: Path | None = None) -> Iterator[Path]:
     ):
         with suppress(OSError):  # a share without locks; then no other run removes the folder either
             system.lock(descriptor)
+        (content := Path(name, _CONTENT)).mkdir(mode=0o700)
         try:
-            yield Path(name)
+            yield content
         finally:
-            with suppress(OSError):  # TemporaryDirectory tries again, and raises
-                _empty(Path(name))
-
-
-def _empty(folder: Path) -> None:
-    """Remove all but the lock file. That goes last, so that a kill leaves a folder that the next run can lock."""
-    for each in folder.iterdir():
-        if each.is_dir() and not each.is_symlink():
-            shutil.rmtree(each)
-        elif each.name != _LOCK:
-            each.unlink()
+            shutil.rmtree(content, ignore_errors=True)  # TemporaryDirectory tries again, and raises
 
 
 @contextmanager

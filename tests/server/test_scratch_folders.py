@@ -4,22 +4,32 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import Mock
 
 import pytest
 
+from raftkv_core import system
 from raftkv_server._util.scratch_folders import SCRATCH_PREFIX, scratch_folder
+
+
+def leave_folder(parent):
+    """Return a folder as a killed run leaves it."""
+    with scratch_folder(parent) as running:
+        (running / "backup").write_text("secret")
+        return shutil.copytree(running.parent, parent / f"{SCRATCH_PREFIX}0killed0")
 
 
 def test_only_a_killed_runs_folder_is_removed(tmp_path):
     """The folder of a run that still works stays."""
     with scratch_folder(tmp_path) as running:
         (running / "backup").write_text("secret")
-        shutil.copytree(running, tmp_path / f"{SCRATCH_PREFIX}0killed0")
+        leave_folder(tmp_path)
         with scratch_folder(tmp_path) as second:
-            assert {*tmp_path.iterdir()} == {running, second}
+            assert {*tmp_path.iterdir()} == {running.parent, second.parent}
     assert [*tmp_path.iterdir()] == []
 
 
@@ -28,19 +38,21 @@ def test_a_run_that_starts_leaves_an_ending_runs_folder_alone(tmp_path, monkeypa
     rmdir, listings = os.rmdir, []
 
     def start_another_first(path, **options):
+        if Path(path) != ending.parent:
+            return rmdir(path, **options)
         monkeypatch.undo()
-        Path(path, "seen by the other a moment ago").touch()
+        ending.mkdir()  # the other saw it a moment ago
         with monkeypatch.context() as patch:
             patch.setattr(shutil, "rmtree", Mock())  # it has not got that far yet
             with scratch_folder(tmp_path):
-                Path(path, "seen by the other a moment ago").unlink(missing_ok=True)
+                ending.rmdir()
         listings.append([*Path(path).iterdir()])
-        rmdir(path, **options)
+        return rmdir(path, **options)
 
     with scratch_folder(tmp_path) as ending:
         (ending / "backup").write_text("secret")
         monkeypatch.setattr(os, "rmdir", start_another_first)
-    assert (listings, ending.exists()) == ([[]], False)
+    assert (listings, ending.parent.exists()) == ([[]], False)
 
 
 def test_the_lock_file_goes_last(tmp_path, monkeypatch):
@@ -50,15 +62,13 @@ def test_the_lock_file_goes_last(tmp_path, monkeypatch):
         (folder / "store").mkdir()
         (folder / "store/data").write_text("secret")
         (folder / "backup").write_text("secret")
-    assert [each.name for each in folder.iterdir()] == [".lock"]
+    assert [each.name for each in folder.parent.iterdir()] == [".lock"]
 
 
 def test_a_leftover_loses_its_lock_file_last(tmp_path, monkeypatch):
     """The run that removes it may be killed too."""
-    (left := tmp_path / f"{SCRATCH_PREFIX}12345678").mkdir()
-    for name in (".lock", "backup"):
-        (left / name).touch()
-    monkeypatch.setattr(shutil, "rmtree", Mock(side_effect=SystemExit))
+    left, rmtree = leave_folder(tmp_path), shutil.rmtree
+    monkeypatch.setattr(shutil, "rmtree", lambda path: sys.exit() if path == left else rmtree(path))
     with pytest.raises(SystemExit), scratch_folder(tmp_path):
         pass
     assert [each.name for each in left.iterdir()] == [".lock"]
@@ -70,3 +80,26 @@ def test_a_folder_without_a_lock_file_stays(tmp_path):
     (older / "backup").touch()
     with scratch_folder(tmp_path):
         assert [each.name for each in older.iterdir()] == ["backup"]
+
+
+@pytest.mark.parametrize("is_leftover", [True, False])
+def test_a_link_in_a_folders_place_costs_no_files(tmp_path, monkeypatch, is_leftover):
+    """Root may clean up where another user can rename the folder."""
+    (target := tmp_path / "target").mkdir()
+    (target / "precious").touch()
+
+    def swap(folder):
+        monkeypatch.undo()
+        folder.rename(tmp_path / "moved")
+        folder.symlink_to(target)
+
+    if is_leftover:
+        left = leave_folder(tmp_path)
+        monkeypatch.setattr(system, "lock", lambda _descriptor: swap(left))
+        with scratch_folder(tmp_path):
+            assert left.is_symlink()
+    else:
+        with suppress(OSError), scratch_folder(tmp_path) as own:  # some Pythons refuse to remove the link
+            swap(own.parent)
+    assert (tmp_path / "moved").exists()
+    assert [each.name for each in target.iterdir()] == ["precious"]
