@@ -20,6 +20,7 @@ from raftkv_testing import transport_client
 from raftkv_testing.transport import Operation, TransportContract
 from raftkv_testing.transport import host as transport_host
 from raftkv_testing.transport import kit as transport_kit
+from raftkv_testing.transport.lifecycle import REFUSAL_ROUNDS_MAX
 from tests.testing import broken_transports as broken
 from tests.testing.reference_contract import ReferenceContract
 from tests.testing.reference_transport import IN_PROCESS, PROCESS, ReferenceClient
@@ -193,6 +194,15 @@ def test_a_false_claim_of_protection_is_caught(tmp_path: Path) -> None:
     contract = type("Contract", (ReferenceContract,), {"plugin": plugin})()
     with pytest.raises(AssertionError, match="who shows no credential is refused; put was served"):
         _run(contract, "test_what_it_calls_protected_is", tmp_path, {})
+
+
+@pytest.mark.parametrize("rounds", [["get"], ["status", "propose"], ["status"] * REFUSAL_ROUNDS_MAX])
+def test_a_refused_request_that_reaches_the_store_is_caught(tmp_path: Path, rounds: list[str]) -> None:
+    """A worker's own request for the status excuses no other call, and no status in every round."""
+    contract, asked = ReferenceContract(), iter(rounds)
+    contract._send_without_credential = lambda served: served.store.asked.append((next(asked), {}))
+    with contract.serving(tmp_path) as served, pytest.raises(AssertionError, match=f"reach the store.*{rounds[-1]}"):
+        contract._assert_refused(served)
 
 
 @pytest.mark.parametrize(
