@@ -3,11 +3,7 @@
 The tests here ask today's code the same.
 
 Each directory is packed as its node left it, without `run/`, which is made anew at each start. Then the release opens
-it once more, and its answers are noted. `format-1/` is of b2d7fa3, made by this file as 4fcc963 has it;
-`format-2/` is of 4610ecd, made by this file as 1ef6be5 has it; `format-3/` is of 1ef6be5, made by this file as
-35d2be9 has it; `format-4/` is of 35d2be9, made by this file as a201a8f has it; `format-5/` is of a201a8f, made by
-this file as 192b25f has it; `format-6/` is of 192b25f, made by this file as d2bb4ad has it; `format-7/` is of
-d2bb4ad.
+it once more, and its answers are noted.
 """
 
 from __future__ import annotations
@@ -24,6 +20,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+from raftkv_core import commands
+from raftkv_core.commands.typed.moves import MovedKey, MovedName
 from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
 from raftkv_testing.ports import free_ports
 
@@ -48,7 +46,7 @@ Request = tuple[str, str, str, Mapping[str, str]]
 
 ADMIN = "the-token-of-the-file"
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
-FORMAT = 7
+FORMAT = 8
 """The newest format whose features this file asks about."""
 
 
@@ -231,6 +229,32 @@ def write_with_limits(node: ReleaseNode, round_: str) -> None:
 def skip_revisions(node: ReleaseNode) -> None:
     """What format 7 brought besides the checksums of rows: a new store goes on at a later revision."""
     assert node.served("POST", "/v1/revision?revision=5000").json() == {"revision": 5_000}
+
+
+MOVED_LOGIN = {"name": "moved", "password": "the password in etcd"}
+
+
+def move_from_etcd(node: ReleaseNode) -> None:
+    """What format 8 brought: keys with etcd's revisions, a lease, a user with a password, and the token of a login."""
+    import bcrypt
+    import grpc
+    from raftkv_transport_etcd.generated.etcd_pb2 import MoveRequest
+    from raftkv_transport_etcd.moving import MOVE
+
+    password_hash = bcrypt.hashpw(MOVED_LOGIN["password"].encode(), bcrypt.gensalt(4)).decode()
+    steps = [
+        commands.move_copy("etcd", 4_999, [MovedKey(b"moved/a", b"copied", 0, 7, 90, 3)], is_last=True),
+        commands.move_leases("etcd", {77: 86_400_000}),
+        commands.move_replay("etcd", 5_000, [MovedKey(b"moved/b", b"replayed", 77, 5_000, 5_000, 1)]),
+        commands.move_names("etcd", [MovedName("moved", write=["moved/*"], password_hash=password_hash)], 1),
+        commands.move_end("etcd", 5_000),
+    ]
+    wait_for(lambda: node.status()["format"] >= 8, "the format of a new store")
+    with grpc.insecure_channel(f"127.0.0.1:{node.etcd_port}") as channel:
+        propose = channel.unary_unary(MOVE, MoveRequest.SerializeToString)
+        propose(MoveRequest(commands=steps), metadata=[("token", ADMIN)], timeout=DEADLINE_S)
+    node.tokens["moved"] = {"kept": node.called("auth/authenticate", MOVED_LOGIN)["token"]}
+    node.manage("DELETE", "/v1/tokens?person=nobody")
 
 
 def write(node: ReleaseNode, round_: str) -> None:
@@ -749,10 +773,10 @@ def record(into: Path) -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         told["target"] = back_up_to_target(folder / "target", into / "target.tar.xz")
-        for storage in ("lmdb", "memory"):
+        for storage, begin in (("lmdb", move_from_etcd), ("memory", skip_revisions)):
             node = ReleaseNode(folder / storage, storage=storage, extra=SETTINGS + LAZY)
             with node.started():
-                skip_revisions(node)
+                begin(node)
                 write(node, "one")
                 if storage == "lmdb":
                     raftkv("backup", into / "backup", "--force", "--config", node.config)
@@ -772,7 +796,7 @@ def record(into: Path) -> None:
         for engine in ("sidecar", "pysyncobj"):
             node = ReleaseNode(folder / engine, storage="lmdb", consensus=engine, extra=SETTINGS + LAZY)
             with node.started():
-                skip_revisions(node)
+                move_from_etcd(node)
                 write(node, "one")
                 node.kill("supervisor")
             told[f"lmdb-{engine}"] = noted(node, into / f"lmdb-{engine}.tar.xz", ["one"])

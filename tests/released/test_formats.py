@@ -75,6 +75,16 @@ RELEASED: dict[int, dict[int, tuple[str, int | None]]] = {
         41: ("FORMAT_7", 0),
         42: ("SKIP_REVISIONS", 1),
     },
+    8: {
+        43: ("FORMAT_8", 0),
+        44: ("NAME_ADD_EXCHANGED", 11),
+        45: ("TOKENS_REVOKE", 2),
+        46: ("MOVE_COPY", 4),
+        47: ("MOVE_REPLAY", 3),
+        48: ("MOVE_LEASES", 3),
+        49: ("MOVE_NAMES", 3),
+        50: ("MOVE_END", 2),
+    },
 }
 """By format and number: an operation's name, and its number of arguments; None if it is no command by itself."""
 NEWEST = max(RELEASED)
@@ -129,9 +139,11 @@ def test_released_operations_have_the_guards_that_they_had() -> None:
     assert {sender: {kind.op for kind in released if kind.sender is sender} for sender in Sender} == {
         Sender.RIGHTS_ON_KEYS: {1, 2, 3, 16, 17, 18, 20, 31},
         Sender.WRITER: {11, 12, 13},
-        Sender.ADMIN: {4, 5, 26, 27, 29, 32, 34, 35, 36, 38, 39, 40, 41, 42},
+        Sender.ADMIN: {4, 5, 26, 27, 29, 32, 34, 35, 36, 38, 39, 40, *range(41, 51)},
         Sender.NODE: {6, 7, 8, 9, 10, 14, 24, 28, 30, 33, 37},
         Sender.TRANSACTION: {15, 21, 22, 23},
     }
-    assert {kind.op for kind in released if example_of(kind).growth()} == {1, 3, 11, 16, 17, 18, 20, 23, 31}
-    assert {kind.op for kind in released if kind.audit_name} == {4, 5, 9, 26, 27, 32, 35, 36, 38, 39, 40, 42}
+    growing = {kind.op for kind in released if example_of(kind).growth()}
+    assert growing == {1, 3, 11, 16, 17, 18, 20, 23, 31, 46, 47, 48}
+    audited = {kind.op for kind in released if kind.audit_name}
+    assert audited == {4, 5, 9, 26, 27, 32, 35, 36, 38, 39, 40, 42, 44, 45, 46, 49, 50}

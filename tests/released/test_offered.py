@@ -203,6 +203,7 @@ CORRECTED = {
     "format-5": {},
     "format-6": {},
     "format-7": {},
+    "format-8": {},
 }
 """What was wrong and is another now, by release."""
 
@@ -228,7 +229,7 @@ def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
         now = talk_etcd(node)
     quota = now["49 maintenance/status"][-1][0]["dbSizeQuota"]
     assert int(quota) > 0
-    for release in ("format-7", "format-6", "format-5"):
+    for release in ("format-8", "format-7", "format-6", "format-5"):
         then = json.loads((HERE / release / "etcd-conversation.json").read_text())
         then["49 maintenance/status"][-1][0].update(dbSizeQuota=quota)
         assert now == then, release

@@ -12,6 +12,7 @@ from raftkv_core.machine import commands
 
 from raftkv_core.commands.principal import encode_principal as author_of
 from raftkv_core.commands.principal import principal_head as head_of
+from raftkv_core.commands.typed.moves import MovedKey, MovedName
 from raftkv_core.values import Status
 from tests.released.applying import applied_by, entries_of
 from tests.released.archives import unpack
@@ -37,7 +38,7 @@ class Sender:
     def __init__(self, seed: int, form: int) -> None:
         self._random = Random(seed)
         makers = [self._of_format_2, self._of_format_3, self._of_format_4, self._of_format_5, self._of_format_6]
-        self._makers = [*makers, self._of_format_7][: form - 1]
+        self._makers = [*makers, self._of_format_7, self._of_format_8][: form - 1]
         self._turn = 0, 0
         self._clock_ms = self._time = 0
         self._expiries = [(1, 0)]
@@ -63,6 +64,13 @@ class Sender:
             said[1] = b"client%d;turn=%d" % self._turn
             return b"\x92\x13" + bytes(msgpack.packb(said))
         return bytes(msgpack.packb(said))
+
+    def _of_format_8(self) -> list[Any]:
+        """Leaves out a move, during which the store would refuse most other commands."""
+        pick, number = self._random.choice, self._random.randrange(9)
+        token = [bytes([number]) * 32, number, number + 1]
+        origin = [pick(["", "https://a", "https://b"]), pick(["", "ada"])]
+        return pick([[43, None], [44, None, "other", [], [], False, False, "", *token, *origin], [45, None, *origin]])
 
     def _of_format_7(self) -> list[Any]:
         return self._random.choice([[41, None], [42, None, self._random.randrange(2_000)]])
@@ -181,7 +189,7 @@ class Sender:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 9))])
 @pytest.mark.parametrize(
-    "released", [*(pytest.param(form, marks=pytest.mark.long) for form in (2, 3, 4, 5, 6)), 7], indirect=True
+    "released", [*(pytest.param(form, marks=pytest.mark.long) for form in (2, 3, 4, 5, 6, 7)), 8], indirect=True
 )
 def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: int) -> None:
     """Outcomes, revisions, digests and what is compacted, after each of a thousand entries."""
@@ -191,6 +199,26 @@ def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: i
     entries = entries_of([[TEAM], *batches] if form >= 4 else batches)
     assert {entry[0] for entry in entries} == {*range(2, form + 1)}
     assert applied_by(None, entries) == applied_by(code, entries)
+
+
+@pytest.mark.parametrize("released", [8], indirect=True)
+@pytest.mark.long
+def test_both_releases_apply_a_move_alike(released: tuple[Path, int]) -> None:
+    """Each step of a move from etcd has the same result in both, also when it is repeated."""
+    steps = [
+        commands.format_8(),
+        commands.move_copy("etcd", 9, [MovedKey(b"a", b"1", 0, 2, 5, 3)], is_last=False),
+        commands.move_copy("etcd", 9, [MovedKey(b"b", b"2", 7, 9, 9, 1)], is_last=True),
+        commands.move_leases("etcd", {7: 60_000}),
+        commands.move_replay("etcd", 10, [MovedKey(b"a"), MovedKey(b"c", b"3", 7, 10, 10, 1)]),
+        commands.move_names("etcd", [MovedName("app", write=["c*"], password_hash="$2a$04$" + "x" * 53)], 1),
+        commands.move_end("etcd", 10),
+        commands.put(b"after", b""),
+    ]
+    entries = entries_of([[step, step] for step in steps])
+    then = applied_by(released[0], entries)
+    assert {int(line.partition("@")[0]) for line in then} == {Status.OK}
+    assert applied_by(None, entries) == then
 
 
 def lease_with_keys(lease: int, count: int) -> list[bytes]:

@@ -15,6 +15,7 @@ from tests.released.archives import unpack
 from tests.released.release import (
     ADMIN,
     EVERYTHING,
+    MOVED_LOGIN,
     ReleaseNode,
     answers,
     answers_on_names,
@@ -38,7 +39,7 @@ NOTED: dict[str, dict[str, Any]] = {
 ENGINES = ("pysyncobj", "sidecar")
 SEALED = "lmdb-pysyncobj-sealed"
 MIGRATING = "lmdb-pysyncobj-migrating"
-QUICK = {"format-7/lmdb-pysyncobj"}
+QUICK = {"format-8/lmdb-pysyncobj"}
 
 
 def raftkv(*words: str | Path) -> None:
@@ -93,6 +94,8 @@ def test_a_data_directory_goes_on(name: str, tmp_path: Path) -> None:
         assert answers_as(name, node) == after
         assert node.request("GET", "/v1/kv/new").body == b"today"
         assert unsound(node) == []
+        if "moved" in node.tokens:
+            assert node.called("auth/authenticate", MOVED_LOGIN)["token"]
     assert identity.items() <= json.loads((node.data / "identity.json").read_text()).items()
 
 

@@ -36,6 +36,7 @@ NEW: Mapping[str, New] = {
     "code-5": (),
     "code-6": (),
     "code-7": (),
+    "code-8": (),
 }
 """Method, path and body of requests that only later releases support."""
 
@@ -205,13 +206,13 @@ def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
 @pytest.mark.long
 def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, report: Report) -> None:
     """As in the middle of an upgrade: clients notice nothing, and the nodes agree."""
-    new = NEW["code-7"]
+    new = NEW["code-8"]
 
     def upgrade(run: Run) -> None:
         restart(run, run.cluster.followers()[0], (), new)
         ask_for_what_is_new(run, new)
 
-    then = released("code-7", tmp_path / "released", engine)
+    then = released("code-8", tmp_path / "released", engine)
     outcome = run(tmp_path, upgrade, engine=engine, enter=then)
     report(outcome)
     assert outcome.faults == []
@@ -220,6 +221,8 @@ def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, repo
 @pytest.mark.parametrize(
     ("code", "engine", "storage"),
     [
+        pytest.param("code-8", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
+        pytest.param("code-8", "sidecar", "lmdb", marks=pytest.mark.sidecar),
         pytest.param("code-7", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
         pytest.param("code-7", "sidecar", "lmdb", marks=pytest.mark.sidecar),
         pytest.param("code-6", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),

@@ -1,9 +1,4 @@
-"""Lets a node run the code of a release.
-
-`tests/released/code-7.tar.xz` is the last release's code, because a clone may lack the commit. It is of d2bb4ad;
-`code-6.tar.xz` is of 192b25f, `code-5.tar.xz` of a201a8f, `code-4.tar.xz` of 35d2be9, `code-3.tar.xz` of 1ef6be5,
-and `code-2.tar.xz` of 4610ecd.
-"""
+"""Lets a node run the code of a release. tests/released/README.md lists the archives."""
 
 from __future__ import annotations
 
