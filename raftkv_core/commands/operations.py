@@ -75,6 +75,7 @@ _LAST_OPERATIONS: Final = (
     Op.RAISE_LIMITS,
     Op.NAME_REMOVE_BACKUP,
     Op.SKIP_REVISIONS,
+    Op.MOVE_END,
 )
 """The last operation of each released format, from 2 on. A released format never gains an operation."""
 

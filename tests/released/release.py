@@ -235,7 +235,7 @@ MOVED_LOGIN = {"name": "moved", "password": "the password in etcd"}
 
 
 def move_from_etcd(node: ReleaseNode) -> None:
-    """What format 8 brought: keys with etcd's revisions, a lease, a user with a password, and the token of a login."""
+    """What format 8 brought: keys with etcd's revisions, a lease, a user with a password, and its login."""
     import bcrypt
     import grpc
     from raftkv_transport_etcd.generated.etcd_pb2 import MoveRequest
@@ -251,10 +251,10 @@ def move_from_etcd(node: ReleaseNode) -> None:
     ]
     wait_for(lambda: node.status()["format"] >= 8, "the format of a new store")
     with grpc.insecure_channel(f"127.0.0.1:{node.etcd_port}") as channel:
-        propose = channel.unary_unary(MOVE, MoveRequest.SerializeToString)
+        propose = channel.unary_unary(f"/{MOVE}", MoveRequest.SerializeToString)
         propose(MoveRequest(commands=steps), metadata=[("token", ADMIN)], timeout=DEADLINE_S)
+    wait_for(lambda: node.call("auth/authenticate", MOVED_LOGIN).status == 200, "the moved user at the worker")
     node.tokens["moved"] = {"kept": node.called("auth/authenticate", MOVED_LOGIN)["token"]}
-    node.manage("DELETE", "/v1/tokens?person=nobody")
 
 
 def write(node: ReleaseNode, round_: str) -> None:
@@ -353,7 +353,7 @@ def answers_on_names(node: ReleaseNode) -> dict[str, Any]:
             for what, keys in (("own", own), ("all", EVERYTHING)):
                 answer = node.call("kv/range", keys, token)
                 reads[f"{round_} {kind} {what}"] = [answer.status, answer.json().get("kvs")]
-        reads[f"{round_} leases"] = node.called("lease/leases", {}, pair["kept"])["leases"]
+        reads[f"{round_} leases"] = node.called("lease/leases", {}, pair["kept"]).get("leases")
     members = node.called("cluster/member/list", {})["members"]
     return {
         "tokens": dict(node.tokens),

@@ -32,7 +32,7 @@ def describe(name: str, thing: Any) -> str:
     if inspect.isclass(thing):
         is_written = is_ours(thing.__init__) or hasattr(thing, "_fields") or hasattr(thing, "__struct_fields__")
     else:
-        is_written = inspect.isroutine(thing) and is_ours(thing)
+        is_written = inspect.isroutine(thing) and callable(thing) and is_ours(thing)
     if not is_written or getattr(thing, "_is_protocol", False):
         return name
     parameters = [
