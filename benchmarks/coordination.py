@@ -125,7 +125,7 @@ def measure(url: str, seconds: float, rounds: int) -> dict[str, list[float]]:
 
 def run(tree: Path, arguments: argparse.Namespace) -> None:
     """Measure a copy of this repository, with its own client."""
-    from benchmarks.peers import raftkv  # noqa: PLC0415 - the measuring process imports only the tree's client
+    from benchmarks.rig.peers import raftkv  # noqa: PLC0415 - the measuring process imports only the tree's client
 
     source = None if tree == ROOT else tree
     with (

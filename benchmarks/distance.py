@@ -22,11 +22,11 @@ from typing import Final
 
 from raftkv_consensus_sidecar_grpc.configuration import PROTOCOL
 
-from benchmarks.large_nodes import Etcd, Member, Raftkv, wait_for
-from benchmarks.observers import measure_observers
-from benchmarks.peers import Measured, etcd_grpc, median
-from benchmarks.relay import relayed
-from benchmarks.work import CONNECTIONS
+from benchmarks.rig.large_nodes import Etcd, Member, Raftkv, wait_for
+from benchmarks.rig.observers import measure_observers
+from benchmarks.rig.peers import Measured, etcd_grpc, median
+from benchmarks.rig.relay import relayed
+from benchmarks.rig.work import CONNECTIONS
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_ports
 from tools.go.programs import ROOT, GoProgram, build

@@ -26,8 +26,8 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
-from benchmarks.peers import GRPC, VALUE, answer, etcd, etcd_urls, raftkv
-from benchmarks.processes import command_line, processes
+from benchmarks.rig.peers import GRPC, VALUE, answer, etcd, etcd_urls, raftkv
+from benchmarks.rig.processes import command_line, processes
 from raftkv_client import Client, RequestError
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.deployment import wait_for

@@ -24,8 +24,8 @@ import msgpack
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.peers import VALUE, need, progress, raftkv, wrk
-from benchmarks.processes import command_line, own_memory_mib, processes
+from benchmarks.rig.peers import VALUE, need, progress, raftkv, wrk
+from benchmarks.rig.processes import command_line, own_memory_mib, processes
 from raftkv_server.process.python_build import this_python
 
 KEYS_A_TRANSACTION = 500

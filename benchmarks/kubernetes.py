@@ -16,9 +16,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-from benchmarks.peers import etcd, etcd_urls, leader_first, raftkv, running, wait_until_answered
-from benchmarks.processes import cpu_seconds, processes
-from benchmarks.report import format_spread
+from benchmarks.rig.peers import etcd, etcd_urls, leader_first, raftkv, running, wait_until_answered
+from benchmarks.rig.processes import cpu_seconds, processes
+from benchmarks.rig.report import format_spread
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_http_port
 from tests.kubernetes.api import CONFIGMAPS, Api

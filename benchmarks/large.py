@@ -29,9 +29,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from benchmarks.large_data import Data
-from benchmarks.large_meter import COMMAND, Step, measuring
-from benchmarks.large_nodes import Etcd, Member, Raftkv, wait_for
+from benchmarks.rig.large_data import Data
+from benchmarks.rig.large_meter import COMMAND, Step, measuring
+from benchmarks.rig.large_nodes import Etcd, Member, Raftkv, wait_for
 from raftkv_server.process.python_build import this_python
 
 STORES: Final = ("sidecar", "pysyncobj", "etcd")

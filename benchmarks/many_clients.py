@@ -30,12 +30,14 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from benchmarks.etcd_watch import CREATED, EtcdClient, watch_request
-from benchmarks.leases import PUTS, Client
-from benchmarks.peers import etcd, need, raftkv, wrk
-from benchmarks.processes import command_line, cpu_seconds, members, own_memory_mib, processes
+from benchmarks.rig.etcd_watch import CREATED, EtcdClient, watch_request
+from benchmarks.rig.http_client import Client
+from benchmarks.rig.peers import etcd, need, raftkv, wrk
+from benchmarks.rig.processes import command_line, cpu_seconds, members, own_memory_mib, processes
 from raftkv_server.process.python_build import this_python
 
+PUTS = 500
+"""Puts in one transaction."""
 TTL_S: Final = 3_600
 OPENED_AT_ONCE: Final = 200
 BROADCASTS: Final = 30

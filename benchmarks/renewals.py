@@ -12,8 +12,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from benchmarks.peers import GRPC, etcd, etcd_urls, raftkv
-from benchmarks.processes import cpu_seconds, processes
+from benchmarks.rig.peers import GRPC, etcd, etcd_urls, raftkv
+from benchmarks.rig.processes import cpu_seconds, processes
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block
 from tools.go.programs import build

@@ -39,8 +39,20 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.peers import VALUE, Measured, answer, etcd, etcd_grpc, etcd_urls, median, need, progress, raftkv, wrk
-from benchmarks.processes import command_line, cpu_seconds, processes
+from benchmarks.rig.peers import (
+    VALUE,
+    Measured,
+    answer,
+    etcd,
+    etcd_grpc,
+    etcd_urls,
+    median,
+    need,
+    progress,
+    raftkv,
+    wrk,
+)
+from benchmarks.rig.processes import command_line, cpu_seconds, processes
 from raftkv_core.registry import Registry
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block

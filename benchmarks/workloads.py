@@ -30,10 +30,10 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks import coordination
-from benchmarks.peers import GRPC, answer, etcd, etcd_urls, is_leader, need, progress, raftkv
-from benchmarks.processes import command_line, processes, proportional_memory_mib
-from benchmarks.report import Result, draw_chart, format_table
-from benchmarks.work import GrpcWork, HttpList, HttpWork, Server, Work
+from benchmarks.rig.peers import GRPC, answer, etcd, etcd_urls, is_leader, need, progress, raftkv
+from benchmarks.rig.processes import command_line, processes, proportional_memory_mib
+from benchmarks.rig.report import Result, draw_chart, format_table
+from benchmarks.rig.work import GrpcWork, HttpList, HttpWork, Server, Work
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block
 from tools.go.programs import run_program

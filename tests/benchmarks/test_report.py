@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from benchmarks.report import Result, draw_chart, format_table
+from benchmarks.rig.report import Result, draw_chart, format_table
 
 SECTIONS = {
     "one node": [

@@ -7,7 +7,7 @@ from operator import attrgetter
 
 import pytest
 
-from benchmarks.timeline_marks.sitecustomize import MARKS
+from benchmarks.profilers.timeline_marks.sitecustomize import MARKS
 
 
 @pytest.mark.http

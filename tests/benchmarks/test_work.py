@@ -9,7 +9,7 @@ from threading import Thread
 
 import pytest
 
-from benchmarks.work import HttpList, Server
+from benchmarks.rig.work import HttpList, Server
 
 TWO_ROWS = HttpList("two rows", "/", b"list0", rows=2, count=2)
 PAGE = b'{"rows": [{}, {}], "count": 2}'

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.peers import etcd
+from benchmarks.rig.peers import etcd
 from raftkv_testing.deployment import wait_for
 from tests.etcd.servers import EtcdNode, Gateway, leader_of, text, three_nodes
 from tests.etcd.third_party import ETCDCTL

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.peers import etcd
+from benchmarks.rig.peers import etcd
 from tests.etcd.random_requests import EDGE, Requests
 from tests.etcd.servers import EtcdNode, Gateway, leader_of, three_nodes
 

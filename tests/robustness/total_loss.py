@@ -29,8 +29,8 @@ from typing import Any, NamedTuple
 
 from raftkv_backup.api import make_key
 
-from benchmarks.large_data import Data
-from benchmarks.processes import own_memory_mib
+from benchmarks.rig.large_data import Data
+from benchmarks.rig.processes import own_memory_mib
 from raftkv_testing.deployment import Answer, wait_for
 from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
 

@@ -11,7 +11,7 @@ import statistics
 import tempfile
 from pathlib import Path
 
-from benchmarks.peers import answer, need, raftkv, wrk
+from benchmarks.rig.peers import answer, need, raftkv, wrk
 from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_server.process.python_build import this_python
 

@@ -17,8 +17,8 @@ import time
 from pathlib import Path
 
 from benchmarks.growth import KEYS_A_TRANSACTION, load
-from benchmarks.peers import answer, need, raftkv, wrk
-from benchmarks.processes import cpu_seconds, processes
+from benchmarks.rig.peers import answer, need, raftkv, wrk
+from benchmarks.rig.processes import cpu_seconds, processes
 from raftkv_server.process.python_build import this_python
 
 PATIENCE_S = 600.0

@@ -39,11 +39,11 @@ __all__ = [
     "wrk",
 ]
 
-HERE = Path(__file__).parent
+BENCHMARKS = Path(__file__).parents[1]
 VALUE = b"v" * 256
-GRPC = GoProgram("etcd_grpc", HERE / "etcd_grpc")
+GRPC = GoProgram("etcd_grpc", BENCHMARKS / "etcd_grpc")
 """Program that measures either server over gRPC."""
-ETCD = GoProgram("etcd", HERE / "etcd_server", "go.etcd.io/etcd/server/v3")
+ETCD = GoProgram("etcd", BENCHMARKS / "etcd_server", "go.etcd.io/etcd/server/v3")
 """The peer, at the version that its go.mod pins."""
 UNITS_MS = {"us": 0.001, "ms": 1.0, "s": 1000.0}
 
@@ -213,7 +213,7 @@ def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int
         f"-d{seconds:g}s",
         "--latency",
         "-s",
-        str(HERE / "wrk" / script),
+        str(BENCHMARKS / "wrk" / script),
     ]
     output = subprocess.run([*argv, url, "--", *arguments], check=True, capture_output=True, text=True).stdout
     found = {

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final
 from urllib.request import Request, urlopen
 
-from benchmarks.large_nodes import wait_for
-from benchmarks.peers import answer, need, progress, raftkv, wrk
+from benchmarks.rig.large_nodes import wait_for
+from benchmarks.rig.peers import answer, need, progress, raftkv, wrk
 from raftkv_client import Client
 from raftkv_server.process.python_build import this_python
 

@@ -17,10 +17,10 @@ from typing import Final
 
 import psutil
 
-from benchmarks.large_nodes import Raftkv
-from benchmarks.peers import etcd_grpc
-from benchmarks.relay import relayed
-from benchmarks.work import CONNECTIONS
+from benchmarks.rig.large_nodes import Raftkv
+from benchmarks.rig.peers import etcd_grpc
+from benchmarks.rig.relay import relayed
+from benchmarks.rig.work import CONNECTIONS
 from raftkv_client import Client
 from raftkv_testing.ports import free_ports
 

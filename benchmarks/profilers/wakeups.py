@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benchmarks.peers import etcd_grpc, progress
-from benchmarks.processes import command_line, processes, proportional_memory_mib, thread_counts
-from benchmarks.work import CONNECTIONS, Server
+from benchmarks.rig.peers import etcd_grpc, progress
+from benchmarks.rig.processes import command_line, processes, proportional_memory_mib, thread_counts
+from benchmarks.rig.work import CONNECTIONS, Server
 from benchmarks.workloads import Cluster, started
 from raftkv_server.process.launch import NODE_LABEL
 from raftkv_server.process.python_build import this_python

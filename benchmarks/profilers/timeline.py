@@ -22,12 +22,12 @@ from urllib.parse import urlsplit
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.peers import VALUE, raftkv
-from benchmarks.processes import members
-from benchmarks.timeline_marks.sitecustomize import RECORD
+from benchmarks.profilers.timeline_marks.sitecustomize import RECORD
+from benchmarks.rig.peers import VALUE, raftkv
+from benchmarks.rig.processes import members
 from raftkv_server.process.python_build import this_python
 
-SOURCE = Path(__file__).parents[1]
+SOURCE = Path(__file__).parents[2]
 WARM_UP = 200
 
 
@@ -115,7 +115,7 @@ def main() -> None:
         os.environ["BENCHMARK_TIMELINE"] = str(marked)
         if arguments.functions:
             os.environ["BENCHMARK_EVERY_CALL"] = "yes"
-        os.environ["PYTHONPATH"] = str(SOURCE / "benchmarks" / "timeline_marks")
+        os.environ["PYTHONPATH"] = str(Path(__file__).with_name("timeline_marks"))
         with raftkv(Path(name), "lmdb", arguments.nodes, arguments.engine, SOURCE) as (urls, process):
             url = urls[-1 if arguments.follower else 0]
             puts = ask(url, WARM_UP + arguments.requests, put=True)

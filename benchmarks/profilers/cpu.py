@@ -30,8 +30,8 @@ from typing import Final, NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.peers import answer, need, raftkv, wrk
-from benchmarks.processes import cpu_seconds, members
+from benchmarks.rig.peers import answer, need, raftkv, wrk
+from benchmarks.rig.processes import cpu_seconds, members
 from raftkv_client import Client
 from raftkv_server.process.python_build import this_python
 
@@ -115,7 +115,7 @@ def _measure(
         clusters: dict[str, Cluster] = {}
         for when in order:
             source = (
-                arguments.before.resolve() if when == "before" and arguments.before else Path(__file__).parents[1]
+                arguments.before.resolve() if when == "before" and arguments.before else Path(__file__).parents[2]
             )
             is_checked = when == "now" and arguments.schemas
             settings = {"RAFTKV_WRITE_CHECK__USE": "schema"} if is_checked else {}

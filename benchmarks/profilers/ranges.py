@@ -19,11 +19,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benchmarks.cpu import Cluster
-from benchmarks.cpu_grpc import NODES, measure
 from benchmarks.growth import load
-from benchmarks.peers import VALUE, answer, etcd_urls, progress, raftkv
-from benchmarks.report import format_spread
+from benchmarks.profilers.cpu import Cluster
+from benchmarks.profilers.cpu_grpc import NODES, measure
+from benchmarks.rig.peers import VALUE, answer, etcd_urls, progress, raftkv
+from benchmarks.rig.report import format_spread
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block
 

@@ -29,8 +29,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.peers import HERE, need
-from benchmarks.users import cpu_us
+from benchmarks.rig.peers import BENCHMARKS, need
 from raftkv_client import AsyncClient, Client
 from raftkv_client.cli.asking import CliClient, document
 from raftkv_server.frontend.connections import allow_files
@@ -54,7 +53,7 @@ RATIO_MAX: Final = 2.0
 def flood(url: str, token: str, lease: str, kinds: Mapping[str, int] = FLOODS) -> Iterator[None]:
     with ExitStack() as stack:
         for kind, connections in kinds.items():
-            argv = ["wrk", "-t1", f"-c{connections}", "-d1h", "-s", str(HERE / "wrk" / "flood.lua"), url]
+            argv = ["wrk", "-t1", f"-c{connections}", "-d1h", "-s", str(BENCHMARKS / "wrk" / "flood.lua"), url]
             wrk = stack.enter_context(subprocess.Popen([*argv, "--", kind, token, lease], stdout=subprocess.DEVNULL))
             stack.callback(wrk.terminate)
         time.sleep(WARM_S)
@@ -83,6 +82,12 @@ async def put_steadily(url: str, token: str, seconds: float) -> list[float]:
 def percentile(rounds: list[list[float]], part: float) -> float:
     times = sorted(each for one in rounds for each in one)
     return times[int(part * len(times))]
+
+
+def cpu_us(node: Deployment) -> float:
+    """Return the processor time of all its threads, which the scheduler counts in nanoseconds."""
+    tasks = (task for pid in node.pids() for task in Path(f"/proc/{pid}/task").iterdir())
+    return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1_000
 
 
 def main() -> None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
 
-from benchmarks.peers import Measured, etcd_grpc, wrk
+from benchmarks.rig.peers import Measured, etcd_grpc, wrk
 
 __all__ = ["GrpcWork", "HttpList", "HttpWork", "Server", "Work"]
 

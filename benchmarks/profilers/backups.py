@@ -20,9 +20,9 @@ from typing import Any, Final, NamedTuple
 
 from raftkv_backup.api import make_key
 
-from benchmarks.large_nodes import wait_for
-from benchmarks.peers import answer, need, raftkv, wrk
-from benchmarks.processes import command_line, cpu_seconds, processes
+from benchmarks.rig.large_nodes import wait_for
+from benchmarks.rig.peers import answer, need, raftkv, wrk
+from benchmarks.rig.processes import command_line, cpu_seconds, processes
 from raftkv_server.process.python_build import this_python
 
 KEYS: Final = "100000"

@@ -19,8 +19,8 @@ from typing import Any, Final, TypeVar
 import grpc
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
-from benchmarks.large_data import NOISE
-from benchmarks.peers import ETCD, answer
+from benchmarks.rig.large_data import NOISE
+from benchmarks.rig.peers import ETCD, answer
 from raftkv_testing.ports import free_ports
 from tools.go.programs import build
 

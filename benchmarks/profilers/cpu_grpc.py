@@ -19,9 +19,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benchmarks.cpu import Cluster
-from benchmarks.peers import GRPC, etcd_grpc, etcd_urls, raftkv
-from benchmarks.report import format_spread
+from benchmarks.profilers.cpu import Cluster
+from benchmarks.rig.peers import GRPC, etcd_grpc, etcd_urls, raftkv
+from benchmarks.rig.report import format_spread
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block
 from tools.go.programs import run_program
@@ -65,7 +65,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", metavar="OPERATION", help="only these rows")
     arguments = parser.parse_args()
     print(this_python(), flush=True)
-    sources = {"before": arguments.before.resolve(), "now": Path(__file__).parents[1]}
+    sources = {"before": arguments.before.resolve(), "now": Path(__file__).parents[2]}
     ratios = defaultdict(list)
     for order in ([*sources], [*reversed(sources)]):
         with ExitStack() as stack:

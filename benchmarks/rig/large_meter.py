@@ -18,9 +18,9 @@ from typing import Final
 
 import grpc
 
-from benchmarks.large_data import Data
-from benchmarks.large_nodes import Member
-from benchmarks.processes import command_line, cpu_seconds, processes, proportional_memory_mib
+from benchmarks.rig.large_data import Data
+from benchmarks.rig.large_nodes import Member
+from benchmarks.rig.processes import command_line, cpu_seconds, processes, proportional_memory_mib
 from raftkv_server.process.launch import NODE_LABEL
 
 __all__ = ["COMMAND", "Meter", "Step", "measuring"]

@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from benchmarks.peers import VALUE, answer, raftkv
+from benchmarks.rig.peers import VALUE, answer, raftkv
 from raftkv_client import Client
 from raftkv_core.limits import WIDE_KEYS_MAX
 from raftkv_server.process.python_build import this_python

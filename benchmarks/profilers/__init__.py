@@ -1,0 +1,1 @@
+"""Programs that measure what a feature, a part or a change of RaftKV costs."""

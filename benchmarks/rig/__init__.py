@@ -1,0 +1,1 @@
+"""Parts that the benchmarks share: servers, load, meters and reports. None is a program."""
