@@ -1,6 +1,7 @@
 """Makes a new plugin's project for `raftkv plugins new`: an example of the guide, under another name.
 
 The examples are working projects in `docs/examples`, so no template can differ from what the guide shows and tests.
+The example of consensus takes its engine from the plugin `solo`, for the same reason.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import keyword
 import re
 import shutil
 import tokenize
+from importlib import resources
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -26,6 +28,7 @@ __all__ = ["EXAMPLES", "example_files", "write_project"]
 
 EXAMPLES: Final = {
     "storage": "raftkv-storage-sqlite",
+    "consensus": "raftkv-consensus-mine",
     "transport": "raftkv-transport-lines",
     "sign_in": "raftkv-introspect",
     "write_check": "raftkv-freeze",
@@ -74,7 +77,11 @@ def example_files(kind: str) -> dict[str, str]:
     paths = sorted(path for pattern in _PATTERNS for path in folder.glob(pattern))
     if not paths:
         raise ConfigError(f"this installation lacks the example {folder}; reinstall RaftKV")
-    return {path.relative_to(folder).as_posix(): path.read_text("utf-8") for path in paths}
+    files = {path.relative_to(folder).as_posix(): path.read_text("utf-8") for path in paths}
+    if kind == "consensus":
+        engine = (resources.files("raftkv_consensus_solo") / "solo_consensus.py").read_text("utf-8")
+        files["raftkv_consensus_mine/engine.py"] = _rename(engine, "solo", "mine")
+    return files
 
 
 def _fault_of(kind: str, name: str, distribution: str) -> str:

@@ -55,7 +55,9 @@ def plugins(
 
 @app.command()
 def new(
-    kind: Annotated[str, typer.Argument(metavar="KIND", help="storage, transport, sign_in, write_check or service.")],
+    kind: Annotated[
+        str, typer.Argument(metavar="KIND", help="storage, consensus, transport, sign_in, write_check or service.")
+    ],
     name: Annotated[str, typer.Argument(metavar="NAME", help="The name that selects it in a configuration.")],
 ) -> None:
     """Write a project for a plugin of your own into a new folder.

@@ -3,11 +3,11 @@
 In the plugin's tests, with pytest:
 
     from raftkv_testing.consensus import ConsensusContract
-    from raftkv_consensus_mine.plugin import MINE          # the ConsensusPlugin that is registered
+    from raftkv_consensus_mine import MINE                 # the ConsensusPlugin that is registered
 
     class TestMine(ConsensusContract):
         plugin = MINE
-settings = {"heartbeat_ms": 20}                    # the table [consensus.mine]; one class per relevant variant
+        settings = {"heartbeat_ms": 20}                    # the table [consensus.mine]; a class for each variant
 
 The engine's capabilities under these settings select the tests. An engine that claims `replicated` runs with three
 members, each other claim adds tests, and the engine must refuse by name what it does not claim.

@@ -9,10 +9,12 @@ import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from typing import get_args
 
 import pytest
 
 from raftkv_core import __version__
+from raftkv_core.interfaces.consensus import ConsensusCapability
 from raftkv_server.cli.plugin_project import EXAMPLES, example_files
 from tests.support.commands import said_here
 
@@ -65,6 +67,14 @@ def test_a_project_has_every_file_under_its_own_name(kind: str) -> None:
         compile(path.read_text(), path, "exec")
 
 
+def test_consensus_project_explains_every_capability() -> None:
+    """Its README has a row for each one, and says truly whether the engine claims it."""
+    files = example_files("consensus")
+    for capability in get_args(ConsensusCapability):
+        is_claimed = f'"{capability}"' in files["raftkv_consensus_mine/__init__.py"]
+        assert f"| `{capability}` | {'yes' if is_claimed else 'no'} |" in files["README.md"]
+
+
 @pytest.mark.long
 @pytest.mark.lmdb
 @pytest.mark.http
@@ -83,7 +93,7 @@ def test_a_renamed_project_passes_its_tests(kind: str, name: str) -> None:
         (
             "storge",
             "mine",
-            "choose one of storage, transport, sign_in, write_check, service. Did you mean 'storage'?",
+            "choose one of storage, consensus, transport, sign_in, write_check, service. Did you mean 'storage'?",
         ),
         ("service", "Mine", "lower-case letters and digits"),
         ("service", "2fa", "a letter first"),
