@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from importlib import import_module
 from importlib.util import find_spec
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import Any
 
 from raftkv_client.cli import COMMANDS, GROUPS
@@ -45,7 +45,10 @@ def main() -> int:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(lambda: None)  # keeps `raftkv` a group when only one command is loaded
-    named = [command for command in COMMANDS if [command[0]] == sys.argv[1:2]]
+    words = sys.argv[1:]
+    if words[:1] == ["help"]:  # followed by a command and its subcommand, at most
+        words = [*takewhile(lambda word: not word.startswith("-"), words[1:3]), "--help"]
+    named = [command for command in COMMANDS if [command[0]] == words[:1]]
     for name, load, summary in named or COMMANDS:
         module, _, attribute = load.partition(":")
         command = getattr(import_module(module), attribute)
@@ -53,7 +56,7 @@ def main() -> int:
             app.add_typer(command, name=name, short_help=summary)
         else:
             app.command(name, short_help=summary)(command)
-    app(sys.argv[1:], prog_name="raftkv")  # on Windows, typer would expand `*` and `~` in keys and values
+    app(words, prog_name="raftkv")  # on Windows, typer would expand `*` and `~` in keys and values
     return 0
 
 

@@ -21,6 +21,7 @@ import typer
 
 from raftkv_client import errors as client
 from raftkv_client import system
+from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.failures import reported
 from raftkv_client.cli.printing import printable
 from raftkv_client.client import Client
@@ -61,10 +62,10 @@ SETTLE_S: Final = 1.0
 
 Timeout = Annotated[
     float,
-    typer.Option(
+    duration_option(
         "--timeout",
-        help="Seconds to keep retrying while the nodes are unavailable; if changed, also over a rate limit.",
-        min=0.001,
+        "How long to keep retrying while the nodes are unavailable; if changed, also over a rate limit.",
+        minimum_s=0.001,
     ),
 ]
 Config = Annotated[

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from typing import Annotated, Final
 
 import typer
 
+from raftkv_client.cli.durations import seconds_in
 from raftkv_client.client import Client
 from raftkv_client.errors import InvalidRequest
 
-__all__ = ["At", "Revision", "format_time", "parse_duration", "parse_time", "resolve_revision"]
+__all__ = ["At", "Revision", "format_time", "parse_time", "resolve_revision"]
 
 Revision = Annotated[
     int | None, typer.Option("--revision", help="Read as of this older revision.", show_default=False)
@@ -24,19 +24,6 @@ At = Annotated[
     ),
 ]
 
-_UNITS_S: Final = {
-    name: seconds
-    for seconds, names in (
-        (1, "s sec secs second seconds"),
-        (60, "m min mins minute minutes"),
-        (3_600, "h hr hrs hour hours"),
-        (86_400, "d day days"),
-        (604_800, "w week weeks"),
-        (31_536_000, "y year years"),
-    )
-    for name in names.split()
-}
-_SPAN: Final = r"([0-9]+(?:\.[0-9]+)?) ?([a-z]+) ?"
 _DATE: Final = (
     r"(?P<date>[0-9]{4}-[0-9]{2}-[0-9]{2}|yesterday|today)?[t ]?"
     r"(?:(?P<clock>[0-9]{1,2}:[0-9]{2})(?P<second>:[0-9]{2}(?:\.[0-9]+)?)? ?(?P<zone>z|utc|[+-][0-9]{2}:?[0-9]{2})?)?"
@@ -60,32 +47,18 @@ def format_time(time: datetime) -> str:
     return time.astimezone().isoformat(" ", "seconds")
 
 
-def parse_duration(text: str) -> int:
-    """Return the whole seconds of a duration such as `90d` or `1h 30min`. Raises InvalidRequest."""
-    words = " ".join(text.lower().split())
-    with suppress(KeyError, OverflowError):
-        if re.fullmatch(f"(?:{_SPAN})+", words):
-            return round(_seconds(words))
-    raise InvalidRequest(f"{text!r} is no duration; give a number and s, min, h, d, w or y, as in 90d")
-
-
-def _seconds(spans: str) -> float:
-    """Raises KeyError for an unknown unit."""
-    return sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_SPAN, spans))
-
-
 def parse_time(text: str, now: datetime) -> datetime:
     """Read a time, which is local unless it names a zone. Raises InvalidRequest."""
     words = " ".join(text.lower().split())
     try:
         if words == "now":
             time = now + timedelta(seconds=1)  # still the present when the request arrives
-        elif re.fullmatch(f"(?:{_SPAN})+ago", words):
-            time = now - timedelta(seconds=_seconds(words.removesuffix("ago")))
+        elif words.endswith("ago"):
+            time = now - timedelta(seconds=seconds_in(words.removesuffix("ago")))
         else:
             time = _parse_date(words, now)
         time = time.astimezone()
-    except (KeyError, ValueError, OverflowError):
+    except (ValueError, OverflowError):
         raise InvalidRequest(
             f'{text!r} is not a time; write it like "10 min ago", "14:05", "yesterday 18:00", '
             '"2030-01-31 14:05:30" or "2030-01-31T13:05:30Z"'

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
 from raftkv_client.cli.cluster.surveying import ask_node
-from raftkv_client.cli.past import format_time, parse_duration, parse_time
+from raftkv_client.cli.durations import duration_option, parse_duration
+from raftkv_client.cli.past import format_time, parse_time
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.cli.progress_bar import progress_bar
 
@@ -23,6 +24,7 @@ __all__ = [
     "Json",
     "ask_node",
     "client_command",
+    "duration_option",
     "format_time",
     "parse_duration",
     "parse_time",

@@ -3,7 +3,7 @@
 Importing this package imports no command module, no plugin and no typer, which keeps `raftkv --help` and the
 supervisor fast. Read it in this order:
 
-    root, lazy, plugin             find a command without importing the others
+    root, lazy, plugin, help       find a command without importing the others
     errors, terminal               exit codes; confirmation and progress
     serve                          run one node
     config, plugins, version       write and inspect a configuration and an installation

@@ -38,11 +38,15 @@ CLIENT_COMMANDS: Final = "raftkv_transport_http_falcon.commands"
 directly: discovering all plugins takes longer than a request to a node."""
 
 _DISABLED: Final = "RAFTKV_PLUGINS__DISABLED"
-_SYNONYMS = {"set": "put", "rm": "delete", "del": "delete", "remove": "delete", "list": "ls", "start": "serve"}
+_SYNONYMS = {"set": "put", "rm": "delete", "del": "delete", "remove": "delete", "list": "ls", "start": "up"}
 """Maps commands of other stores to ours, for which suggestions by spelling would be wrong."""
 
 _HEADINGS: Final = ("Keys", "History and files", "Locks and leases", "Nodes", "Cluster", "Backup and repair")
 """The order of groups in the help, everyday ones first. Those that plugins add come after them."""
+_FIRST: Final = ("up", "put", "get", "ls", "status", "plugins", "help")
+"""The commands that a newcomer needs. The help lists them above all groups."""
+_RARE: Final = ("finish-upgrade", "begin", "shrink", "salvage", "recover", "forget-witness", "seal", "migrate")
+"""The commands that the help lists below all groups."""
 
 _LINUX_ONLY: Final = (
     "init",
@@ -162,13 +166,15 @@ class LazyGroup(TyperGroup):
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """List the commands by group; within one, RaftKV's come first, in the order of their lists."""
-        groups: dict[str, list[tuple[str, str]]] = {heading: [] for heading in _HEADINGS}
         names = self.list_commands(ctx)
-        width = max(map(len, names))
+        groups: dict[str, list[str]] = {heading: [] for heading in _HEADINGS}
         for name in dict.fromkeys([*(name for name, _load, _help in _client_commands()), *names]):
-            if isinstance(command := self.commands.get(name), LazyCommand):
-                groups.setdefault(command.heading, []).append((name.ljust(width), command.help or ""))
-        for heading, rows in groups.items():
+            command = self.commands.get(name)
+            if isinstance(command, LazyCommand) and name not in (*_FIRST, *_RARE):
+                groups.setdefault(command.heading, []).append(name)
+        width = max(map(len, names))
+        for heading, listed in [("Start here", _FIRST), *groups.items(), ("Rarely needed", _RARE)]:
+            rows = [(name.ljust(width), self.commands[name].help or "") for name in listed if name in names]
             if rows:
                 with formatter.section(heading):
                     formatter.write_dl(rows)

@@ -13,6 +13,7 @@ _BY_GROUP: Final = {
         ("serve", "serve:app", "Run one node from its configuration file."),
         ("config", "config:app", "Write, check and show configuration files."),
         ("plugins", "plugins:app", "List the installed plugins, or begin one of your own."),
+        ("help", "help:show_help", "Show the options of a command."),
         ("version", "version:version", "Show the version."),
     ),
     "Backup and repair": (

@@ -63,6 +63,8 @@ def _name(param: Any, context: Any) -> str:
 
 def _value(shown: str) -> str:
     """The placeholder for a value, from the type that this typer prints."""
+    if "duration" in shown:
+        return "DURATION"
     if "int" in shown or "float" in shown:
         return "NUMBER"
     return "PATH" if "path" in shown else "TEXT"

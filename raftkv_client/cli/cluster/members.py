@@ -13,6 +13,7 @@ import typer
 from raftkv_client.cli.asking import MANAGEMENT_URL, MOVED_URL, Config, Connect, Json, document, management_command
 from raftkv_client.cli.cluster.newcomer import Newcomer
 from raftkv_client.cli.cluster.surveying import ask_locally, suggesting_config
+from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.printing import print_result, print_table, progress
 from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, Unavailable
@@ -31,14 +32,13 @@ _GRACE_S: Final = 5.0
 app = typer.Typer(name="members", help="The members of a cluster.", no_args_is_help=False)
 
 NodeId = Annotated[str, typer.Argument(help="The member's node id.", show_default=False)]
-Timeout = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the change.", min=0.001)]
+Timeout = Annotated[float, duration_option("--timeout", "How long to wait for the change.", minimum_s=0.001)]
 AddTimeout = Annotated[
     float | None,
-    typer.Option(
+    duration_option(
         "--timeout",
-        help=f"Seconds to wait for the change; default: until the new node makes no progress for {ADD_S:g} seconds.",
-        min=0.001,
-        show_default=False,
+        f"How long to wait for the change; default: until the new node makes no progress for {ADD_S:g} seconds.",
+        minimum_s=0.001,
     ),
 ]
 

@@ -21,7 +21,7 @@ import typer
 from raftkv_client.cli.asking import MOVED_URL, Config, Connect, Json, document, management_command
 from raftkv_client.cli.cluster.limits import describe_limits, parse_limits
 from raftkv_client.cli.cluster.rules import team_rules, warning_for
-from raftkv_client.cli.past import parse_duration
+from raftkv_client.cli.durations import parse_duration
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown
 from raftkv_client.steps.operations import quoted

@@ -18,6 +18,7 @@ import typer
 
 from raftkv_client import transactions
 from raftkv_client.cli.asking import AlwaysJson, Connect, Json, client_command, document
+from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.keyspace.ls import print_keys
 from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, shown, write
@@ -117,9 +118,7 @@ def put(
     create: Annotated[bool, typer.Option("--create", help="Only if the key does not exist.")] = False,
     ttl: Annotated[
         float | None,
-        typer.Option(
-            "--ttl", help="Seconds after which the key is removed, unless it is put again.", show_default=False
-        ),
+        duration_option("--ttl", "Time after which the key is removed, unless it is put again."),
     ] = None,
     content_type: Annotated[
         str, typer.Option("--content-type", help="Stored and returned with the value.", show_default=False)

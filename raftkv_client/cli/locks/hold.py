@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from raftkv_client.cli.asking import CliClient, Connect, client_command, document
+from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.failures import HELD
 from raftkv_client.cli.locks.running import run
 from raftkv_client.cli.printing import printable
@@ -22,14 +23,9 @@ __all__ = ["elect", "lock"]
 Command = Annotated[list[str] | None, typer.Argument(help="The command to run, after --.", show_default=False)]
 Wait = Annotated[
     float | None,
-    typer.Option(
-        "--wait",
-        help="Seconds to wait for the lock; 0: not at all; default: without limit.",
-        min=0,
-        show_default=False,
-    ),
+    duration_option("--wait", "How long to wait for the lock; 0: not at all; default: without limit.", minimum_s=0),
 ]
-Ttl = Annotated[float, typer.Option("--ttl", help="Seconds after which others can take over if this machine fails.")]
+Ttl = Annotated[float, duration_option("--ttl", "Time after which others can take over if this machine fails.")]
 State = Annotated[bool, typer.Option("--json", help="Without a command: print holder and waiters as JSON.")]
 
 

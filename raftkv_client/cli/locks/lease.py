@@ -9,6 +9,7 @@ from typing import Annotated, Final
 import typer
 
 from raftkv_client.cli.asking import CliClient, Connect, client_command
+from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.locks.running import run
 from raftkv_client.errors import ClientError
 
@@ -25,7 +26,7 @@ def lease(
     command: Annotated[list[str], typer.Argument(help="The command to run, after --.", show_default=False)],
     *,
     ttl: Annotated[
-        float, typer.Option("--ttl", help="Seconds after which the key is removed if this machine fails.")
+        float, duration_option("--ttl", "Time after which the key is removed if this machine fails.")
     ] = 10.0,
 ) -> None:
     """Keep a key while a command runs, so that others can find the service.

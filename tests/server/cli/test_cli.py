@@ -173,10 +173,33 @@ def test_help_groups_commands_by_job(outside: Outside) -> None:
     """Everyday commands come first, and a plugin's command can join a group."""
     text = outside.run("--help").stdout
     assert re.findall(r"(?m)^(\w.*):$", text)[1:] == [
-        *("Keys", "History and files", "Locks and leases", "Nodes", "Cluster", "Backup and repair"),
-        "Commands of raftkv-outside",
+        *("Start here", "Keys", "History and files", "Locks and leases", "Nodes", "Cluster", "Backup and repair"),
+        *("Commands of raftkv-outside", "Rarely needed"),
     ]
-    assert re.search(r"Keys:\n  get .*\n  put .*\n(  .*\n)+  group +Several commands.\n\n", text)
+    assert re.search(r"Start here:\n  up .*\n  put .*\n  get ", text)
+    assert re.search(r"Keys:\n(  .*\n)+  group +Several commands.\n\n", text)
+    listed = re.findall(r"(?m)^  ([a-z-]+)  ", text)
+    assert len(listed) == len(set(listed))
+
+
+@pytest.mark.http
+@pytest.mark.parametrize("words", ["", "up", "put", "put key value", "token", "token add", "plugins new", "help"])
+def test_help_as_a_command_shows_what_the_option_shows(words: str) -> None:
+    """`raftkv help COMMAND` prints the help, and does not run the command."""
+    done = run_here("help", *words.split())
+    assert (done.returncode, done.stdout) == (0, run_here(*words.split(), "--help").stdout)
+
+
+@pytest.mark.http
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [("start", "Did you mean 'up'?"), ("help start", "Did you mean 'up'?"), ("help token x", "No such command 'x'")],
+)
+def test_unknown_command_is_refused_with_advice(words: str, said: str) -> None:
+    """`start` leads to `up`, which needs no configuration."""
+    done = run_here(*words.split())
+    assert done.returncode == 2
+    assert said in done.stderr.decode()
 
 
 @pytest.mark.http

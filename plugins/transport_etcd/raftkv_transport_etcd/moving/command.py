@@ -12,6 +12,7 @@ from typing import Annotated
 
 import typer
 
+from raftkv_client.cli.plugins import duration_option
 from raftkv_core.config import read_tokens
 from raftkv_core.errors import ConfigError
 from raftkv_transport_etcd.moving.bolt import find_database
@@ -85,13 +86,17 @@ def move_command(
     ] = None,
     quiet: Annotated[
         float,
-        typer.Option(
-            min=0.3, help="Seconds after the cut in which no client may write to etcd. They all wait as long."
+        duration_option(
+            "--quiet",
+            "Time after the cut in which no client may write to etcd. They all wait as long.",
+            minimum_s=0.3,
         ),
     ] = 0.3,
     linger: Annotated[
         float,
-        typer.Option(min=0, help="Seconds in which it then looks for writes and renewals that still reach etcd."),
+        duration_option(
+            "--linger", "How long it then looks for writes and renewals that still reach etcd.", minimum_s=0
+        ),
     ] = 10,
 ) -> None:
     """Copy a running etcd into an empty RaftKV, follow it, and cut over. etcd is never changed.
