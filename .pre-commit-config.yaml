@@ -1,5 +1,5 @@
 # Optional: `make dev`, then `.venv/bin/pre-commit install`. The hooks are the project's own tools as `make dev`
-# installs them, so that nothing else is fetched and a commit is judged as `make test` judges it.
+# installs them, so that nothing else is fetched and a commit is judged as `make check` judges it.
 repos:
   - repo: local
     hooks:

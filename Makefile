@@ -13,7 +13,7 @@ DEV := $(VENV)/.dev-installed
 ADMIN := $(VENV)/.admin-installed
 RUN_TOX = $(VENV)/bin/python -m tox run --quiet --skip-missing-interpreters false -e
 
-.PHONY: help up test matrix soak fuzz sidecar dist image freeze bench lint types docs dev constraints clean
+.PHONY: help up test check matrix soak fuzz sidecar dist image freeze bench lint types docs dev constraints clean
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 
@@ -28,12 +28,14 @@ help: ## list these commands
 up: $(INSTALLED) ## set up and run three nodes until Ctrl-C; make up ARGS="--nodes 1 --storage memory" runs one
 	@exec $(VENV)/bin/raftkv up $(ARGS)
 
-test: $(TOX) ## set up and run the tests, in minutes; make test ARGS="lint py313-gate" runs only these environments
-	@$(VENV)/bin/python -m tools.sidecar
+test: $(TOX) ## set up and run the quick tests, in minutes; make test ARGS="lint go" runs these environments instead
 	@exec $(VENV)/bin/python -m tools.testing.matrix $(ARGS)
 
+check: override ARGS =
+check: test ## run what a change must pass: make test, then the other short tests, Go's tests, types and lint
+	@exec $(VENV)/bin/python -m tools.testing.matrix --rest
+
 matrix: $(TOX) ## run all tests, in all environments, before a release; takes hours
-	@$(VENV)/bin/python -m tools.sidecar
 	@exec $(VENV)/bin/python -m tools.testing.matrix --all
 
 soak: $(TOX) ## test for long under faults: make soak ARGS="--minutes 60 --engine sidecar", or --seeds, or --rounds
@@ -71,7 +73,7 @@ types: $(TOX) ## check types with mypy --strict
 docs: $(TOX) ## check the documentation and build it as a site: site/index.html
 	@exec $(RUN_TOX) docs
 
-dev: $(INSTALLED) $(DEV) ## install pytest, ruff, mypy and the rest into .venv, for work on the project
+dev: $(INSTALLED) $(DEV) ## install pytest, tox, ruff, mypy and the rest into .venv, for work on the project
 
 constraints: $(TOX) ## choose new versions of all dependencies, one file per Python
 	@exec $(VENV)/bin/python -m tools.packaging.constraints

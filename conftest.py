@@ -1,5 +1,6 @@
 """Rules for every test of the repository, in the core and in the plugins.
 
+- Without a path or a name, pytest runs the quick suite (tools/testing/suites.py).
 - An environment must have exactly the plugins that TEST_REQUIRE names, else no test runs (tools/testing/needs.py).
 - A test of a plugin carries the plugin's marker; tests under plugins/X get it here.
 - A skip without one of the permitted reasons fails the run. So does an expected failure: repair or remove the test.
@@ -27,13 +28,20 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
-from hypothesis import HealthCheck, settings
 
-from raftkv_core.registry.files import files_in_environment
-from raftkv_core.registry.loading import PluginEntryPoint, installed_entry_points, load_entry_point
-from tools.testing.needs import EXAMPLES, MACHINE, PLUGINS, environment_faults, missing
+try:
+    import psutil
+    from hypothesis import HealthCheck, settings
+
+    from raftkv_core.registry.files import files_in_environment
+    from raftkv_core.registry.loading import PluginEntryPoint, installed_entry_points, load_entry_point
+    from tools import sidecar
+    from tools.testing.needs import EXAMPLES, MACHINE, PLUGINS, environment_faults, missing
+
+    metadata.distribution("raftkv")
+except ModuleNotFoundError as error:
+    sys.exit(f"error: the tests need {error.name}, which {sys.executable} lacks. Run: make dev && .venv/bin/pytest")
 
 gc.set_threshold(50_000)  # with the default, garbage collection takes a third of the time to collect the tests
 
@@ -44,7 +52,7 @@ settings.register_profile("short", settings.get_profile("patient"), max_examples
 settings.register_profile("long", max_examples=1_500, deadline=None, print_blob=True)
 settings.load_profile("patient")  # unless --hypothesis-profile says otherwise
 
-pytest_plugins = ["pytester", "raftkv_testing.plugin"]
+pytest_plugins = ["pytester", "raftkv_testing.plugin", "tools.testing.suites"]
 
 ROOT = Path(__file__).parent
 PARTS = {"kit": ("testing", "tools/test_policy.py"), "robustness": ("robustness",)}
@@ -68,7 +76,8 @@ def pytest_configure(config: pytest.Config) -> None:
         "needs(*names): what a machine may lack, see tools/testing/needs.py; skipped where it is lacking",
         "smoke: runs on every interpreter, with all plugins",
         "install: installs wheels or other projects, in an environment of its own",
-        "long: takes many seconds, or is a matter of chance; `make matrix` runs it, `make test` does not",
+        "long: takes many seconds, or is a matter of chance; `make matrix` runs it, `make check` does not",
+        "plugin_matrix: bare `tox` runs it, even if it is long",
         *(f"{name}: all of tests/{' and tests/'.join(places)}" for name, places in PARTS.items()),
         *(f"{name}: needs the plugin '{name}'; all tests in its folder have it" for name in PLUGINS),
         *(f"{name}: needs the plugin '{name}' of {each.directory}" for name, each in EXAMPLES.items()),
@@ -111,6 +120,15 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
 def pytest_collection_finish() -> None:
     """Spare each later garbage collection the thousands of collected tests."""
     gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
+    """Build the sidecar's program if a test needs it. Here that shows its progress, and counts for no timeout."""
+    is_needed = any(item.get_closest_marker("sidecar") for item in session.items)
+    if is_needed and not session.config.option.collectonly:
+        sidecar.install_if_possible()
+    return (yield)
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -21,7 +21,7 @@ from typing import Final
 __all__ = ["over_progress", "show_progress"]
 
 REDRAW_INTERVAL_S: Final = 0.5
-LOG_INTERVAL_S = 20.0
+LOG_INTERVAL_S = 10.0
 _CLEAR: Final = "\r\033[K"
 
 

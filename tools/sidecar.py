@@ -92,7 +92,7 @@ def generate(into: Path) -> None:
     (into / LICENSES).write_text(licenses(go, MODULE, PROGRAM.package))
     tools = BUILT / "protoc-gen"
     for generator in GENERATORS:
-        run_go(go, ["install", generator], MODULE, environ={"GOFLAGS": "", "GOBIN": str(tools)})
+        run_go(go, ["install", generator], MODULE, environ={"GOFLAGS": "-trimpath", "GOBIN": str(tools)})
     plugins = [f"--plugin={tools / name}" for name in ("protoc-gen-go", "protoc-gen-go-grpc")]
     outputs = [
         f"--{kind}_{what}" for kind in ("go", "go-grpc") for what in (f"out={into}", "opt=module=raftkv/sidecar")
@@ -157,6 +157,7 @@ def test(*, race: bool) -> int:
 def _run_tests(go: Go, *, race: bool, short: bool) -> tuple[Counter[str], dict[str, list[str]], str]:
     own = {"GOFLAGS": FLAGS, "GOTOOLCHAIN": "local", "CGO_ENABLED": str(int(race))}
     options = ["-json", "-count=1", "-timeout", "600s", "-parallel", "4"]  # most tests wait for elections
+    options.append("-vet=off")  # `test` has run all of vet's checks
     command = [str(go.path), "test", *options, f"-race={race}", f"-short={short}", "./..."]
     done = subprocess.run(  # noqa: S603 - our own command line
         command, cwd=MODULE, env={**os.environ, **own}, capture_output=True, text=True, check=False

@@ -98,12 +98,20 @@ progress() {
             Compiling) [ ! -t 1 ] || shown "$title: compiling $count packages" ;;
         esac
     done 5>"$log"
-    [ ! -t 1 ] || shown "$title: $count packages"
-    echo
+    [ ! -t 1 ] || { shown "$title: $count packages" && echo; }
 }
 shown() {
-    if [ -t 1 ]; then printf '\r%s\033[K' "$1"; else printf '%s' "$1"; fi
+    if [ -t 1 ]; then printf '\r%s\033[K' "$1"; else echo "$1"; fi
 }
+
+# Shows that the set-up goes on while pip is silent.
+tick() {
+    while sleep 10 >/dev/null 2>&1 && kill -0 $$ 2>/dev/null; do
+        if [ -t 1 ]; then printf .; else shown "$title: still at work"; fi
+    done
+}
+tick &
+trap "kill $! 2>/dev/null || :" EXIT
 
 exec 4>&1
 status=$({

@@ -19,7 +19,7 @@ jobs:
           python-version: "3.14"
       - name: Check that the tag names the version
         run: test "$GITHUB_REF_NAME" = "v$(cat raftkv_client/VERSION)"
-      - run: make test dist image docs
+      - run: make check dist image docs
       - uses: actions/upload-artifact@v4
         with:
           name: raftkv-${{ github.ref_name }}

@@ -19,7 +19,7 @@ jobs:
           python-version: |
             3.10
             3.14
-      - run: make test
+      - run: make check
 
   portable:
     strategy:

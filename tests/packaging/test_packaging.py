@@ -147,10 +147,10 @@ def test_scripts_can_be_run(name: str) -> None:
 
 
 def test_ci_runs_what_people_run() -> None:
-    """`.ci/run` is `make test` and nothing else of weight."""
+    """`.ci/run` is `make check` and nothing else of weight."""
     lines = (ROOT / ".ci/run").read_text().splitlines()
     assert [line for line in lines if line and not line.startswith("#")] == [
         "set -euo pipefail",
         'cd "$(dirname "${BASH_SOURCE[0]}")/.."',
-        "exec make test",
+        "exec make check",
     ]

@@ -134,9 +134,9 @@ class Nodes:
             self.all[node_id] = ClusterNode(self._root / node_id, node_id, self._engine, storage)
         return [self.all[node_id] for node_id in node_ids]
 
-    def start_cluster(self, *node_ids: str) -> list[ClusterNode]:
+    def start_cluster(self, *node_ids: str, storage: str = "lmdb") -> list[ClusterNode]:
         """Make the nodes of a new cluster, and return when all are ready."""
-        made = self.make(*node_ids)
+        made = self.make(*node_ids, storage=storage)
         for node in made:
             node.configure(self.addresses(), bootstrap=node is made[0])
             node.start(wait=False)

@@ -136,21 +136,22 @@ def test_make_up_passes_its_arguments(tmp_path: Path) -> None:
     assert (make.returncode, output, errors) == (0, "up --nodes 1 --storage memory\n", "")
 
 
-def test_make_test_ends_without_the_program(tmp_path: Path) -> None:
-    """The sidecar's program is part of the tested product."""
+@pytest.mark.parametrize(("status", "options"), [(0, ["", " --rest"]), (1, [""])])
+def test_make_check_runs_make_test_and_then_the_rest(tmp_path: Path, status: int, options: list[str]) -> None:
+    """It stops if the quick suite fails, and ARGS cannot replace that suite."""
     venv = tmp_path / "venv"
-    executable(venv / "bin/python", 'echo "python $@"; exit 1')
+    executable(venv / "bin/python", f'echo "python $@"; exit {status}')
     (venv / ".tox-installed").touch()
     done = subprocess.run(
-        ["make", "test", f"VENV={venv}"],
+        ["make", "check", "ARGS=lint", f"VENV={venv}"],
         cwd=ROOT,
         env={key: value for key, value in os.environ.items() if not key.startswith("MAKE")},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode != 0
-    assert done.stdout == "python -m tools.sidecar\n"
+    assert bool(done.returncode) == bool(status)
+    assert done.stdout.splitlines() == [f"python -m tools.testing.matrix{each}" for each in options]
 
 
 @pytest.mark.parametrize("name", ["SIGINT", "SIGTERM"])

@@ -1,13 +1,13 @@
-"""Run environments of tox.ini on the interpreters of this machine: `make test` and `make matrix`.
+"""Run environments of tox.ini on the interpreters of this machine: `make test`, `make check` and `make matrix`.
 
 tox skips missing interpreters and still succeeds. This fails if an interpreter that it uses ran no test.
 
-    python -m tools.testing.matrix [ENVIRONMENT...]     the gate, or the given environments
+    python -m tools.testing.matrix [ENVIRONMENT...]     the quick suite, or the given environments
+    python -m tools.testing.matrix --rest               the rest of the gate
     python -m tools.testing.matrix --all                the whole matrix
 
-The gate takes minutes and decides whether a change is accepted. The newest Python runs all tests except those marked
-`long` and those of the test kit (`gate`). The oldest starts a node, writes and restarts (`mid`). Slow tests with a
-faster equivalent are marked `long` too.
+The gate decides whether a change is accepted. The newest Python runs the suites `quick` and `rest` of suites.py. The
+oldest starts a node, writes and restarts (`mid`); versions between the two rarely fail alone.
 
 The matrix runs everything, before a release. The newest Python runs all tests (`full`), the oldest all but those of
 the test kit, with fewer random examples (`brief`), and the others start a node (`mid`). A supported Python that the
@@ -33,10 +33,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import FrameType
+from typing import Literal
 
+from tools import sidecar
 from tools.progress import over_progress, show_progress
 from tools.testing.interpreters import SUPPORTED, Interpreter, dotted, fetch_interpreter, find_interpreters
-from tools.testing.matrix_report import Result, print_summary, read_result, summary_faults
+from tools.testing.matrix_report import Result, prefix_of, print_summary, read_result, summary_faults
 from tools.testing.passed import Passed
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -44,22 +46,31 @@ WORK = ROOT / ".tox"
 REPORTS = WORK / "reports"
 CHECKS = (
     *("hosts", "robustness", "kubelet", "kubernetes", "etcd", "console", "systems", "example", "races"),
+    *(f"{storage}-{engine}" for storage in ("lmdb", "memory") for engine in ("solo", "pysyncobj", "sidecar")),
     *("go", "install", "lowest", "types", "docs", "lint"),
 )
 """Checks of the matrix, the longest first, so that it does not end up running alone."""
 GATE_CHECKS = ("go", "types", "lint")
-BETWEEN = "mid"
-GATE, MATRIX = ("gate", BETWEEN), ("full", "brief")
-"""Environments for the newest and the oldest interpreter."""
+SHORT_SUITES = ("quick", "rest", "gate", "mid")
 ENVIRONMENT_TIMEOUT_S = 7200.0
 
+Scope = Literal["quick", "rest", "all"]
 
-def plan(interpreters: Sequence[Interpreter], *, everything: bool) -> list[str]:
-    """Return the names of the test environments in tox.ini. `interpreters` are those to use, oldest first."""
-    versions = [interpreter.version for interpreter in interpreters]
-    newest, oldest = MATRIX if everything else GATE
-    parts = dict.fromkeys(versions, BETWEEN) | {versions[0]: oldest, versions[-1]: newest}
-    return [f"py{major}{minor}-{part}" for (major, minor), part in parts.items()]
+
+def plan(interpreters: Sequence[Interpreter], scope: Scope) -> list[str]:
+    """Return the environments to run, in their order. `interpreters` are those of this machine, oldest first."""
+    *older, newest = (prefix_of(each.version) for each in interpreters)
+    oldest, between = older[:1], older[1:]
+    if scope == "quick":
+        return [f"{newest}quick"]
+    if scope == "rest":
+        return [f"{newest}rest", *(f"{each}mid" for each in oldest), *GATE_CHECKS]
+    return [*CHECKS, *(f"{each}brief" for each in oldest), *(f"{each}mid" for each in between), f"{newest}full"]
+
+
+def uses(environments: Iterable[str], version: tuple[int, int]) -> bool:
+    """Whether one of the environments names this version of Python."""
+    return any(name.startswith(prefix_of(version)) for name in environments)
 
 
 class Tox:
@@ -171,7 +182,7 @@ def make_environments(tox: Tox, environments: Sequence[str]) -> None:
 
 def runs_in_parallel(environment: str) -> bool:
     """Whether an environment runs beside another one: the checks, `mid` with its single test, and the whole gate."""
-    return environment in CHECKS or environment.partition("-")[2] in GATE
+    return environment in CHECKS or environment.partition("-")[2] in SHORT_SUITES
 
 
 def run_two_at_a_time(tox: Tox, environments: Sequence[str]) -> list[Result]:
@@ -207,14 +218,16 @@ def describe_progress(running: Mapping[str, Path]) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(description="Run the tests on every Python of this machine.")
     parser.add_argument("environment", nargs="*", help="only these environments, as py313-gate or lint")
-    parser.add_argument("--all", action="store_true", help="the whole matrix, which takes hours")
+    parser.add_argument("--rest", dest="scope", action="store_const", const="rest", help="the rest of the gate")
+    parser.add_argument("--all", dest="scope", action="store_const", const="all", help="everything; takes hours")
+    parser.set_defaults(scope="quick")
     arguments = parser.parse_args()
     chosen: list[str] = arguments.environment
-    everything: bool = arguments.all
+    everything: bool = arguments.scope == "all"
 
     present = {each.version: each for each in find_interpreters(os.environ)}
     for version in SUPPORTED:
-        is_needed = everything or any(name.startswith("py{}{}-".format(*version)) for name in chosen)
+        is_needed = everything or uses(chosen, version)
         if is_needed and version not in present:
             try:
                 present[version] = fetch_interpreter(version, os.environ)
@@ -223,21 +236,23 @@ def main() -> int:
         found = present[version].release if version in present else "missing on this machine"
         print(f"Python {dotted(version)}: {found}")
     interpreters = sorted(present.values())
-    checks = CHECKS if everything else GATE_CHECKS
-    # The gate uses the oldest and the newest: versions between the two rarely fail alone.
-    used = interpreters if everything or chosen else interpreters[:1] + interpreters[1:][-1:]
-    tests = plan(used, everything=everything)
-    environments = chosen or ([*checks, *tests] if everything else [*reversed(tests), *checks])  # the longest first
+    environments = chosen or plan(interpreters, arguments.scope)
+    used = [each for each in interpreters if uses(environments, each.version)]
     print(f"Environments: {' '.join(environments)}", flush=True)
 
     REPORTS.mkdir(parents=True, exist_ok=True)
-    with show_progress("making environments"):
-        tox = Tox(used, installer_options())
+    with ThreadPoolExecutor(1) as builder, show_progress("making environments"):
+        program = builder.submit(sidecar.install)
+        tox = Tox(interpreters, installer_options())
         results = [*filter(None, map(tox.passed.find, environments))] if everything else []
         for result in results:
             print(over_progress(f"    {result.environment}: has passed on this commit"), flush=True)
             environments.remove(result.environment)
         make_environments(tox, environments)
+    try:
+        program.result()
+    except RuntimeError as error:
+        sys.exit(f"error: {error}")
 
     together = [name for name in environments if runs_in_parallel(name)]
     if together:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tools.testing.interpreters import SUPPORTED, Interpreter, dotted
 
-__all__ = ["Result", "print_summary", "read_result", "summary_faults"]
+__all__ = ["Result", "prefix_of", "print_summary", "read_result", "summary_faults"]
 
 
 @dataclass(frozen=True)
@@ -68,10 +68,10 @@ def print_summary(results: Sequence[Result], faults: Sequence[str], interpreters
     for each in results:
         for name, why in each.failures.items():
             print(f"\nFAILED in {each.environment}: {name}\n{textwrap.indent(why, '    ')}")
-    print(f"\n{'environment':<16}{'result':<8}{'passed':>8}{'failed':>8}{'skipped':>9}{'seconds':>9}")
+    print(f"\n{'environment':<18}{'result':<8}{'passed':>8}{'failed':>8}{'skipped':>9}{'seconds':>9}")
     for each in results:
         counts = f"{each.passed:>8}{each.failed:>8}{each.skipped:>9}"
-        print(f"{each.environment:<16}{each.word:<8}{counts}{each.seconds:>9.0f}")
+        print(f"{each.environment:<18}{each.word:<8}{counts}{each.seconds:>9.0f}")
     ran = [version for version in SUPPORTED if _passed_on(version, results)]
     present = [interpreter.version for interpreter in interpreters]
     print(f"\nPython ran: {_list(ran)}")
@@ -93,9 +93,13 @@ def print_summary(results: Sequence[Result], faults: Sequence[str], interpreters
     return 0 if results and not faults and all(each.ok for each in results) else 1
 
 
+def prefix_of(version: tuple[int, int]) -> str:
+    """Return how the names of a Python's environments begin, such as `py312-`."""
+    return "py{}{}-".format(*version)
+
+
 def _passed_on(version: tuple[int, int], results: Iterable[Result]) -> bool:
-    prefix = "py{}{}-".format(*version)
-    return any(each.environment.startswith(prefix) and each.passed for each in results)
+    return any(each.environment.startswith(prefix_of(version)) and each.passed for each in results)
 
 
 def _list(versions: Iterable[tuple[int, int]]) -> str:

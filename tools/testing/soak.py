@@ -1,4 +1,4 @@
-"""Run tests that take long or depend on chance, as many as requested: `make soak`. `make test` runs short versions.
+"""Run tests that take long or depend on chance, as many as requested: `make soak`. The gate runs short versions.
 
     make soak ARGS="--minutes 60 --engine sidecar"   # three real nodes, random faults of all kinds, clients checked
     make soak ARGS="--kills 100"                     # the same nodes; kills the leader so often, or all nodes

@@ -1,4 +1,4 @@
-"""The memory engine passes the storage contract, and its costs do not grow with its size."""
+"""The costs of the memory engine do not grow with its size."""
 
 from __future__ import annotations
 
@@ -7,24 +7,9 @@ from pathlib import Path
 
 import pytest
 from raftkv_storage_memory import memory_storage as memory
-from raftkv_storage_memory import plugin as memory_plugin
 from raftkv_storage_memory.memory_storage import MemoryStorage
 
-from raftkv_core.hookspecs import StoragePlugin
-from raftkv_testing.storage import StorageContract, contents, fill
-
-
-def _registered() -> StoragePlugin:
-    found: list[StoragePlugin] = []
-    memory_plugin.raftkv_register_storage(found.append)
-    return next(plugin for plugin in found if plugin.name == "memory")
-
-
-class TestContract(StorageContract):
-    """The whole storage contract."""
-
-    plugin = _registered()
-    long_tests = ("test_it_agrees_with_a_dictionary", "test_long_reads_miss_no_row")
+from raftkv_testing.storage import contents, fill
 
 
 @pytest.fixture

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
 
 from tests.server.fsm.harness import Node, Storages
 
-_KINDS = ["memory"]
-if "lmdb" in os.environ.get("TEST_REQUIRE", "").split(","):
-    _KINDS.append("lmdb")
-_PARAMS = [pytest.param(kind, marks=[pytest.mark.lmdb] if kind == "lmdb" else []) for kind in _KINDS]
 
-
-@pytest.fixture(scope="module", params=_PARAMS)
+@pytest.fixture(scope="module", params=["memory", pytest.param("lmdb", marks=pytest.mark.lmdb)])
 def storages(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Storages]:
-    """Make storages of each kind that this environment must test."""
+    """Make storages of each kind."""
     made = Storages(request.param, tmp_path_factory.mktemp("storages"))
     yield made
     made.close()

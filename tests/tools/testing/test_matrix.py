@@ -5,6 +5,7 @@ from __future__ import annotations
 import configparser
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,23 +18,26 @@ PYTHONS = [Interpreter((3, minor), f"3.{minor}.0", Path(f"/python3.{minor}")) fo
 
 
 def test_the_gate_runs_everything_once() -> None:
-    """The newest Python runs the tests; the others check that everything starts and works together."""
-    assert plan(PYTHONS, everything=False) == ["py310-mid", "py311-mid", "py312-gate"]
-    assert plan(PYTHONS[:1], everything=False) == ["py310-gate"]
+    """The newest Python runs both suites; the oldest checks that everything starts and works together."""
+    assert plan(PYTHONS, "quick") == ["py312-quick"]
+    assert plan(PYTHONS, "rest") == ["py312-rest", "py310-mid", "go", "types", "lint"]
+    assert plan(PYTHONS[:1], "rest") == ["py310-rest", "go", "types", "lint"]
 
 
 def test_the_matrix_runs_everything_at_both_ends() -> None:
     """The oldest and newest Python run everything. Those in between only need to install and start."""
-    assert plan(PYTHONS, everything=True) == ["py310-brief", "py311-mid", "py312-full"]
-    assert plan(PYTHONS[:1], everything=True) == ["py310-full"]
+    assert plan(PYTHONS, "all") == [*CHECKS, "py310-brief", "py311-mid", "py312-full"]
+    assert plan(PYTHONS[:1], "all") == [*CHECKS, "py310-full"]
 
 
 def test_every_check_of_tox_is_run() -> None:
     """A check that is added to tox.ini runs with `make matrix`."""
     declared = configparser.ConfigParser()
     declared.read(ROOT / "tox.ini")
-    each = [name.strip() for name in declared["tox"]["env_list"].rpartition("},")[2].split(",")]
-    assert each == list(CHECKS)
+    sections = {name.removeprefix("testenv:") for name in declared if name.startswith("testenv:")}
+    on_demand = {"faults", "simulation", "fuzz", "portable"}
+    assert {*declared["tox"]["env_list"].split(), *sections} - on_demand == set(CHECKS)
+    assert [name for name in sections if "description" not in declared[f"testenv:{name}"]] == []
     assert set(GATE_CHECKS) <= set(CHECKS)
 
 
@@ -70,16 +74,29 @@ def test_last_line_is_the_sum(capsys: pytest.CaptureFixture[str]) -> None:
     assert "Python missing on this machine: 3.13, 3.14" in lines
 
 
-def test_the_gate_calls_no_installed_python_missing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """It leaves out the versions between the oldest and the newest, and says so."""
-    monkeypatch.setattr("sys.argv", ["test_matrix"])
+@pytest.fixture
+def passing_gate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let `main` run the rest of the gate, with three Pythons on which every environment passes."""
+    monkeypatch.setattr("sys.argv", ["test_matrix", "--rest"])
+    monkeypatch.setattr("tools.sidecar.install", Mock())
     monkeypatch.setattr(test_matrix, "REPORTS", tmp_path)
     monkeypatch.setattr(test_matrix, "find_interpreters", lambda _environ: PYTHONS)
     monkeypatch.setattr(test_matrix, "installer_options", list)
     monkeypatch.setattr(test_matrix, "make_environments", lambda _tox, _environments: None)
     monkeypatch.setattr(test_matrix.Tox, "run", lambda _tox, name, _log=None: Result(name, True, 1, passed=1))
+
+
+@pytest.mark.usefixtures("passing_gate")
+def test_failed_build_of_the_sidecar_ends_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The sidecar's program is part of the tested product."""
+    monkeypatch.setattr("tools.sidecar.install", Mock(side_effect=RuntimeError("go build failed")))
+    with pytest.raises(SystemExit, match="error: go build failed"):
+        test_matrix.main()
+
+
+@pytest.mark.usefixtures("passing_gate")
+def test_the_gate_calls_no_installed_python_missing(capsys: pytest.CaptureFixture[str]) -> None:
+    """It leaves out the versions between the oldest and the newest, and says so."""
     assert test_matrix.main() == 0
     assert (
         "Python ran: 3.10, 3.12\nPython installed, but not run: 3.11\nPython missing on this machine: 3.13, 3.14\n"

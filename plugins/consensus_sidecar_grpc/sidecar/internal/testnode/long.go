@@ -2,7 +2,7 @@ package testnode
 
 import "testing"
 
-// Long marks a test that takes many seconds. `make matrix` runs it, and `make test` does not.
+// Long marks a test that takes many seconds. `make matrix` runs it, and `make check` does not.
 func Long(t *testing.T) {
 	t.Helper()
 	if testing.Short() {

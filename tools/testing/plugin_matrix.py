@@ -1,0 +1,38 @@
+"""Test one pair of plugins, as an environment of bare `tox` does: their quick contract tests, and real requests.
+
+    python -m tools.testing.plugin_matrix lmdb-sidecar [PYTEST-OPTION...]
+
+The name may have further parts, as in `py312-lmdb-sidecar`.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+import pytest
+
+from tools.testing.needs import PLUGINS
+
+__all__ = ["find_tests"]
+
+OPTIONS: Final = ("--hypothesis-profile=short", "-m", "not long or plugin_matrix")
+
+
+def find_tests(environment: str) -> list[str]:
+    """Return pytest's arguments for the plugins in an environment's name. Exits unless it names one of each kind."""
+    storage, consensus = _find_plugin("storage", environment), _find_plugin("consensus", environment)
+    contracts = [f"{PLUGINS[name].directory}/tests/test_contract.py" for name in (storage, consensus, "http")]
+    return [*contracts, f"tests/integration/test_plugin_matrix.py::test_plugins_serve[{storage}-{consensus}]"]
+
+
+def _find_plugin(kind: str, environment: str) -> str:
+    known = [name for name, plugin in PLUGINS.items() if plugin.directory.startswith(f"plugins/{kind}_")]
+    named = [part for part in environment.split("-") if part in known]
+    if len(named) != 1:
+        sys.exit(f"error: {environment} must name one {kind} plugin of {', '.join(known)}, as lmdb-sidecar does")
+    return named[0]
+
+
+if __name__ == "__main__":
+    sys.exit(pytest.main([*OPTIONS, *find_tests(sys.argv[1]), *sys.argv[2:]]))

@@ -1,0 +1,137 @@
+"""A pytest plugin that chooses the tests of `make test` and `make check`.
+
+    pytest                  the suite `quick`, which `make test` runs
+    pytest --suite rest     what `make check` adds
+    pytest --suite gate     both
+    pytest PATH, -k, -m     no suite: every test that these name, long ones too
+
+Whole files belong to `quick` or to `rest`, so a run need not import the files of the other suite.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+__all__ = ["QUICK", "suite_of"]
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+
+QUICK: Final[Mapping[str, Sequence[str]]] = {
+    "the README's commands": ["tests/docs/test_examples.py"],
+    "real clusters on both engines, under kills": ["tests/integration/test_plugin_matrix.py"],
+    "hooks, registry and configuration": ["tests/core"],
+    "the contract of each plugin": [
+        "plugins/*/tests/test_contract.py",
+        "tests/server/cli/test_plugin_project.py",
+    ],
+    "durable writes and safe retries": [
+        "tests/server/wal/test_crashes.py",
+        "tests/server/fsm/test_idempotency.py",
+        "tests/server/fsm/test_model_agreement.py",
+        "tests/server/node/writes/test_proposer.py",
+    ],
+    "self-repair": ["tests/server/node/test_damage.py", "tests/server/fsm/storage/test_scrub.py"],
+    "the client, coordination and history": [
+        "tests/client/test_client.py",
+        "tests/client/test_locks.py",
+        "tests/client/test_history.py",
+        "tests/client/test_watch.py",
+        "tests/server/node/writes/test_expirer.py",
+    ],
+    "a store inside a program": ["tests/ops/local/test_stores.py"],
+    "integrations": ["tests/client/contrib"],
+    "HTTP, etcd's protocol and the move from etcd": [
+        "plugins/transport_http_falcon/tests/test_kv.py",
+        "plugins/transport_http_falcon/tests/test_sizes.py",
+        "plugins/transport_etcd/tests/test_keys.py",
+        "plugins/transport_etcd/tests/test_transactions.py",
+        "tests/server/fsm/test_moves.py",
+    ],
+    "users, rights and limits": ["tests/server/auth", "tests/server/rates", "tests/server/fsm/test_quotas.py"],
+    "schemas": ["plugins/check_schema/tests/test_validator.py"],
+    "backups": ["plugins/backup/tests/test_service.py"],
+    "observers": ["tests/integration/test_observers.py"],
+    "the console and the doctor": ["plugins/console/tests/test_plugin.py", "tests/client/test_diagnosis.py"],
+    "init, deploy and the chart's Jobs": [
+        "tests/ops/init/test_init.py",
+        "tests/ops/deploy/test_rollout.py",
+        "tests/ops/deploy/test_take_over.py",
+        "tests/ops/chart/test_rollout.py",
+    ],
+}
+"""Files and folders for each package, each plugin and each promise of the README. All others belong to `rest`."""
+
+_QUICK_PATHS: Final = {path for patterns in QUICK.values() for pattern in patterns for path in ROOT.glob(pattern)}
+_MARKS: Final = "not long and not install and not kit and not smoke"
+_LEFT_OUT: Final = {
+    "quick": "`make check` also runs the other files, and `make matrix` the long tests",
+    "rest": "`make test` runs the other files, and `make matrix` the long tests",
+    "gate": "`make matrix` also runs the long tests",
+}
+
+
+def suite_of(file: Path) -> str:
+    """Return `quick` or `rest` for the absolute path of a test file."""
+    return "rest" if _QUICK_PATHS.isdisjoint([file, *file.parents]) else "quick"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    about = "quick: as `make test`; rest: what `make check` adds; gate: both. Default without a path, -k or -m: quick"
+    parser.addoption("--suite", choices=list(_LEFT_OUT), help=about)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_cmdline_main(config: pytest.Config) -> None:
+    """Set the options of the suite, before xdist and Hypothesis read them. The user's own options stay."""
+    option = config.option
+    if option.suite is None and not _names_tests(config):
+        option.suite = "quick"
+    if option.suite is None:
+        return
+    option.markexpr = option.markexpr or _MARKS
+    option.hypothesis_profile = option.hypothesis_profile or "short"
+    if _may_start_workers(config):
+        option.numprocesses, option.dist = "auto", "worksteal"
+
+
+def _names_tests(config: pytest.Config) -> bool:
+    has_paths = config.args_source is not pytest.Config.ArgsSource.TESTPATHS
+    return bool(has_paths or config.option.keyword or config.option.markexpr or _repeats_failures(config))
+
+
+def _repeats_failures(config: pytest.Config) -> bool:
+    """Whether `--last-failed` has tests to repeat. Without any, pytest would run every test."""
+    if not config.getoption("lf", False):
+        return False
+    failures = config.rootpath / str(config.getini("cache_dir")) / "v/cache/lastfailed"
+    return failures.exists() and failures.read_text() != "{}"
+
+
+def _may_start_workers(config: pytest.Config) -> bool:
+    option = config.option
+    if not config.pluginmanager.has_plugin("xdist") or hasattr(config, "workerinput"):
+        return False
+    needs_terminal = option.usepdb or option.trace or option.capture == "no"
+    return option.numprocesses is None and not needs_terminal
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    suite = config.option.suite
+    if suite in ("quick", "rest") and collection_path.match("test_*.py") and suite_of(collection_path) != suite:
+        return True
+    return None
+
+
+def pytest_report_collectionfinish(items: Sequence[pytest.Item]) -> list[str]:
+    """Warn before a run that may take hours, such as `pytest tests`."""
+    count = sum(any(mark.name in ("long", "install") for mark in item.iter_markers()) for item in items)
+    return [f"long tests among them: {count}; --suite gate leaves these out"] if count else []
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if suite := config.option.suite:
+        terminalreporter.write_line(f"This was the suite '{suite}'. {_LEFT_OUT[suite]}.")
