@@ -50,12 +50,13 @@ _OPERATION: Final = itemgetter(slice(1, 2))
 """The operation of an encoded command: one byte, after the array's head."""
 _IN_TURN: Final = int(Op.IN_TURN)
 _BY: Final = int(Op.BY)
-_FORMATS: Final = bytes(map(format_of, range(256)))
 _BODY: Final = _HEAD.size + _CRC.size
 
-NEWEST_FORMAT: Final = 8
+NEWEST_FORMAT: Final = format_of(max(Op))
 """An entry uses the lowest format that its commands need, so that members of older releases can read it if
 possible."""
+_FORMATS: Final = bytes(min(format_of(number), NEWEST_FORMAT) for number in range(256))
+"""A number without an operation gets a format that this release reads, so that apply refuses only that command."""
 
 COMMAND_OVERHEAD_BYTES: Final = _LENGTH.size
 

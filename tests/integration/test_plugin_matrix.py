@@ -12,7 +12,7 @@ from tests.support.nodes import PATIENCE_S, Nodes
 
 pytestmark = [pytest.mark.http, pytest.mark.plugin_matrix]
 
-QUICK = {("lmdb", "pysyncobj"), ("lmdb", "sidecar"), ("memory", "solo")}
+QUICK = {("lmdb", "pysyncobj"), ("lmdb", "sidecar")}
 
 
 def pairs():

@@ -107,11 +107,12 @@ def test_a_released_format_has_the_operations_that_it_had(form: int) -> None:
 
 @pytest.mark.parametrize("turn", [b"", TURN_HEAD], ids=["plain", "in turn"])
 @pytest.mark.parametrize("author", [b"", head_of(author_of("red", 1))], ids=["anonymous", "by a name"])
-def test_an_entry_with_any_other_operation_needs_a_newer_format(author: bytes, turn: bytes) -> None:
-    """Also behind a name or a turn, whose own formats are released."""
+def test_an_entry_with_any_other_operation_needs_the_newest_format(author: bytes, turn: bytes) -> None:
+    """That format is unreleased as soon as one operation is new. A name or a turn in front does not lower it."""
+    newest = NEWEST + 1 if max(Op) > max(RELEASED[NEWEST]) else NEWEST
     for op in range(max(RELEASED[NEWEST]) + 1, 128):
         command = author + turn + bytes((0x92, op, 0xC0))
-        assert encode_entry(HISTORY, ProposalId("n", 1, 1), [command])[0] > NEWEST, op
+        assert encode_entry(HISTORY, ProposalId("n", 1, 1), [command])[0] == newest, op
 
 
 def test_released_commands_have_the_parts_that_they_had() -> None:

@@ -23,7 +23,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 QUICK: Final[Mapping[str, Sequence[str]]] = {
     "the README's commands": ["tests/docs/test_examples.py"],
     "real clusters on both engines, under kills": ["tests/integration/test_plugin_matrix.py"],
-    "hooks, registry and configuration": ["tests/core"],
+    "hooks, registry and configuration": ["tests/core/registry", "tests/core/config"],
     "the contract of each plugin": [
         "plugins/*/tests/test_contract.py",
         "tests/server/cli/test_plugin_project.py",
@@ -31,7 +31,6 @@ QUICK: Final[Mapping[str, Sequence[str]]] = {
     "durable writes and safe retries": [
         "tests/server/wal/test_crashes.py",
         "tests/server/fsm/test_idempotency.py",
-        "tests/server/fsm/test_model_agreement.py",
         "tests/server/node/writes/test_proposer.py",
     ],
     "self-repair": ["tests/server/node/test_damage.py", "tests/server/fsm/storage/test_scrub.py"],
@@ -59,7 +58,6 @@ QUICK: Final[Mapping[str, Sequence[str]]] = {
     "init, deploy and the chart's Jobs": [
         "tests/ops/init/test_init.py",
         "tests/ops/deploy/test_rollout.py",
-        "tests/ops/deploy/test_take_over.py",
         "tests/ops/chart/test_rollout.py",
     ],
 }
