@@ -21,7 +21,9 @@ from raftkv_server.fsm.users import LOGIN
 __all__ = ["Passwords"]
 
 GUESS_INTERVAL_S: Final = 0.5
-"""After a wrong password, the next one for that name from that address waits this long."""
+"""After a new wrong password, the next attempt for that name from that address waits this long."""
+WRONG_PASSWORDS_MAX: Final = 4_096
+"""How many wrong passwords a process remembers. Their repeats are no guesses, and fail at once."""
 LOGINS_MAX: Final = 128
 """Tokens from logins that a name keeps. A further one replaces the oldest."""
 LOGIN_S: Final = 10 * 365 * 86_400
@@ -48,6 +50,8 @@ class Passwords:
         self._lines: dict[tuple[str, str], _Line] = {}
         self._right: dict[str, bytes] = {}
         """A keyed hash of each name's last right password, with its stored hash."""
+        self._wrong: dict[bytes, None] = {}
+        """Such hashes of wrong passwords, oldest first."""
         self._tokens: dict[str, bytes] = {}
         self._issuing = asyncio.Lock()
 
@@ -77,19 +81,32 @@ class Passwords:
 
             return is_known() or checkpw(password[:_HASHED_BYTES], stored)
 
-        if len(self._lines) >= _LINES_MAX:
-            now = loop.time()
-            self._lines = {
-                key: each for key, each in self._lines.items() if each.turn.locked() or each.not_before > now
-            }
-        line = self._lines.setdefault((caller.name, address), _Line())
+        if mark in self._wrong:
+            return False
+        line = self._find_line(caller.name, address)
         async with line.turn:
+            if mark in self._wrong:  # an attempt further up the line had the same password
+                return False
             await asyncio.sleep(line.not_before - loop.time())
             line.not_before = loop.time() + GUESS_INTERVAL_S  # first, as a client may leave before the answer
             if not (is_known() or await loop.run_in_executor(self._thread, check)):
+                self._remember_wrong(mark)
                 return False
             self._right[caller.name], line.not_before = mark, 0.0
         return True
+
+    def _find_line(self, name: str, address: str) -> _Line:
+        if len(self._lines) >= _LINES_MAX:
+            now = asyncio.get_running_loop().time()
+            self._lines = {
+                key: each for key, each in self._lines.items() if each.turn.locked() or each.not_before > now
+            }
+        return self._lines.setdefault((name, address), _Line())
+
+    def _remember_wrong(self, mark: bytes) -> None:
+        self._wrong[mark] = None
+        if len(self._wrong) > WRONG_PASSWORDS_MAX:
+            del self._wrong[next(iter(self._wrong))]
 
     async def _find_token(self, name: str, password_hash: str) -> bytes | None:
         """Return this process's token of the name, or store a new one. None if the user has changed meanwhile."""

@@ -110,3 +110,27 @@ def test_a_guess_delays_the_next_one_from_that_address(server, monkeypatch):
         assert waiting.cancel()
 
     server.host.loop.run(scenario())
+
+
+def test_repeats_of_a_wrong_password_take_no_turn(server, monkeypatch):
+    """Twelve clients with one old password all fail without a wait, even while a new guess waits."""
+    monkeypatch.setattr(passwords, "GUESS_INTERVAL_S", 3600)
+    door = server.host._transport._access._passwords
+
+    async def scenario():
+        assert await asyncio.gather(*(door.log_in("ann", b"old", "proxy") for _ in range(12))) == [None] * 12
+        guess = asyncio.ensure_future(door.log_in("ann", b"guess", "proxy"))
+        assert await door.log_in("ann", b"old", "there") is None
+        assert await door.log_in("ann", b"correct", "there")
+        assert await door.log_in("ann", b"old", "proxy") is None
+        assert guess.cancel()
+
+    server.host.loop.run(scenario())
+
+
+def test_a_wrong_password_can_become_the_right_one(server):
+    """A client that got the new password too early logs in once the store has it."""
+    with pytest.raises(Failed, match="authentication failed"):
+        log_in(server, "new")
+    move_names(server, bcrypt.hashpw(b"new", HASH.encode()).decode())
+    assert works(server, log_in(server, "new"))
