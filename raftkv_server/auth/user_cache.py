@@ -20,7 +20,7 @@ from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.callers import Caller, Unauthorized, Validity
 from raftkv_server.auth.tokens import digest_of, person_in, refusal_of
-from raftkv_server.fsm.users import User, decode_users
+from raftkv_server.fsm.users import Token, User, decode_users
 
 __all__ = ["UserCache"]
 
@@ -70,6 +70,8 @@ class UserCache:
         self._users: dict[str, User] = {}
         self._credentials: dict[bytes | str, tuple[str, int]] = {}
         """Maps each token's digest, and each subject, to its user and the date of its end, or 0."""
+        self._used: set[bytes | str] = set()
+        """The credentials that clients have shown to this process."""
         self._catching_up = asyncio.Lock()
         self._caught_up_at = -inf
         self.has_asked = asyncio.Event()
@@ -87,7 +89,8 @@ class UserCache:
 
         Raises Unauthorized, or Unavailable if this node cannot confirm its users.
         """
-        name, expires_s = self._credentials.get(digest_of(token) if token else subject, ("", 0))
+        credential = digest_of(token) if token else subject
+        name, expires_s = self._credentials.get(credential, ("", 0))
         if 0 < expires_s <= time():
             raise refusal_of(token, time())
         self._require_confirmed(name)
@@ -95,6 +98,7 @@ class UserCache:
             raise refusal_of(token, time())
         if not name:
             raise Unauthorized(f"no name has the certificate's subject {subject!r}")
+        self._used.add(credential)
         return self._make_caller(self._trust, name, self._users[name], expires_s, person=person_in(token))
 
     def signed_in(self, identity: SignedIn) -> Caller:
@@ -116,6 +120,13 @@ class UserCache:
             return None
         self._require_confirmed(name)
         return self._make_caller(self._trust, name, self._users[name])
+
+    def unused_logins(self) -> dict[str, list[Token]]:
+        """Return each user's tokens from logins that no client has shown to this process, oldest first."""
+        return {
+            name: [each for each in known.tokens if each.is_login and each.digest not in self._used]
+            for name, known in self._users.items()
+        }
 
     def _require_confirmed(self, name: str) -> None:
         if boottime() > self._trust.until and not (name in self._users and _only_monitors(self._users[name])):
@@ -173,6 +184,7 @@ class UserCache:
             }
             self._issuers = {each.issuer for _name, known in names for each in known.tokens if each.issuer}
             self._credentials.update((known.subject, (name, 0)) for name, known in names if known.subject)
+            self._used.intersection_update(self._credentials)
             self._trust.until = -inf  # all callers are looked up again
             self._trust = Validity(until)
             self._review()

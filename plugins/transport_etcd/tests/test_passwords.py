@@ -1,6 +1,9 @@
 """Users that came from etcd log in with their passwords."""
 
 import asyncio
+import time
+from contextlib import closing
+from types import SimpleNamespace
 
 import bcrypt
 import pytest
@@ -8,7 +11,9 @@ import pytest
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_core.commands import MovedName
-from raftkv_server.auth import Administration, passwords
+from raftkv_server.auth import Administration, logins, passwords
+from raftkv_server.auth.tokens import digest_of, make_token
+from raftkv_server.fsm import users
 from raftkv_testing.transport.kit import eventually
 
 HASH = bcrypt.hashpw(b"correct", b"$2b$04$vcYK.0Q5vLQYnqdRnwWow.").decode()
@@ -88,14 +93,46 @@ def test_tokens_end_with_their_password(server, is_removed):
         log_in(server)
 
 
-def test_the_oldest_login_makes_room(server, monkeypatch):
-    """Each new process of the transport stores a token of its own."""
-    monkeypatch.setattr(passwords, "LOGINS_MAX", 2)
-    made = []
-    for _ in range(3):
-        server.host._transport._access._passwords._tokens.clear()
-        made.append(log_in(server))
-    assert [works(server, each) for each in made] == [False, True, True]
+def test_a_new_process_finds_the_stored_token(server):
+    """Restarts and further workers take no room."""
+    token = log_in(server)
+    with closing(passwords.Passwords(server.store, server.host._transport._access._users)) as restarted:
+        assert server.host.loop.run(restarted.log_in("ann", b"correct", "here")) == token.encode()
+    assert len(tokens(server)) == 2
+
+
+def test_a_removed_token_does_not_return(server, monkeypatch):
+    """Its client gets etcd's error, and a login in the same second gets another token."""
+    now_s = time.time()
+    monkeypatch.setattr(logins, "time", SimpleNamespace(time=lambda: now_s))
+    token = log_in(server)
+    server.apply(commands.tokens_revoke(person="password login"))
+    eventually(lambda: not works(server, token), "the end of the token")
+    assert works(server, log_in(server))
+    with pytest.raises(Failed, match="etcdserver: invalid auth token"):
+        server.grpc(token=token)("KV/Range", key=b"app/a")
+
+
+def add_random_login(server):
+    """Store a token for ann as release 0.1.6 does."""
+    now_s = int(time.time())
+    token = make_token(end_s := now_s + logins.LOGIN_S) + b"_"
+    origin = {"issuer": "", "person": users.LOGIN}
+    server.apply(commands.name_add_exchanged("ann", digest=digest_of(token), now_s=now_s, expires_s=end_s, **origin))
+    return token.decode()
+
+
+def test_a_full_store_gives_up_only_unused_random_tokens(server, monkeypatch):
+    """Another name's old token makes room for root. A further login fails rather than evict a token in use."""
+    names = [MovedName(name, ["app/*"], password_hash=HASH) for name in ("ann", "bob", "root")]
+    server.apply(commands.move_names("etcd", names, 1))
+    *used, unused = (add_random_login(server) for _ in range(3))
+    assert all(works(server, each) for each in used)
+    monkeypatch.setattr(users, "USERS_BYTES_MAX", len(server.host.loop.run(server.store.names()).row))
+    root = log_in(server, name="root")
+    with pytest.raises(Failed, match="would take over"):
+        log_in(server, name="bob")
+    assert [works(server, each) for each in (root, *used, unused)] == [True, True, True, False]
 
 
 def test_a_guess_delays_the_next_one_from_that_address(server, monkeypatch):
