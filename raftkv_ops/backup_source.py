@@ -99,9 +99,10 @@ class BackupSource:
 
 def _as_backup(file: Path, folder: Path) -> Path:
     """Convert the file if it is a snapshot of etcd."""
+    from raftkv_transport_etcd.moving.archives import is_archive  # noqa: PLC0415
     from raftkv_transport_etcd.moving.bolt import is_bolt  # noqa: PLC0415
 
-    if not is_bolt(file):
+    if not (is_bolt(file) or is_archive(file)):
         return file
     from raftkv_transport_etcd.moving.convert import convert  # noqa: PLC0415 - it imports protobuf
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -15,7 +16,8 @@ from pathlib import Path
 import pytest
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving import MOVE
-from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Credentials, Server
+from raftkv_transport_etcd.moving.credentials import Credentials
+from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
 
 from raftkv_core import commands
 from raftkv_testing.deployment import free_ports, wait_for
@@ -105,6 +107,18 @@ class Site:
     def wait_equal(self) -> None:
         wait_for(lambda: self.raftkv.header().revision == self.etcd.header().revision, "the last revision")
         assert [*self.raftkv.range(**ALL_KEYS).kvs] == [*self.etcd.range(**ALL_KEYS).kvs]
+
+    def add_learner(self) -> str:
+        """Give etcd a second member, and return its URL."""
+        url, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+        added = self.shell(f"etcdctl member add second --learner --peer-urls={peer}")
+        environ = self.environ | dict(re.findall(r'(ETCD_\w+)="(.*)"', added))
+        options = [f"--listen-peer-urls={peer}", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
+        learner = subprocess.Popen([ETCD, *options], cwd=self.folder, env=environ, stderr=subprocess.DEVNULL)
+        self._stack.enter_context(learner)
+        self._stack.callback(learner.kill)
+        wait_for(lambda: url in self.shell("etcdctl member list"), "the learner")
+        return url
 
     def switch_by_proxy(self) -> tuple[str, list[str]]:
         """Return the proxy's address, and the options that switch it."""
@@ -434,3 +448,11 @@ def test_a_move_outlasts_etcds_leader_over_tls(tmp_path: Path, stack: ExitStack)
     wait_for(lambda: site.raftkv.range(key=b"b").kvs, "the write after the election")
     mover.kill()
     assert "RaftKV takes writes" in site.move("--cut=true", "--accept")
+
+
+def test_a_learner_is_skipped(tmp_path: Path, stack: ExitStack) -> None:
+    """The move goes on with the next member, and asks for a voter if there is none."""
+    site = Site(tmp_path, stack, has_users=False)
+    learner = site.add_learner()
+    assert "add a voting member" in site.move(f"--from={learner}", status=1)
+    assert "RaftKV takes writes" in site.move(f"--from={learner},{site.url}", "--cut=true")

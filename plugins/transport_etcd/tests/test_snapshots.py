@@ -1,13 +1,16 @@
 """Real snapshots of each release of etcd, which tests/etcd/make_snapshots.py has made."""
 
 import fcntl
+import gzip
 import lzma
 import os
 import random
+import zipfile
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from raftkv_transport_etcd.moving import archives
 from raftkv_transport_etcd.moving.bolt import Bolt, Row, find_database
 from raftkv_transport_etcd.moving.convert import convert
 from raftkv_transport_etcd.moving.snapshot import open_snapshot
@@ -120,6 +123,39 @@ def test_a_cut_file_is_refused(tmp_path, end):
     """The error says what to do."""
     with pytest.raises(StreamInvalid, match="save"):
         read_all(unpack(tmp_path, end=end))
+
+
+def pack(folder, kind, data):
+    path = folder / "packed"
+    if kind == "gzip":
+        path.write_bytes(gzip.compress(data))
+    else:
+        with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
+            archive.writestr("daily/", b"")
+            archive.writestr("daily/snapshot", data)
+    return path
+
+
+@pytest.mark.parametrize("kind", ["gzip", "zip"])
+def test_a_packed_snapshot_is_read_up_to_a_size(tmp_path, monkeypatch, kind):
+    """An archive gives the same keys, leases and users as the plain file, unless it unpacks to too much."""
+    plain = unpack(tmp_path)
+    packed = pack(tmp_path, kind, plain.read_bytes())
+    assert read_all(packed) == read_all(plain)
+    monkeypatch.setattr(archives, "UNPACKED_BYTES_MAX", plain.stat().st_size - 1)
+    with pytest.raises(StreamInvalid, match="unpacks to over"):
+        read_all(packed)
+
+
+@pytest.mark.parametrize("kind", ["gzip", "zip"])
+def test_a_bad_archive_is_refused_with_its_cause(tmp_path, kind):
+    """The error tells other content from a file that is cut short."""
+    packed = pack(tmp_path, kind, b"some notes")
+    with pytest.raises(StreamInvalid, match="other than a snapshot"):
+        read_all(packed)
+    packed.write_bytes(packed.read_bytes()[:-9])
+    with pytest.raises(StreamInvalid, match="Copy it again"):
+        read_all(packed)
 
 
 def test_a_pipe_is_refused():

@@ -36,6 +36,7 @@ Progress = Callable[[int, int], None]
 """Called with the bytes done and the total."""
 
 CONNECT_WITHIN_S: Final = 5.0
+_ARCHIVE_MAGICS: Final = (b"\x1f\x8b", b"PK\x03\x04")
 _BBOLT_MAGIC: Final = b"\xed\xda\x0c\xed"
 
 
@@ -88,6 +89,10 @@ def read_backup(source: Path) -> Backup:
         begin = file.read(LABEL_BYTES_MAX)
         if begin[16:20] == _BBOLT_MAGIC:
             raise StreamInvalid(f"{source} is a snapshot of etcd; make a backup of it with `raftkv etcd convert`")
+        if begin.startswith(_ARCHIVE_MAGICS):
+            raise StreamInvalid(
+                f"{source} is in gzip or zip; unpack it, or use `raftkv etcd convert` if it is a snapshot of etcd"
+            )
         header = read_header(begin)
         size = file.seek(0, os.SEEK_END)
     if size not in (header.length_bytes, _size_from_etcdctl(header.length_bytes)):

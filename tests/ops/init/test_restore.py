@@ -3,6 +3,7 @@ machines are in tests/hosts/test_recovery_page.py."""
 
 from __future__ import annotations
 
+import gzip
 import hashlib
 import lzma
 from base64 import b64decode
@@ -89,6 +90,9 @@ def test_a_snapshot_of_etcd_is_converted_on_the_way(tmp_path: Path) -> None:
         init(tmp_path / "c", "--restore", snapshot, "--hosts", HOSTS)
     assert b"app/large" in dict(read_records([(tmp_path / "c/restore.backup").read_bytes()], b""))
     assert "raftkv etcd convert" in said_here("restore", snapshot, "-c", tmp_path / "c/node1/raftkv.toml").stderr
+    (archive := tmp_path / "snapshot.gz").write_bytes(gzip.compress(snapshot.read_bytes()))
+    assert "105 keys" in said_here("init", tmp_path / "d", "--hosts", HOSTS, "--restore", archive).stdout
+    assert "raftkv etcd convert" in said_here("restore", archive, "-c", tmp_path / "c/node1/raftkv.toml").stderr
     (snap := tmp_path / "etcd/member/snap").mkdir(parents=True)
     snapshot.rename(snap / "db")
     refused = said_here("init", tmp_path / "d", "--hosts", HOSTS, "--restore", tmp_path / "etcd")

@@ -98,10 +98,13 @@ def move_command(
 
     Keys keep their revisions, leases their ids, and users their passwords. Until
     the cut, clients can read from RaftKV but not write. The command can be
-    interrupted and repeated.
+    interrupted and repeated. If RaftKV asks for a client certificate, set
+    RAFTKV_CERT_FILE to a file with a certificate and its key.
     """
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC logs a refused certificate as "Corruption detected"
+    from raftkv_transport_etcd.moving.credentials import Credentials
     from raftkv_transport_etcd.moving.move import Move
-    from raftkv_transport_etcd.moving.server import Credentials, Server
+    from raftkv_transport_etcd.moving.server import Server
 
     own_cert = os.environ.get("RAFTKV_CERT_FILE")
     token = read_tokens(token_file)[0].decode() if token_file else ""

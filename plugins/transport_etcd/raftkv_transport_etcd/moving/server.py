@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import re
-import ssl
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import closing
-from dataclasses import dataclass, replace
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from pathlib import Path
+from dataclasses import replace
 from typing import Any, Final, TypeVar
 from urllib.parse import SplitResult, unquote, urlsplit
 
@@ -18,8 +14,10 @@ from google.protobuf.message import Message
 
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving.credentials import Credentials
+from raftkv_transport_etcd.moving.probes import read_page, refuses_certificate
 
-__all__ = ["ALL_KEYS", "CallFailed", "Credentials", "Server"]
+__all__ = ["ALL_KEYS", "CallFailed", "Server"]
 
 T = TypeVar("T")
 MessageT = TypeVar("MessageT", bound=Message)
@@ -36,6 +34,11 @@ _PASSING: Final = (
 )
 _OLD_TOKEN: Final = ("invalid auth token", "revision of auth store is old")
 _NEEDS_ROOT: Final = ("user name is empty", "permission denied")
+_LEARNER: Final = "not supported for learner"
+_CERTIFICATE_REMEDIES: Final = {
+    "etcd": "pass --cert and --key with a certificate of its --trusted-ca-file",
+    "RaftKV": "set RAFTKV_CERT_FILE to a file with a certificate of its tls_client_ca_file, and the key",
+}
 _METRICS_S: Final = 2.0
 _LEASES_AT_ONCE: Final = 256
 _OPTIONS: Final = (
@@ -54,31 +57,11 @@ class CallFailed(RaftkvError):
     is_compacted = is_unknown_method = False
 
 
-@dataclass(frozen=True)
-class Credentials:
-    ca_file: Path | None = None
-    cert_file: Path | None = None
-    key_file: Path | None = None
-    """None if `cert_file` has the key too."""
-    login: tuple[str, str] | None = None
-    token: str = ""
-
-    def for_tls(self) -> grpc.ChannelCredentials:
-        files = (self.ca_file, self.key_file or self.cert_file, self.cert_file)
-        return grpc.ssl_channel_credentials(*(file.read_bytes() if file else None for file in files))
-
-    def for_https(self) -> ssl.SSLContext:
-        context = ssl.create_default_context(cafile=self.ca_file)
-        if self.cert_file:
-            context.load_cert_chain(self.cert_file, self.key_file)
-        return context
-
-
 class Server:
     """Methods raise CallFailed. All calls must be safe to repeat."""
 
     def __init__(self, name: str, urls: str, credentials: Credentials) -> None:
-        """`name` is for messages. Raises ConfigError or OSError."""
+        """`name` is "etcd" or "RaftKV". Raises ConfigError or OSError."""
         self._name, self._credentials, self._token = name, credentials, credentials.token
         self._urls = [self._parse(url.strip()) for url in urls.split(",")]
         self.has_certificate = credentials.cert_file is not None and self._urls[0].scheme == "https"
@@ -130,19 +113,9 @@ class Server:
     def metric(self, name: str) -> float | None:
         """Return a member's series without labels; None if it cannot be read."""
         member = self.header().member_id  # it has then caught up; its name may also lead to one that has not
-        url = self._urls[self._current]
-        try:
-            with closing(
-                HTTPConnection(url.netloc, timeout=_METRICS_S)
-                if url.scheme == "http"
-                else HTTPSConnection(url.netloc, timeout=_METRICS_S, context=self._credentials.for_https())
-            ) as connection:
-                connection.request("GET", "/metrics")
-                page = connection.getresponse().read()
-                found = re.search(rb"\n%b (\S+)\n" % name.encode(), page)
-                return float(found[1]) if found and b'etcd_server_id{server_id="%x"}' % member in page else None
-        except (OSError, HTTPException, ValueError):
-            return None
+        page = read_page(self._urls[self._current], "/metrics", self._credentials, _METRICS_S).text
+        found = re.search(rf"\n{name} (\S+)\n", page)
+        return float(found[1]) if found and f'etcd_server_id{{server_id="{member:x}"}}' in page else None
 
     def repeat(self, attempt: Callable[[], T]) -> T:
         """Call `attempt` until it does not fail for a reason that may pass."""
@@ -188,7 +161,7 @@ class Server:
     def _open(self, url: SplitResult) -> grpc.Channel:
         if url.scheme == "http":
             return grpc.insecure_channel(url.netloc, _OPTIONS)
-        return grpc.secure_channel(url.netloc, self._credentials.for_tls(), _OPTIONS)
+        return grpc.secure_channel(url.netloc, grpc.ssl_channel_credentials(*self._credentials.for_grpc()), _OPTIONS)
 
     def _unary(self, path: str, kind: type[MessageT]) -> Any:
         return self._channels[self._current].unary_unary(_full(path), _serialize, kind.FromString)
@@ -203,14 +176,20 @@ class Server:
         why = unquote(dict(error.trailing_metadata() or ()).get("raftkv-detail", "")) or str(error.details())
         if why == error.details() and why.endswith(_NEEDS_ROOT):
             why += "; pass --user with a user that has the role root"
-        failure = CallFailed(f"{self._name} at {self._urls[self._current].geturl()}: {why}")
+        url = self._urls[self._current]
+        if why.endswith(_LEARNER):
+            why += "; add a voting member that runs to --from"
+        elif error.code() == grpc.StatusCode.UNAVAILABLE and refuses_certificate(url, self._credentials):
+            cause = "refuses the" if self._credentials.cert_file else "asks for a"
+            why = f"it {cause} client certificate; {_CERTIFICATE_REMEDIES[self._name]}"
+        failure = CallFailed(f"{self._name} at {url.geturl()}: {why}")
         failure.is_compacted = "has been compacted" in str(error.details())
         failure.is_unknown_method = error.code() == grpc.StatusCode.UNIMPLEMENTED
         return failure
 
 
 def _may_pass(error: Any) -> bool:
-    return error.code() in _PASSING or "too many requests" in str(error.details())
+    return error.code() in _PASSING or any(each in str(error.details()) for each in ("too many requests", _LEARNER))
 
 
 def _full(path: str) -> str:

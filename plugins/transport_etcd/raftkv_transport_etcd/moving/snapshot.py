@@ -19,6 +19,7 @@ from google.protobuf.message import DecodeError, Message
 from raftkv_core.commands import MovedKey
 from raftkv_server.backups import scratch_folder
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving.archives import unpacked
 from raftkv_transport_etcd.moving.bolt import Bolt, Row
 
 __all__ = ["Snapshot", "moved_key", "open_snapshot"]
@@ -38,7 +39,12 @@ def moved_key(record: pb.KeyValue) -> MovedKey:
 @contextmanager
 def open_snapshot(path: Path) -> Iterator[Snapshot]:
     """Raises StreamInvalid or OSError, as the snapshot's methods do."""
-    with path.open("rb") as file, scratch_folder() as folder, closing(sqlite3.connect(Path(folder, "keys"))) as index:
+    with (
+        unpacked(path) as plain,
+        plain.open("rb") as file,
+        scratch_folder() as folder,
+        closing(sqlite3.connect(Path(folder, "keys"))) as index,
+    ):
         try:
             yield Snapshot(Bolt(file, str(path)), index)
         except sqlite3.OperationalError as error:

@@ -1,0 +1,31 @@
+"""What the command trusts, and what it shows, at one of the two stores."""
+
+from __future__ import annotations
+
+import ssl
+from dataclasses import dataclass
+from pathlib import Path
+
+__all__ = ["Credentials"]
+
+
+@dataclass(frozen=True)
+class Credentials:
+    ca_file: Path | None = None
+    cert_file: Path | None = None
+    key_file: Path | None = None
+    """None if `cert_file` has the key too."""
+    login: tuple[str, str] | None = None
+    token: str = ""
+
+    def for_grpc(self) -> list[bytes | None]:
+        """Return the authority, the key and the certificate."""
+        files = (self.ca_file, self.key_file or self.cert_file, self.cert_file)
+        return [file.read_bytes() if file else None for file in files]
+
+    def for_https(self) -> ssl.SSLContext:
+        context = ssl.create_default_context(cafile=self.ca_file)
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # accept the same certificates as gRPC
+        if self.cert_file:
+            context.load_cert_chain(self.cert_file, self.key_file)
+        return context

@@ -1,0 +1,96 @@
+"""`raftkv etcd move` with TLS, client certificates and users at both stores, which have different authorities."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from raftkv_testing.deployment import Deployment, free_ports, wait_for
+from tests.etcd.servers import EtcdNode
+from tests.etcd.third_party import ETCDCTL
+from tests.support.certificates import Authority
+from tools.go.programs import build
+
+pytestmark = [
+    *(pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb),
+    *(pytest.mark.needs("etcd", "go"), pytest.mark.timeout(900)),
+]
+
+MOVE = 'raftkv etcd move --from "$ETCD" --to "$ETCDCTL_ENDPOINTS" --linger=0'
+AT_ETCD = "ETCDCTL_ENDPOINTS=$ETCD etcdctl"
+AT_RAFTKV = "ETCDCTL_CACERT=$RAFTKV_CA_FILE etcdctl"
+
+Shell = Callable[[str], str]
+
+
+def start_etcd(folder: Path, stack: ExitStack) -> str:
+    Authority("old").issue(folder, ["127.0.0.1", "proxy.example.org"])
+    port, peer_port = free_ports(2)
+    url, peer = f"https://127.0.0.1:{port}", f"http://127.0.0.1:{peer_port}"
+    options = f"""--initial-cluster=default={peer} --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}
+    --listen-client-urls={url} --advertise-client-urls={url} --bcrypt-cost=4
+    --cert-file=certificate.pem --key-file=key.pem --client-cert-auth --trusted-ca-file=authority.pem"""
+    command = [os.environ.get("ETCD", "etcd"), *options.split()]
+    etcd = stack.enter_context(subprocess.Popen(command, cwd=folder, stderr=subprocess.DEVNULL))
+    stack.callback(etcd.kill)
+    return url
+
+
+def start_raftkv(folder: Path, stack: ExitStack, clients_authority: Path) -> str:
+    Authority("new").issue(folder)
+    (folder / "token").write_text("the-token-of-the-admin")
+    names = f'access = "names"\ntoken_file = "{folder}/token"\n'
+    options = f"""tls_client_ca_file = "{clients_authority}"
+    tls_cert_file = "{folder}/certificate.pem"\ntls_key_file = "{folder}/key.pem"\n"""
+    node = EtcdNode(folder / "node", extra=options, both=names)
+    stack.callback(node.clean_up)
+    node.start(wait=False)
+    Deployment.wait_ready(node)
+    return f"https://{node.address}"
+
+
+@pytest.fixture
+def shell(tmp_path: Path) -> Iterator[Shell]:
+    """Runs a script with the variables of the manual's step 3, and returns all its output."""
+
+    def run(script: str) -> str:
+        command = ["sh", "-c", f"exec 2>&1; {script}"]
+        return subprocess.run(command, cwd=tmp_path, env=environ, text=True, capture_output=True, check=False).stdout
+
+    (tmp_path / "etcdctl").symlink_to(build(ETCDCTL))
+    with ExitStack() as stack:
+        environ = {
+            "PATH": f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "ETCD": start_etcd(tmp_path / "old", stack),
+            "ETCDCTL_ENDPOINTS": start_raftkv(tmp_path / "new", stack, tmp_path / "old/authority.pem"),
+            **{f"ETCDCTL_{name}_TIMEOUT": "60s" for name in ("DIAL", "COMMAND")},
+            "ETCDCTL_CACERT": "old/authority.pem",
+            "ETCDCTL_CERT": "old/certificate.pem",
+            "ETCDCTL_KEY": "old/key.pem",
+            "RAFTKV_CA_FILE": "new/authority.pem",
+            "RAFTKV_CERT_FILE": "client.pem",
+            "RAFTKV_TOKEN_FILE": "new/token",
+        }
+        run("cat old/certificate.pem old/key.pem >client.pem")
+        assert "Enabled" in run(f"{AT_ETCD} put a 1; {AT_ETCD} user add root:secret; {AT_ETCD} auth enable")
+        wait_for(lambda: "started" in run(f"{AT_RAFTKV} member list"), "etcd's port of RaftKV")
+        environ |= {"ETCDCTL_USER": "root", "ETCDCTL_PASSWORD": "secret"}
+        yield run
+
+
+def test_a_missing_client_certificate_is_named_with_its_remedy(shell: Shell) -> None:
+    """Either store's refusal gives one line, without gRPC's own log."""
+    foreign = "cat new/certificate.pem new/key.pem >client.pem"
+    for change, expected in {
+        "unset RAFTKV_CERT_FILE": "asks for a client certificate; set RAFTKV_CERT_FILE",
+        "unset ETCDCTL_CERT ETCDCTL_KEY": "asks for a client certificate; pass --cert",
+        foreign: "refuses the client certificate; set RAFTKV_CERT_FILE",
+    }.items():
+        (line,) = shell(f"{change}; {MOVE} --check").splitlines()
+        assert expected in line
