@@ -14,6 +14,7 @@ import pytest
 from raftkv_testing.deployment import wait_for
 from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import ETCDCTL
+from tests.etcd.way_back import MIRROR
 from tests.support.apiserver import real_etcd
 from tools.go.programs import build
 
@@ -26,7 +27,6 @@ DOCS = Path(__file__).parents[2] / "docs/use"
 EXPORT, IMPORT = re.findall(
     r"(?m)^\$ (.*)", (DOCS / "import-export.md").read_text("utf-8").partition("## Keys from")[2]
 )
-(MIRROR,) = re.findall(r"(?m)^\$ (.*make-mirror.*)", (DOCS / "from-etcd.md").read_text("utf-8"))
 
 
 class Shell:
@@ -67,7 +67,8 @@ def test_tokens_rise_watches_are_told_and_there_is_a_way_back(shell: Shell, clus
     assert "compacted" in shell(f"etcdctl watch a --rev {before + 2} || true", "$RAFTKV")
 
     shell("raftkv delete a; raftkv put b 2")
-    with subprocess.Popen(["sh", "-c", f"exec {MIRROR}"], env=shell.environ | {"MOVED": imported}) as mirror:
+    environ = shell.environ | {"MOVED": imported, "ETCDCTL_ENDPOINTS": shell.environ["RAFTKV"]}
+    with subprocess.Popen(["sh", "-c", f"exec env {MIRROR}"], env=environ) as mirror:
         try:
             wait_for(lambda: shell("etcdctl get '' --prefix").split() == ["b", "2"], "the mirror")
         finally:

@@ -14,6 +14,7 @@ import pytest
 from raftkv_testing.deployment import Deployment, free_ports, wait_for
 from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import ETCDCTL
+from tests.etcd.way_back import MIRROR
 from tests.support.certificates import Authority
 from tools.go.programs import build
 
@@ -94,3 +95,14 @@ def test_a_missing_client_certificate_is_named_with_its_remedy(shell: Shell) -> 
     }.items():
         (line,) = shell(f"{change}; {MOVE} --check").splitlines()
         assert expected in line
+
+
+def test_the_way_back_runs_word_for_word(shell: Shell) -> None:
+    """The manual's command copies a later write into etcd."""
+    moved = int(shell(f"{MOVE} --accept --cut=true").split()[-1])
+    assert "OK" in shell(f"{AT_RAFTKV} put later copied")
+    mirror = int(shell(f"MOVED={moved}; {MIRROR} >mirror.log 2>&1 & echo $!"))
+    try:
+        wait_for(lambda: "copied" in shell(f"{AT_ETCD} get later"), "the mirror")
+    finally:
+        shell(f"kill -9 {mirror}")
