@@ -168,6 +168,36 @@ def test_patroni_keeps_its_primary(tmp_path: Path, stack: ExitStack, clients: Pa
         assert "no client has written" in site.move()
 
 
+@pytest.mark.needs("postgresql", "user_namespaces", "safe_path")
+def test_patroni_with_its_defaults_stops_the_cut(tmp_path: Path, stack: ExitStack, clients: Path) -> None:
+    """Without use_proxies, Patroni goes around the proxy, so RaftKV stays read-only and the primary stays."""
+    site = Site(tmp_path, stack, has_users=False)
+    address, switching = site.switch_by_proxy()
+    with pair_at(tmp_path, clients, [address]) as (first, second):
+        assert "To reopen etcd" in site.move(*switching, status=1)
+        assert site.nodes[0].status()["move"]["phase"] == "following"
+        check_replication(first, second)
+
+
+@pytest.mark.parametrize("words", ["watch a --rev=1", "lease keep-alive 1"])
+def test_an_idle_stream_at_any_member_stops_the_cut(tmp_path: Path, stack: ExitStack, words: str) -> None:
+    """The check and the cut find a client at a member that --from lacks, and --ignore-streams overrides that."""
+    site = Site(tmp_path, stack, has_users=False)
+    environ = site.environ | {"ETCDCTL_ENDPOINTS": site.add_learner()}
+    (learner,) = (each.ID for each in site.etcd.members() if each.isLearner)
+    wait_for(lambda: "promoted" in site.shell(f"etcdctl member promote {learner:x} || true"), "the promotion")
+    site.etcd.call("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=1, TTL=3_000), pb.LeaseGrantResponse)
+    site.shell("etcdctl put a 1")
+    client = stack.enter_context(subprocess.Popen(["etcdctl", *words.split()], env=environ, stdout=subprocess.PIPE))
+    stack.callback(client.kill)
+    assert client.stdout.readline()
+    said = site.move("--cut=true", status=1)
+    assert "seen now: 1 at second" in said
+    assert "(1 at second) in etcd, so RaftKV stays read-only" in said
+    assert site.nodes[0].status()["move"]["phase"] == "following"
+    site.move("--cut=true", "--ignore-streams")
+
+
 def test_the_waiter_for_a_lock_goes_on_with_the_history(tmp_path: Path, stack: ExitStack) -> None:
     """Its watch resumes from a revision before the move. The history begins where etcd's does."""
     site = Site(tmp_path, stack, has_users=False)
@@ -257,7 +287,7 @@ def test_a_move_goes_on_after_any_interruption(tmp_path: Path, stack: ExitStack)
     site.wait_equal()
     mover.send_signal(signal.SIGINT)
     assert mover.wait() == 130
-    assert "RaftKV takes writes" in site.move("--cut=true")
+    assert "RaftKV takes writes since" in site.move("--cut=true")
     put = site.raftkv.call("KV/Put", pb.PutRequest(key=b"x"), pb.PutResponse)
     assert put.header.revision == site.etcd.header().revision + 1
 
@@ -324,7 +354,7 @@ def test_a_run_stops_following_when_another_has_cut_over(tmp_path: Path, stack: 
     """It would go on to report no lag, while the stores drift apart."""
     site = Site(tmp_path, stack, has_users=False)
     first = site.follow()
-    site.move("--cut=true")
+    site.move("--cut=true", "--ignore-streams")
     assert "another run has ended the move" in first.stdout.read()
 
 
@@ -447,7 +477,7 @@ def test_a_move_outlasts_etcds_leader_over_tls(tmp_path: Path, stack: ExitStack)
     site.shell("until etcdctl put b 2; do :; done")
     wait_for(lambda: site.raftkv.range(key=b"b").kvs, "the write after the election")
     mover.kill()
-    assert "RaftKV takes writes" in site.move("--cut=true", "--accept")
+    assert "RaftKV takes writes since" in site.move("--cut=true", "--accept")
 
 
 def test_a_learner_is_skipped(tmp_path: Path, stack: ExitStack) -> None:
@@ -455,4 +485,4 @@ def test_a_learner_is_skipped(tmp_path: Path, stack: ExitStack) -> None:
     site = Site(tmp_path, stack, has_users=False)
     learner = site.add_learner()
     assert "add a voting member" in site.move(f"--from={learner}", status=1)
-    assert "RaftKV takes writes" in site.move(f"--from={learner},{site.url}", "--cut=true")
+    assert "RaftKV takes writes since" in site.move(f"--from={learner},{site.url}", "--cut=true")

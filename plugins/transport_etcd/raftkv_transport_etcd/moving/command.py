@@ -93,6 +93,10 @@ def move_command(
         float,
         typer.Option(min=0, help="Seconds in which it then looks for writes and renewals that still reach etcd."),
     ] = 10,
+    ignore_streams: Annotated[
+        bool,
+        typer.Option("--ignore-streams", help="Cut over although etcd still counts open watches or keep-alives."),
+    ] = False,
 ) -> None:
     """Copy a running etcd into an empty RaftKV, follow it, and cut over. etcd is never changed.
 
@@ -117,7 +121,7 @@ def move_command(
         Credentials(ca_file, Path(own_cert) if own_cert else None, token=token),
     )
     with closing(Server("etcd", endpoints, theirs)) as etcd, closing(Server("RaftKV", to, ours)) as raftkv:
-        Move(etcd, raftkv, check, accept, certificates, history, cut, switch, quiet, linger).run()
+        Move(etcd, raftkv, check, accept, certificates, history, cut, switch, quiet, linger, ignore_streams).run()
 
 
 def _login(user: str | None) -> tuple[str, str] | None:

@@ -16,12 +16,13 @@ from raftkv_transport_etcd.moving.follower import Follower
 from raftkv_transport_etcd.moving.revisions import Revisions
 from raftkv_transport_etcd.moving.server import ALL_KEYS, PATIENCE_S, CallFailed, Server
 from raftkv_transport_etcd.moving.snapshot import moved_key
+from raftkv_transport_etcd.moving.streams import Streams
 from raftkv_transport_etcd.moving.users import quoted
 
 __all__ = ["compare", "cut_over", "find_renewals", "report_later_writes"]
 
 SETTLE_S: Final = 3.0
-"""How long writes that were under way at the cut may go on arriving."""
+"""How long writes that were under way at the cut may go on arriving, and streams may take to end."""
 _PAGE_BYTES: Final = 4 << 20
 _PAGE_KEYS_MAX: Final = 2_000
 _WRITES_SHOWN: Final = 20
@@ -56,11 +57,16 @@ def compare(etcd: Server, raftkv: Server, follower: Follower) -> None:
 
 
 def cut_over(
-    etcd: Server, raftkv: Server, follower: Follower, sync_users: Callable[[], None], quiet_s: float
+    etcd: Server,
+    raftkv: Server,
+    follower: Follower,
+    sync_users: Callable[[], None],
+    quiet_s: float,
+    *,
+    ignores_streams: bool,
 ) -> None:
     """Call this as soon as etcd's clients are cut off. Raises RaftkvError, and RaftKV then stays read-only."""
-    _drain(etcd, follower, quiet_s)
-    follower.close()
+    _drain(etcd, follower, quiet_s, ignores_streams=ignores_streams)
     follower.sync_leases(only_adds=True)
     sync_users()
     at = {**ALL_KEYS, "count_only": True, "revision": follower.revision}
@@ -111,23 +117,41 @@ def _later_writes(etcd: Server, revision: int) -> Iterator[tuple[int, bytes]]:
         yield from ((each.mod_revision, each.key) for each in changed)
 
 
-def _drain(etcd: Server, follower: Follower, quiet_s: float) -> None:
+def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams: bool) -> None:
     """Replay up to the revision of the cut. Later ones only end leases, which their holders could not renew."""
     cut, deadline = etcd.header().revision, time.monotonic() + SETTLE_S
+    streams = None if ignores_streams else Streams(etcd.members(), etcd.urls, etcd.credentials)
     while True:
         is_late = time.monotonic() > deadline
         follower.catch_up(cut)
-        follower.sync_leases()
+        follower.close()  # its watch would count as a client's
+        follower.sync_leases(only_adds=not cut)
         renewed = find_renewals(etcd, quiet_s)
+        still_open = streams.find_open() if streams else ""  # before the writes, as a client may write and leave
         writes = _client_writes(etcd, follower.revision, etcd.header().revision)
         cut = max((number for number, _key in writes), default=0)
-        if not (cut or renewed):
-            return
+        if not (cut or renewed or still_open):
+            break
         if is_late:
-            raise RaftkvError(
-                f"clients still {'write to' if cut else f'renew the leases {renewed} in'} etcd, so RaftKV stays "
-                "read-only. Cut their open connections too, and repeat this command"
-            )
+            raise _refuse_cut(still_open, renewed, has_writes=bool(cut))
+    for line in streams.warnings() if streams else ():
+        say(line)
+
+
+def _refuse_cut(still_open: str, renewed: str, *, has_writes: bool) -> RaftkvError:
+    override = ""
+    if has_writes:
+        sign = "write to"
+    elif renewed:
+        sign = f"renew the leases {renewed} in"
+    else:
+        sign = f"have watches or keep-alives ({still_open}) in"
+        override = ". If they are dead, as behind a firewall, or may stay at etcd, pass --ignore-streams"
+    return RaftkvError(
+        f"clients still {sign} etcd, so RaftKV stays read-only. To reopen etcd, undo your cut now: point the proxy "
+        "at etcd again, which has all data. Then find the clients that keep their connections or go around the "
+        f"proxy, like Patroni without use_proxies, and repeat this command{override}"
+    )
 
 
 def _client_writes(etcd: Server, after: int, until: int) -> Iterator[tuple[int, bytes]]:

@@ -26,6 +26,7 @@ from raftkv_transport_etcd.moving.cut_over import compare, cut_over, find_renewa
 from raftkv_transport_etcd.moving.follower import Follower, download
 from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
 from raftkv_transport_etcd.moving.snapshot import Snapshot
+from raftkv_transport_etcd.moving.streams import Streams
 from raftkv_transport_etcd.moving.users import plan_names
 
 __all__ = ["Move"]
@@ -47,6 +48,7 @@ class Move:
     switch: str | None
     quiet_s: float
     linger_s: float
+    ignores_streams: bool
 
     def run(self) -> None:
         """Raises RaftkvError or OSError."""
@@ -79,7 +81,7 @@ class Move:
                 sync_users = partial(self._sync_users, follower, findings, snapshot.has_auth, snapshot.auth_revision)
             self._follow(follower)
             began = time.monotonic()
-            cut_over(self.etcd, self.raftkv, follower, sync_users, self.quiet_s)
+            cut_over(self.etcd, self.raftkv, follower, sync_users, self.quiet_s, ignores_streams=self.ignores_streams)
         say(f"RaftKV takes writes since revision {follower.revision}, {time.monotonic() - began:.1f} s after the cut")
         if self.switch:
             _run("--switch", self.switch)
@@ -123,12 +125,24 @@ class Move:
             )
         taken = sorted({*state.own_names} & {each.name for each in findings.names})
         findings.obstacles += [f"the user {name}: RaftKV has a name like that; remove it there" for name in taken]
+        if not self.ignores_streams:
+            self._announce_streams()
         findings.show()
         if findings.obstacles:
             raise ConfigError("nothing was changed. Remove what cannot come along, and repeat this command")
         if not findings.differences:
             say("everything can come along")
         return findings
+
+    def _announce_streams(self) -> None:
+        streams = Streams(self.etcd.members(), self.etcd.urls, self.etcd.credentials)
+        say(
+            "the cut will fail if etcd then still has watches or keep-alives (seen now: "
+            f"{streams.find_open() or 'none'}). A proxy does not cut off clients that discover etcd's members, "
+            "like Patroni without use_proxies. Clients that only poll stay unseen"
+        )
+        for line in streams.warnings():
+            say(line)
 
     def _send_names(self, follower: Follower, names: list[MovedName]) -> None:
         if names:

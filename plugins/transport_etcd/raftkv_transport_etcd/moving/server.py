@@ -62,10 +62,10 @@ class Server:
 
     def __init__(self, name: str, urls: str, credentials: Credentials) -> None:
         """`name` is "etcd" or "RaftKV". Raises ConfigError or OSError."""
-        self._name, self._credentials, self._token = name, credentials, credentials.token
-        self._urls = [self._parse(url.strip()) for url in urls.split(",")]
-        self.has_certificate = credentials.cert_file is not None and self._urls[0].scheme == "https"
-        self._channels = [self._open(url) for url in self._urls]
+        self._name, self.credentials, self._token = name, credentials, credentials.token
+        self.urls = [self._parse(url.strip()) for url in urls.split(",")]
+        self.has_certificate = credentials.cert_file is not None and self.urls[0].scheme == "https"
+        self._channels = [self._open(url) for url in self.urls]
         self._current = 0
         self._has_answered = False
 
@@ -97,6 +97,9 @@ class Server:
         """Return a header with the newest acknowledged revision."""
         return self.range(key=b"\0", count_only=True).header
 
+    def members(self) -> Sequence[pb.Member]:
+        return self.call("Cluster/MemberList", pb.MemberListRequest(), pb.MemberListResponse).members
+
     def lease_ids(self) -> set[int]:
         self.header()  # etcd lists the leases of its member, which has then caught up
         listed = self.call("Lease/LeaseLeases", pb.LeaseLeasesRequest(), pb.LeaseLeasesResponse)
@@ -113,7 +116,7 @@ class Server:
     def metric(self, name: str) -> float | None:
         """Return a member's series without labels; None if it cannot be read."""
         member = self.header().member_id  # it has then caught up; its name may also lead to one that has not
-        page = read_page(self._urls[self._current], "/metrics", self._credentials, _METRICS_S).text
+        page = read_page(self.urls[self._current], "/metrics", self.credentials, _METRICS_S).text
         found = re.search(rf"\n{name} (\S+)\n", page)
         return float(found[1]) if found and f'etcd_server_id{{server_id="{member:x}"}}' in page else None
 
@@ -124,18 +127,14 @@ class Server:
             try:
                 result = attempt()
             except grpc.RpcError as error:
-                if self._credentials.login and "authentication is not enabled" in str(error.details()):
-                    self._credentials = replace(self._credentials, login=None)  # as etcdctl does
+                if self.credentials.login and "authentication is not enabled" in str(error.details()):
+                    self.credentials = replace(self.credentials, login=None)  # as etcdctl does
                     continue
-                if (
-                    self._credentials.login
-                    and logins < 3
-                    and any(each in str(error.details()) for each in _OLD_TOKEN)
-                ):
+                if self.credentials.login and logins < 3 and any(each in str(error.details()) for each in _OLD_TOKEN):
                     self._token, logins = "", logins + 1
                     continue
                 failures += 1
-                is_over = time.monotonic() - began > PATIENCE_S if self._has_answered else failures >= len(self._urls)
+                is_over = time.monotonic() - began > PATIENCE_S if self._has_answered else failures >= len(self.urls)
                 if is_over or not _may_pass(error):
                     raise self._failure(error) from None
                 self.turn()
@@ -149,7 +148,7 @@ class Server:
         self._current = (self._current + 1) % len(self._channels)
 
     def _parse(self, url: str) -> SplitResult:
-        parts = urlsplit(url if "://" in url else f"{'https' if self._credentials.ca_file else 'http'}://{url}")
+        parts = urlsplit(url if "://" in url else f"{'https' if self.credentials.ca_file else 'http'}://{url}")
         if (
             parts.scheme not in ("http", "https")
             or "@" in parts.netloc
@@ -161,13 +160,13 @@ class Server:
     def _open(self, url: SplitResult) -> grpc.Channel:
         if url.scheme == "http":
             return grpc.insecure_channel(url.netloc, _OPTIONS)
-        return grpc.secure_channel(url.netloc, grpc.ssl_channel_credentials(*self._credentials.for_grpc()), _OPTIONS)
+        return grpc.secure_channel(url.netloc, grpc.ssl_channel_credentials(*self.credentials.for_grpc()), _OPTIONS)
 
     def _unary(self, path: str, kind: type[MessageT]) -> Any:
         return self._channels[self._current].unary_unary(_full(path), _serialize, kind.FromString)
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
-        if not self._token and (login := self._credentials.login):
+        if not self._token and (login := self.credentials.login):
             request = pb.AuthenticateRequest(name=login[0], password=login[1])
             self._token = self._unary("Auth/Authenticate", pb.AuthenticateResponse)(request, ANSWER_S).token
         return (("hasleader", "true"), *([("token", self._token)] if self._token else []))
@@ -176,11 +175,11 @@ class Server:
         why = unquote(dict(error.trailing_metadata() or ()).get("raftkv-detail", "")) or str(error.details())
         if why == error.details() and why.endswith(_NEEDS_ROOT):
             why += "; pass --user with a user that has the role root"
-        url = self._urls[self._current]
+        url = self.urls[self._current]
         if why.endswith(_LEARNER):
             why += "; add a voting member that runs to --from"
-        elif error.code() == grpc.StatusCode.UNAVAILABLE and refuses_certificate(url, self._credentials):
-            cause = "refuses the" if self._credentials.cert_file else "asks for a"
+        elif error.code() == grpc.StatusCode.UNAVAILABLE and refuses_certificate(url, self.credentials):
+            cause = "refuses the" if self.credentials.cert_file else "asks for a"
             why = f"it {cause} client certificate; {_CERTIFICATE_REMEDIES[self._name]}"
         failure = CallFailed(f"{self._name} at {url.geturl()}: {why}")
         failure.is_compacted = "has been compacted" in str(error.details())
