@@ -95,14 +95,15 @@ def remove_host(cluster: Cluster, text: str) -> None:
     print_steps([become_admin(cluster), *steps, "raftkv doctor"])
 
 
-def renew_certificates(cluster: Cluster, ca: Path | None, ca_key: Path | None) -> None:
+def renew_certificates(cluster: Cluster, ca: Path | None, ca_key: Path | None, extra_hosts: list[str]) -> None:
+    cluster.add_extra_hosts(extra_hosts)
     authority, before = load_authority(cluster.folder, cluster.choices, ca, ca_key), cluster.shared[ROOT]
     if authority.ends_soon and not (ca or cluster.choices.ca_file):
         authority = authority.extended()
     cluster.shared[ROOT] = trusted_roots(cluster, authority)
     check_authority(cluster, authority)
     target = target_of(cluster)
-    save(cluster, target.renew(authority) | {ROOT: cluster.shared[ROOT]})
+    save(cluster, target.renew(authority) | cluster.record_extra_hosts() | {ROOT: cluster.shared[ROOT]})
     typer.echo(f"Renewed the certificates in {cluster.folder}; nodes need no restart. {validity(authority)}")
     if cluster.shared[ROOT] != before:
         typer.echo(f"The authority's certificate is new too: give {cluster.folder / ROOT} to all clients.")

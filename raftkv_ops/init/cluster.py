@@ -2,6 +2,7 @@
 
     D/cluster.toml            the choices of the first run
     D/hosts/node1             a node's host; empty once it is removed. It stays, so that no id is given twice
+    D/hosts/extra             further names for all nodes' certificates, one on each line
     D/ca.pem, D/ca.key        the authority; the key of one's own stays where it is
     D/cluster.secret          copied to each node, like the admin's token
     D/admin.token, admin.env  for commands and clients
@@ -29,7 +30,7 @@ from raftkv_core.config.sources import File
 from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import CREDENTIALS_VARIABLE, KEY_VARIABLE, SERVICE
 from raftkv_ops.init.certificates import new_key
-from raftkv_ops.init.hosts import address, is_loopback
+from raftkv_ops.init.hosts import address, is_loopback, parse_host
 from raftkv_ops.init.options import ETC
 from raftkv_ops.up.layout import HTTP_PORT
 from raftkv_server.auth.tokens import make_token
@@ -68,6 +69,7 @@ _FOLDER: Final = "_raftkv_folder"
 TOKEN: Final = "admin.token"  # noqa: S105 - the name of its file
 CHOICES: Final = "cluster.toml"
 _HOSTS: Final = "hosts"
+_EXTRA_HOSTS: Final = "hosts/extra"
 
 Files = dict[str, bytes]
 """Contents by path within the cluster's folder."""
@@ -122,6 +124,8 @@ class Cluster:
     """The files of which each node gets a copy."""
     removed: list[str] = field(default_factory=list)
     """The ids of the other nodes."""
+    extra_hosts: list[str] = field(default_factory=list)
+    """Further names and addresses in every node's certificate, such as a proxy's."""
 
     @classmethod
     def new(cls, folder: Path, choices: Choices, root: bytes) -> Cluster:
@@ -151,6 +155,11 @@ class Cluster:
             shared[CREDENTIALS] = (folder / CREDENTIALS).read_bytes() if (folder / CREDENTIALS).exists() else b""
         cluster = cls(folder, choices, hosts, shared)
         cluster.remove([node_id for node_id, host in hosts.items() if not host])
+        if (extra := folder / _EXTRA_HOSTS).exists():
+            try:
+                cluster.add_extra_hosts(extra.read_text("utf-8", "replace").split())
+            except ConfigError as error:
+                raise ConfigError(f"{extra}: {error}") from None
         return cluster
 
     @property
@@ -173,6 +182,10 @@ class Cluster:
         node_id = f"node{max(map(_number, [*self.hosts, *self.removed]), default=0) + 1}"
         self.hosts[node_id] = host
         return node_id
+
+    def add_extra_hosts(self, hosts: Sequence[str]) -> None:
+        """Raises ConfigError for a bad host."""
+        self.extra_hosts = sorted({*self.extra_hosts, *map(parse_host, hosts)})
 
     def observes(self, node_id: str) -> bool | None:
         """Return whether a node shall be an observer; None if the folder does not say."""
@@ -205,6 +218,10 @@ class Cluster:
         records = {f"{_HOSTS}/{node_id}": line.encode() for node_id, line in hosts.items()}
         return records | self._admin_environment("URL|ENDPOINTS")
 
+    def record_extra_hosts(self) -> Files:
+        lines = "".join(f"{host}\n" for host in self.extra_hosts)
+        return {_EXTRA_HOSTS: lines.encode()} if lines else {}
+
     def record_choices(self, variables: str) -> Files:
         """Return cluster.toml, which marks the folder as complete, and admin.env with these variables renewed."""
         title = "Written by `raftkv init`, which reads it again in later runs."
@@ -220,7 +237,7 @@ class Cluster:
     def own_files(self) -> Files:
         """Return the files that belong to no node."""
         ignored = {} if (self.folder / ".gitignore").exists() else {".gitignore": template("gitignore").encode()}
-        return {**ignored, **self.shared, **self.record_hosts(), **self.record_choices(".")}
+        return ignored | self.shared | self.record_hosts() | self.record_extra_hosts() | self.record_choices(".")
 
     def write(self, contents: Files) -> None:
         """Write files and their folders, for their owner only."""

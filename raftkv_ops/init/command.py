@@ -29,7 +29,7 @@ _NEEDS: Final = {
     **dict.fromkeys(("key_file", "credentials_file"), ("restore", "backup")),
 }
 """Options that need one of some others."""
-_TO_BEGIN: Final = {"consensus", "storage", "etcd", "ca", "ca_key", "backup", "restore", *_NEEDS}
+_TO_BEGIN: Final = {"consensus", "storage", "etcd", "ca", "ca_key", "extra_hosts", "backup", "restore", *_NEEDS}
 _OPTIONS: Final = {
     "hosts": {*_TO_BEGIN, "http_port"},
     "kubernetes": {*_TO_BEGIN, "nodes", "namespace", "image"},
@@ -37,7 +37,7 @@ _OPTIONS: Final = {
     "remove": set(),
     "rotate_backup_key": set(),
     "update": {"image"},
-    "renew": {"ca", "ca_key"},
+    "renew": {"ca", "ca_key", "extra_hosts"},
     "backup": {"key_file", "credentials_file"},
 }
 """The things that `init` does, each with the options that apply to it."""
@@ -107,6 +107,13 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
         typer.Option(help="Sign with your own authority: its certificate, then any others up to the root."),
     ] = None,
     ca_key: Annotated[Path | None, typer.Option(help="The authority's key. Default: in the file of --ca.")] = None,
+    extra_hosts: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST,…",
+            help="Add these names or IP addresses, such as a proxy's, to all nodes' certificates. Also with --renew.",
+        ),
+    ] = "",
     kubernetes: Annotated[bool, typer.Option("--kubernetes", help="Begin a cluster as a StatefulSet.")] = False,
     nodes: Annotated[int, typer.Option(help="With --kubernetes: the number of pods.", min=1, max=9)] = 3,
     namespace: Annotated[str, typer.Option(help="With --kubernetes: the namespace of all objects.")] = "default",
@@ -126,12 +133,13 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
     for path in (folder, *(file.resolve() for file in (ca, ca_key) if file)):
         if not str(path).isprintable():
             raise ConfigError(f"the path {str(path)!r} has letters that cannot be printed or saved; rename it")
+    extra = extra_hosts.split(",") if extra_hosts else []
     if update:
         return update_nodes(Cluster.read(folder), image)
     if rotate_backup_key:
         return rotate_key(Cluster.read(folder))
     if renew:
-        return renew_certificates(Cluster.read(folder), ca, ca_key)
+        return renew_certificates(Cluster.read(folder), ca, ca_key, extra)
     if action == "add":
         return add_node(Cluster.read(folder), add, ca, ca_key, observes=observer, zone=zone)
     if action == "remove":
@@ -156,6 +164,7 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
             check_workload(folder, cluster.choices, nodes, image)
     else:
         cluster, authority, written = new_cluster(folder, choices)
+    cluster.add_extra_hosts(extra)
     if storage:
         written |= choose_storage(cluster, written, storage)
     if kubernetes:

@@ -236,7 +236,8 @@ class Kubernetes:
         )
 
     def _certificates(self, authority: Authority, key: bytes) -> bytes:
-        chain = authority.issue(self._name, certified_hosts(self._name, self._namespace), key)
+        hosts = [*certified_hosts(self._name, self._namespace), *self._cluster.extra_hosts]
+        chain = authority.issue(self._name, hosts, key)
         return self._secret("tls", {ROOT: self._cluster.shared[ROOT], CHAIN: chain, KEY: key})
 
     def _secret(self, suffix: str, contents: Files) -> bytes:

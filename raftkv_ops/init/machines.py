@@ -117,7 +117,7 @@ class Machines:
         renewed: Files = {}
         for node_id in self._present():
             key = renewed[f"{node_id}/{KEY}"] = self._cluster.key(f"{node_id}/{KEY}")
-            renewed[f"{node_id}/{CHAIN}"] = authority.issue(node_id, [self._cluster.hosts[node_id]], key)
+            renewed[f"{node_id}/{CHAIN}"] = self._issue(authority, node_id, key)
             renewed[f"{node_id}/{ROOT}"] = self._cluster.shared[ROOT]
         return renewed
 
@@ -141,10 +141,13 @@ class Machines:
         own = {
             ROOT: self._cluster.shared[ROOT],
             KEY: key,
-            CHAIN: authority.issue(node_id, [self._cluster.hosts[node_id]], key),
+            CHAIN: self._issue(authority, node_id, key),
             CONFIGURATION: self._configuration(node_id, members),
         }
         return {f"{node_id}/{name}": content for name, content in own.items()}
+
+    def _issue(self, authority: Authority, node_id: str, key: bytes) -> bytes:
+        return authority.issue(node_id, [self._cluster.hosts[node_id], *self._cluster.extra_hosts], key)
 
     def _folder_steps(self) -> list[str]:
         if not (folder := self._cluster.choices.backup_folder):

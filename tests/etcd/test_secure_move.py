@@ -106,3 +106,12 @@ def test_the_way_back_runs_word_for_word(shell: Shell) -> None:
         wait_for(lambda: "copied" in shell(f"{AT_ETCD} get later"), "the mirror")
     finally:
         shell(f"kill -9 {mirror}")
+
+
+def test_the_check_names_what_would_lock_clients_out(shell: Shell) -> None:
+    """The proxy's name, the authority and --certificates stop the move, and a remedy removes its line."""
+    said = shell(f"{MOVE} --cut=true")
+    for part in ("lacks proxy.example.org,", "both authorities", "pass --certificates", "nothing was changed"):
+        assert part in said
+    said = shell(f"cat */authority.pem >both.pem; {MOVE} --check --certificates --cacert=both.pem")
+    assert (said.count("differs: "), said.count("warning: ")) == (1, 0), said

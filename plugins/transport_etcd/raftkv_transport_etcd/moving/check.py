@@ -17,12 +17,13 @@ from raftkv_core.errors import ConfigError
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving import MOVE
+from raftkv_transport_etcd.moving.certificates import Port, check_subjects, compare_ports, own_hosts, read_port
 from raftkv_transport_etcd.moving.parts import copy_commands
 from raftkv_transport_etcd.moving.server import CallFailed, Server
 from raftkv_transport_etcd.moving.snapshot import Snapshot
 from raftkv_transport_etcd.moving.users import plan_names, quoted
 
-__all__ = ["Findings", "ask_write_checks", "check_quotas", "check_snapshot", "find_obstacle", "say"]
+__all__ = ["Findings", "ask_write_checks", "check_quotas", "check_snapshot", "check_tls", "find_obstacle", "say"]
 
 _KEYS_SHOWN: Final = 100
 
@@ -47,7 +48,7 @@ class Findings:
     obstacles: list[str] = field(default_factory=list)
     """The keys that cannot come along."""
     differences: list[str] = field(default_factory=list)
-    """Rights that would be wider, and users and leases that would be missing."""
+    """What would be wider, missing or refused here. The operator may accept these."""
 
     def show(self) -> None:
         for line in self.obstacles:
@@ -112,3 +113,23 @@ def ask_write_checks(snapshot: Snapshot, raftkv: Server) -> Iterator[str]:
             raftkv.call(MOVE, pb.MoveRequest(commands=[command], is_preview=True), pb.MoveResponse)
         except CallFailed as error:
             yield str(error)
+
+
+def check_tls(etcd: Server, raftkv: Server, *, has_auth: bool, with_subjects: bool) -> list[str]:
+    """Return the differences between the ports of both stores. A member that is down gets a warning."""
+
+    def read_ports(server: Server) -> Iterator[Port]:
+        for url in server.urls:
+            try:
+                yield read_port(url, server.credentials, etcd.credentials)
+            except OSError as error:
+                say(f"warning: cannot check the certificate of {url.geturl()}: {error}")
+
+    theirs, ours = [*read_ports(etcd)], [*read_ports(raftkv)]
+    if not (theirs and ours):
+        return ["the certificates cannot be compared; try one of etcd's clients at RaftKV before the cut"]
+    hosts = own_hosts(etcd.members(), etcd.urls)
+    lines = [line for there in theirs for here in ours for line in compare_ports(there, here, hosts)]
+    if has_auth:
+        lines += [line for there in theirs for line in check_subjects(there, with_subjects=with_subjects)]
+    return [*dict.fromkeys(lines)]

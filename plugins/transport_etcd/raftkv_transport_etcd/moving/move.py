@@ -21,7 +21,14 @@ from raftkv_core.commands import MovedName
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving import MOVE
-from raftkv_transport_etcd.moving.check import Findings, ask_write_checks, check_quotas, check_snapshot, say
+from raftkv_transport_etcd.moving.check import (
+    Findings,
+    ask_write_checks,
+    check_quotas,
+    check_snapshot,
+    check_tls,
+    say,
+)
 from raftkv_transport_etcd.moving.cut_over import compare, cut_over, find_renewals, report_later_writes
 from raftkv_transport_etcd.moving.follower import Follower, download
 from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
@@ -119,10 +126,9 @@ class Move:
             findings.differences.append('etcd asks for a login, and RaftKV admits everybody; set access = "names"')
         elif asks_here and not snapshot.has_auth:
             findings.differences.append("etcd asks for no login, and RaftKV does; clients need a name and a token")
-        elif self.etcd.has_certificate and not (asks_here or self.raftkv.has_certificate):
-            findings.differences.append(
-                "etcd gets a client certificate, and RaftKV needs none; set tls_client_ca_file"
-            )
+        findings.differences += check_tls(
+            self.etcd, self.raftkv, has_auth=snapshot.has_auth, with_subjects=self.with_subjects
+        )
         taken = sorted({*state.own_names} & {each.name for each in findings.names})
         findings.obstacles += [f"the user {name}: RaftKV has a name like that; remove it there" for name in taken]
         if not self.ignores_streams:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import ssl
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from typing import Final, NamedTuple
+from ipaddress import ip_address
+from typing import Any, Final, NamedTuple
 from urllib.parse import SplitResult
 
 from raftkv_transport_etcd.moving.credentials import Credentials
 
-__all__ = ["Page", "read_page", "refuses_certificate"]
+__all__ = ["Page", "read_certified_names", "read_page", "refuses_certificate"]
 
 TIMEOUT_S: Final = 10.0
 _PAGE_BYTES_MAX: Final = 16 << 20
@@ -30,6 +31,17 @@ def read_page(url: SplitResult, path: str, credentials: Credentials, timeout_s: 
                 return Page(answer.status, answer.read(_PAGE_BYTES_MAX).decode(errors="replace"))
     except (OSError, HTTPException, ValueError) as error:
         return Page(0, str(error))
+
+
+def read_certified_names(url: SplitResult, credentials: Credentials) -> set[str]:
+    """Return the names and addresses in the certificate of a port with TLS. Raises OSError, which is an
+    SSLCertVerificationError if the credentials do not trust it."""
+    with closing(_connect(url, credentials, TIMEOUT_S)) as connection:
+        assert isinstance(connection.sock, ssl.SSLSocket)
+        certificate: Any = connection.sock.getpeercert()
+    entries = certificate.get("subjectAltName", ())
+    names = {name.lower() for kind, name in entries if kind == "DNS"}
+    return names | {str(ip_address(name.strip())) for kind, name in entries if kind == "IP Address"}
 
 
 def refuses_certificate(url: SplitResult, credentials: Credentials) -> bool:

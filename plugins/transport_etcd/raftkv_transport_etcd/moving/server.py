@@ -64,7 +64,6 @@ class Server:
         """`name` is "etcd" or "RaftKV". Raises ConfigError or OSError."""
         self._name, self.credentials, self._token = name, credentials, credentials.token
         self.urls = [self._parse(url.strip()) for url in urls.split(",")]
-        self.has_certificate = credentials.cert_file is not None and self.urls[0].scheme == "https"
         self._channels = [self._open(url) for url in self.urls]
         self._current = 0
         self._has_answered = False

@@ -1,0 +1,84 @@
+"""Finds the differences in TLS that would lock etcd's clients out of RaftKV, or let others in."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+from urllib.parse import SplitResult, urlsplit
+
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving.credentials import Credentials
+from raftkv_transport_etcd.moving.probes import read_certified_names, refuses_certificate
+
+__all__ = ["Port", "check_subjects", "compare_ports", "own_hosts", "read_port"]
+
+
+class Port(NamedTuple):
+    """One member's port, as a client of etcd would find it."""
+
+    has_tls: bool = True
+    names: frozenset[str] = frozenset()
+    is_trusted: bool = True
+    needs_certificate: bool = False
+    takes_certificate: bool = True
+
+
+def read_port(url: SplitResult, own: Credentials, client: Credentials) -> Port:
+    """`own` are the credentials for this port, and `client` those for etcd. Raises OSError."""
+    if url.scheme != "https":
+        return Port(has_tls=False)
+    port = Port(names=frozenset(read_certified_names(url, own)))
+    try:
+        read_certified_names(url, replace(own, ca_file=client.ca_file))
+    except ssl.SSLCertVerificationError:
+        port = port._replace(is_trusted=False)
+    if not refuses_certificate(url, Credentials(own.ca_file)):
+        return port
+    is_refused = refuses_certificate(url, replace(client, ca_file=own.ca_file))
+    return port._replace(needs_certificate=True, takes_certificate=not is_refused)
+
+
+def own_hosts(members: Sequence[pb.Member], given: Sequence[SplitResult]) -> set[str]:
+    """Return the names of etcd's machines. The URLs that it advertises to clients may be a proxy's."""
+    peers = [urlsplit(url) for each in members for url in each.peerURLs]
+    return {url.hostname or "" for url in (*given, *peers)} | {each.name.lower() for each in members}
+
+
+def compare_ports(etcd: Port, raftkv: Port, etcds_hosts: set[str]) -> Iterator[str]:
+    """Yield each difference, with its remedy."""
+    if etcd.has_tls and not raftkv.has_tls:
+        yield "etcd has TLS, and RaftKV has none; set tls_cert_file and tls_key_file in [transport.etcd]"
+    elif raftkv.has_tls and not etcd.has_tls:
+        yield "RaftKV has TLS, and etcd has none; the proxy or the clients must use TLS from the switch on"
+    else:
+        if missing := sorted(name for name in etcd.names - etcds_hosts if not _is_covered(name, raftkv.names)):
+            yield (
+                f"RaftKV's certificate lacks {', '.join(missing)}, which etcd's has. Add those that clients use with "
+                "`raftkv init FOLDER --renew --extra-hosts HOST,…` or the chart's tls.extraHosts, and deploy"
+            )
+        if not raftkv.is_trusted:
+            yield (
+                "clients that trust only etcd's authority will refuse RaftKV's certificate; give both authorities to "
+                "them and to --cacert, or sign with etcd's (`raftkv init --ca`)"
+            )
+    remedy = "set tls_client_ca_file in [transport.etcd] to etcd's --trusted-ca-file"
+    if etcd.needs_certificate and not raftkv.needs_certificate:
+        yield f"etcd asks for a client certificate, and RaftKV ignores it; {remedy}"
+    elif raftkv.needs_certificate and not etcd.needs_certificate:
+        yield "RaftKV asks for a client certificate, and etcd does not; remove tls_client_ca_file in [transport.etcd]"
+    elif not raftkv.takes_certificate:
+        yield f"RaftKV refuses the client certificate that etcd takes; {remedy}"
+
+
+def check_subjects(etcd: Port, *, with_subjects: bool) -> Iterator[str]:
+    """Yield a line if --certificates does not fit an etcd that asks for a login."""
+    if etcd.needs_certificate and not with_subjects:
+        yield "clients that etcd knows by their certificates alone will be locked out; pass --certificates"
+    elif with_subjects and not etcd.needs_certificate:
+        yield "etcd asks for no client certificate, and here one would count as a user; leave out --certificates"
+
+
+def _is_covered(name: str, names: frozenset[str]) -> bool:
+    return name in names or f"*.{name.partition('.')[2]}" in names

@@ -1,0 +1,55 @@
+"""The check of a move compares the TLS of both stores."""
+
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from raftkv_transport_etcd.moving.certificates import Port, check_subjects, compare_ports, read_port
+from raftkv_transport_etcd.moving.credentials import Credentials
+
+from tests.support.certificates import Authority
+
+PLAIN, MUTUAL = Port(has_tls=False), Port(needs_certificate=True)
+
+
+@pytest.mark.parametrize(
+    ("etcd", "raftkv", "expected"),
+    [
+        (PLAIN, PLAIN, []),
+        (MUTUAL, MUTUAL, []),
+        (Port(names={"etcd1", "proxy.org"}), Port(names={"*.org"}), []),
+        (Port(names={"etcd1", "a.proxy.org"}), Port(names={"*.org"}), ["lacks a.proxy.org, which"]),
+        (Port(), Port(is_trusted=False), ["both authorities"]),
+        (MUTUAL, PLAIN, ["set tls_cert_file", "set tls_client_ca_file"]),
+        (PLAIN, MUTUAL, ["must use TLS", "remove tls_client_ca_file"]),
+        (MUTUAL, MUTUAL._replace(takes_certificate=False), ["refuses the client certificate"]),
+    ],
+)
+def test_each_difference_is_named(etcd, raftkv, expected):
+    """The hosts of etcd's own members are no difference."""
+    for line, part in zip(compare_ports(etcd, raftkv, {"etcd1"}), expected, strict=True):
+        assert part in line
+
+
+def test_certificates_count_as_users_only_where_they_did():
+    """The check asks for --certificates if and only if etcd asks for client certificates."""
+    assert "pass --certificates" in next(check_subjects(MUTUAL, with_subjects=False))
+    assert "leave out --certificates" in next(check_subjects(Port(), with_subjects=True))
+    assert not [*check_subjects(MUTUAL, with_subjects=True), *check_subjects(Port(), with_subjects=False)]
+
+
+@pytest.mark.parametrize("is_mutual", [True, False])
+def test_a_real_port_is_read(serve, tmp_path, is_mutual):
+    """The check learns a port's names, and whether a client of another authority would get in."""
+
+    def issue(name):
+        certificate, key, authority = map(Path, Authority(name).issue(tmp_path / name, [*names]).values())
+        return Credentials(authority, certificate, key)
+
+    names = {"127.0.0.1", "::1", "proxy.org"}
+    own, foreign = issue("own"), issue("foreign")
+    clients = str(own.ca_file) if is_mutual else ""
+    server = serve(tls_cert_file=str(own.cert_file), tls_key_file=str(own.key_file), tls_client_ca_file=clients)
+    url, port = urlsplit(f"https://127.0.0.1:{server.address.port}"), Port(names=names, needs_certificate=is_mutual)
+    assert read_port(url, own, own) == port
+    assert read_port(url, own, foreign) == port._replace(is_trusted=False, takes_certificate=not is_mutual)
