@@ -8,8 +8,10 @@ import random
 import zipfile
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving import archives
 from raftkv_transport_etcd.moving.bolt import Bolt, Row, find_database
 from raftkv_transport_etcd.moving.convert import convert
@@ -75,6 +77,31 @@ def test_a_right_is_widened_only_with_consent(tmp_path, release, widens):
         said, ("'no name' is left out", "all of 'logs/*'", "read it too", "no password"), strict=True
     ):
         assert part in line
+
+
+def plan_name(user, *roles):
+    snapshot = SimpleNamespace(has_auth=True, users=lambda: [user], roles=lambda: roles)
+    (name,) = plan_names(snapshot, bool, with_subjects=False)
+    return name
+
+
+@pytest.mark.parametrize(
+    ("key", "end", "rules"), [(b"", b"\0", []), (b"", b"m", []), (b"", b"", []), (b"\0", b"\0", ["*"])]
+)
+def test_a_right_from_the_empty_key_allows_nothing(key, end, rules):
+    """Even with --accept, only a right from the zero byte on covers all keys."""
+    role = pb.StoredRole(name=b"odd", keyPermission=[{"permType": "READWRITE", "key": key, "range_end": end}])
+    name = plan_name(pb.StoredUser(name=b"ann", roles=[b"odd"]), role)
+    assert (name.read, name.write) == ([], rules)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_user_without_a_password_gains_none(tmp_path, release):
+    """A hash that etcd has stored for a user with --no-password stays behind."""
+    with open_snapshot(unpack(tmp_path, release)) as snapshot:
+        users = {each.name: each for each in snapshot.users()}
+    users[b"svc"].password = users[b"ann"].password
+    assert plan_name(users[b"svc"]).password_hash == ""
 
 
 def test_a_bumped_revision_is_no_damage(tmp_path, monkeypatch):

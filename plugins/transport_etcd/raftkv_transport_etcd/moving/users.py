@@ -35,7 +35,8 @@ def plan_names(snapshot: Snapshot, accept: Accept, *, with_subjects: bool) -> li
         name = user.name.decode(errors="replace")
         permissions = [] if _ROOT in user.roles else [each for role in user.roles for each in roles.get(role, ())]
         read, write = _plan_rules(quoted(user.name), permissions, accept)
-        password_hash = user.password.decode(errors="replace")
+        # etcd 3.4 stores a password for such a user, but never accepts it.
+        password_hash = "" if user.options.no_password else user.password.decode(errors="replace")
         moved = MovedName(name, read, write, _ROOT in user.roles, name * with_subjects, password_hash)
         if len(read) + len(write) > RULES_MAX:
             accept(f"the user {quoted(user.name)} is left out: it would have more than {RULES_MAX} rules")
@@ -59,7 +60,7 @@ def _plan_rules(
     write: set[str] = set()
     for each in sorted(permissions, key=lambda each: each.permType == _Permission.WRITE):
         start, end = _bounds(each)
-        if end is not None and end <= start:
+        if not each.key or (end is not None and end <= start):  # in etcd's rights, the empty key is the largest
             continue
         rules = _cover(start, end)
         shown, verb = " and ".join(map(repr, rules)), "read" if each.permType == _Permission.READ else "write"
