@@ -368,13 +368,14 @@ def test_a_repeated_command_switches_the_clients(tmp_path: Path, stack: ExitStac
 
 def test_a_large_newest_revision_is_converted_and_its_move_has_a_remedy(tmp_path: Path, stack: ExitStack) -> None:
     """It puts more keys than one command holds."""
-    site = Site(tmp_path, stack, has_users=False, options=("--max-txn-ops=2000",))
+    site = Site(tmp_path, stack, has_users=False, options=("--max-txn-ops=2000",), extra="txn_operations_max = 200\n")
     puts = [{"request_put": {"key": b"%d" % n}} for n in range(1_500)]
     site.etcd.call("KV/Txn", pb.TxnRequest(success=puts), pb.TxnResponse)
     assert "1,500 keys" in site.shell("etcdctl snapshot save snapshot.db; raftkv etcd convert snapshot.db backup")
-    assert "Put any key in etcd" in site.move("--cut=true", status=1)
+    assert "puts 1,500 keys, beginning with '0', and RaftKV's limit is 200" in site.move("--cut=true", status=2)
+    assert "Put any key in etcd" in site.move("--cut=true", "--accept", status=1)
     site.shell("etcdctl put any 1")
-    site.move("--cut=true")
+    site.move("--cut=true", "--accept")
     site.wait_equal()
 
 

@@ -786,7 +786,7 @@ class MoveRequest(_message.Message):
     def __init__(self, commands: _Optional[_Iterable[bytes]] = ..., is_preview: bool = ...) -> None: ...
 
 class MoveResponse(_message.Message):
-    __slots__ = ("header", "source", "phase", "revision", "own_names", "quotas", "has_write_checks", "value_bytes_max")
+    __slots__ = ("header", "source", "phase", "revision", "own_names", "quotas", "has_write_checks", "value_bytes_max", "txn_operations_max")
     class Quota(_message.Message):
         __slots__ = ("prefix", "keys_max", "bytes_max")
         PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -804,6 +804,7 @@ class MoveResponse(_message.Message):
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
     HAS_WRITE_CHECKS_FIELD_NUMBER: _ClassVar[int]
     VALUE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    TXN_OPERATIONS_MAX_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     source: str
     phase: str
@@ -812,7 +813,8 @@ class MoveResponse(_message.Message):
     quotas: _containers.RepeatedCompositeFieldContainer[MoveResponse.Quota]
     has_write_checks: bool
     value_bytes_max: int
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., source: _Optional[str] = ..., phase: _Optional[str] = ..., revision: _Optional[int] = ..., own_names: _Optional[_Iterable[str]] = ..., quotas: _Optional[_Iterable[_Union[MoveResponse.Quota, _Mapping]]] = ..., has_write_checks: bool = ..., value_bytes_max: _Optional[int] = ...) -> None: ...
+    txn_operations_max: int
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., source: _Optional[str] = ..., phase: _Optional[str] = ..., revision: _Optional[int] = ..., own_names: _Optional[_Iterable[str]] = ..., quotas: _Optional[_Iterable[_Union[MoveResponse.Quota, _Mapping]]] = ..., has_write_checks: bool = ..., value_bytes_max: _Optional[int] = ..., txn_operations_max: _Optional[int] = ...) -> None: ...
 
 class HealthCheckRequest(_message.Message):
     __slots__ = ("service",)

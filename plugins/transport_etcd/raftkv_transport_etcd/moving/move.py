@@ -34,7 +34,9 @@ from raftkv_transport_etcd.moving.follower import Follower, download
 from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
 from raftkv_transport_etcd.moving.snapshot import Snapshot
 from raftkv_transport_etcd.moving.streams import Streams
+from raftkv_transport_etcd.moving.usage import check_transactions, check_v2_keys
 from raftkv_transport_etcd.moving.users import plan_names
+from raftkv_transport_etcd.plugin import EtcdSettings
 
 __all__ = ["Move"]
 
@@ -129,6 +131,9 @@ class Move:
         findings.differences += check_tls(
             self.etcd, self.raftkv, has_auth=snapshot.has_auth, with_subjects=self.with_subjects
         )
+        findings.differences += check_v2_keys(self.etcd.urls, self.etcd.credentials)
+        operations_max = state.txn_operations_max or EtcdSettings().txn_operations_max
+        findings.differences += check_transactions(snapshot, operations_max)
         taken = sorted({*state.own_names} & {each.name for each in findings.names})
         findings.obstacles += [f"the user {name}: RaftKV has a name like that; remove it there" for name in taken]
         if not self.ignores_streams:

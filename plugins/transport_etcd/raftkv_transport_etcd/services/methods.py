@@ -107,7 +107,7 @@ def methods_of(
         Unary(f"{ELECTION}/Leader", "election/leader", pb.LeaderRequest, locks.leader),
         Streaming(f"{ELECTION}/Observe", "election/observe", pb.LeaderRequest, pb.LeaderResponse, locks.observe),
         Unary(f"{ELECTION}/Resign", "election/resign", pb.ResignRequest, locks.resign, "write"),
-        Unary(MOVE, "", pb.MoveRequest, partial(move, node), "write"),
+        Unary(MOVE, "", pb.MoveRequest, partial(move, node, settings.txn_operations_max), "write"),
         Unary(f"{HEALTH}/Check", "", pb.HealthCheckRequest, None, answer_anonymous=health.check),
         ServerStreaming(f"{HEALTH}/Watch", "", pb.HealthCheckRequest, pb.HealthCheckResponse, None, health.watch),
     ]

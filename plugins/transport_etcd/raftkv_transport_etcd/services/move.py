@@ -18,12 +18,12 @@ __all__ = ["MOVE", "move"]
 TIMEOUT_S: Final = 20.0
 
 
-async def move(node: Node, store: LimitedStore, request: pb.MoveRequest) -> pb.MoveResponse:
+async def move(node: Node, txn_operations_max: int, store: LimitedStore, request: pb.MoveRequest) -> pb.MoveResponse:
     """Apply the commands in order, and raise the first refusal. Without commands, describe the move."""
     store.require("admin")
     commands = request.commands
     if not commands:
-        return await _describe(node, store)
+        return await _describe(node, txn_operations_max, store)
     if len(commands) > ENTRY_COMMANDS_MAX or any(each[1:2] not in MOVE_OPERATIONS for each in commands):
         raise InvalidRequest(f"this method takes up to {ENTRY_COMMANDS_MAX} commands of a move", code="malformed")
     if request.is_preview:
@@ -36,7 +36,7 @@ async def move(node: Node, store: LimitedStore, request: pb.MoveRequest) -> pb.M
     return pb.MoveResponse(header=node.header(last.revision))
 
 
-async def _describe(node: Node, store: LimitedStore) -> pb.MoveResponse:
+async def _describe(node: Node, txn_operations_max: int, store: LimitedStore) -> pb.MoveResponse:
     _record, info = await store.get(FIRST_KEY)
     names = (await Administration(store).list())["names"]
     own = [each["name"] for each in names if not any("password" in token for token in each["tokens"])]
@@ -47,5 +47,6 @@ async def _describe(node: Node, store: LimitedStore) -> pb.MoveResponse:
         quotas=[{"prefix": each.prefix, "keys_max": each.keys_max, "bytes_max": each.bytes_max} for each in quotas],
         has_write_checks=bool(status.get("write_checks")),
         value_bytes_max=status.get("limits", {}).get("value_bytes", LARGE_VALUE_BYTES_MAX),
+        txn_operations_max=txn_operations_max,
         **status["move"] or {},
     )
