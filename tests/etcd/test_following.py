@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -15,7 +16,8 @@ from pathlib import Path
 import pytest
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving import MOVE
-from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Credentials, Server
+from raftkv_transport_etcd.moving.credentials import Credentials
+from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
 
 from raftkv_core import commands
 from raftkv_testing.deployment import free_ports, wait_for
@@ -106,6 +108,18 @@ class Site:
         wait_for(lambda: self.raftkv.header().revision == self.etcd.header().revision, "the last revision")
         assert [*self.raftkv.range(**ALL_KEYS).kvs] == [*self.etcd.range(**ALL_KEYS).kvs]
 
+    def add_learner(self) -> str:
+        """Give etcd a second member, and return its URL."""
+        url, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+        added = self.shell(f"etcdctl member add second --learner --peer-urls={peer}")
+        environ = self.environ | dict(re.findall(r'(ETCD_\w+)="(.*)"', added))
+        options = [f"--listen-peer-urls={peer}", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
+        learner = subprocess.Popen([ETCD, *options], cwd=self.folder, env=environ, stderr=subprocess.DEVNULL)
+        self._stack.enter_context(learner)
+        self._stack.callback(learner.kill)
+        wait_for(lambda: url in self.shell("etcdctl member list"), "the learner")
+        return url
+
     def switch_by_proxy(self) -> tuple[str, list[str]]:
         """Return the proxy's address, and the options that switch it."""
         address = self._stack.enter_context(switching_proxy(self.folder, int(self.url.rpartition(":")[2])))
@@ -152,6 +166,36 @@ def test_patroni_keeps_its_primary(tmp_path: Path, stack: ExitStack, clients: Pa
         assert first.sql("select pg_postmaster_start_time()") == started
         check_replication(first, second)
         assert "no client has written" in site.move()
+
+
+@pytest.mark.needs("postgresql", "user_namespaces", "safe_path")
+def test_patroni_with_its_defaults_stops_the_cut(tmp_path: Path, stack: ExitStack, clients: Path) -> None:
+    """Without use_proxies, Patroni goes around the proxy, so RaftKV stays read-only and the primary stays."""
+    site = Site(tmp_path, stack, has_users=False)
+    address, switching = site.switch_by_proxy()
+    with pair_at(tmp_path, clients, [address]) as (first, second):
+        assert "To reopen etcd" in site.move(*switching, status=1)
+        assert site.nodes[0].status()["move"]["phase"] == "following"
+        check_replication(first, second)
+
+
+@pytest.mark.parametrize("words", ["watch a --rev=1", "lease keep-alive 1"])
+def test_an_idle_stream_at_any_member_stops_the_cut(tmp_path: Path, stack: ExitStack, words: str) -> None:
+    """The check and the cut find a client at a member that --from lacks, and --ignore-streams overrides that."""
+    site = Site(tmp_path, stack, has_users=False)
+    environ = site.environ | {"ETCDCTL_ENDPOINTS": site.add_learner()}
+    (learner,) = (each.ID for each in site.etcd.members() if each.isLearner)
+    wait_for(lambda: "promoted" in site.shell(f"etcdctl member promote {learner:x} || true"), "the promotion")
+    site.etcd.call("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=1, TTL=3_000), pb.LeaseGrantResponse)
+    site.shell("etcdctl put a 1")
+    client = stack.enter_context(subprocess.Popen(["etcdctl", *words.split()], env=environ, stdout=subprocess.PIPE))
+    stack.callback(client.kill)
+    assert client.stdout.readline()
+    said = site.move("--cut=true", status=1)
+    assert "seen now: 1 at second" in said
+    assert "(1 at second) in etcd, so RaftKV stays read-only" in said
+    assert site.nodes[0].status()["move"]["phase"] == "following"
+    site.move("--cut=true", "--ignore-streams")
 
 
 def test_the_waiter_for_a_lock_goes_on_with_the_history(tmp_path: Path, stack: ExitStack) -> None:
@@ -243,7 +287,7 @@ def test_a_move_goes_on_after_any_interruption(tmp_path: Path, stack: ExitStack)
     site.wait_equal()
     mover.send_signal(signal.SIGINT)
     assert mover.wait() == 130
-    assert "RaftKV takes writes" in site.move("--cut=true")
+    assert "RaftKV takes writes since" in site.move("--cut=true")
     put = site.raftkv.call("KV/Put", pb.PutRequest(key=b"x"), pb.PutResponse)
     assert put.header.revision == site.etcd.header().revision + 1
 
@@ -310,7 +354,7 @@ def test_a_run_stops_following_when_another_has_cut_over(tmp_path: Path, stack: 
     """It would go on to report no lag, while the stores drift apart."""
     site = Site(tmp_path, stack, has_users=False)
     first = site.follow()
-    site.move("--cut=true")
+    site.move("--cut=true", "--ignore-streams")
     assert "another run has ended the move" in first.stdout.read()
 
 
@@ -324,13 +368,14 @@ def test_a_repeated_command_switches_the_clients(tmp_path: Path, stack: ExitStac
 
 def test_a_large_newest_revision_is_converted_and_its_move_has_a_remedy(tmp_path: Path, stack: ExitStack) -> None:
     """It puts more keys than one command holds."""
-    site = Site(tmp_path, stack, has_users=False, options=("--max-txn-ops=2000",))
+    site = Site(tmp_path, stack, has_users=False, options=("--max-txn-ops=2000",), extra="txn_operations_max = 200\n")
     puts = [{"request_put": {"key": b"%d" % n}} for n in range(1_500)]
     site.etcd.call("KV/Txn", pb.TxnRequest(success=puts), pb.TxnResponse)
     assert "1,500 keys" in site.shell("etcdctl snapshot save snapshot.db; raftkv etcd convert snapshot.db backup")
-    assert "Put any key in etcd" in site.move("--cut=true", status=1)
+    assert "puts 1,500 keys, beginning with '0', and RaftKV's limit is 200" in site.move("--cut=true", status=2)
+    assert "Put any key in etcd" in site.move("--cut=true", "--accept", status=1)
     site.shell("etcdctl put any 1")
-    site.move("--cut=true")
+    site.move("--cut=true", "--accept")
     site.wait_equal()
 
 
@@ -433,4 +478,12 @@ def test_a_move_outlasts_etcds_leader_over_tls(tmp_path: Path, stack: ExitStack)
     site.shell("until etcdctl put b 2; do :; done")
     wait_for(lambda: site.raftkv.range(key=b"b").kvs, "the write after the election")
     mover.kill()
-    assert "RaftKV takes writes" in site.move("--cut=true", "--accept")
+    assert "RaftKV takes writes since" in site.move("--cut=true", "--accept")
+
+
+def test_a_learner_is_skipped(tmp_path: Path, stack: ExitStack) -> None:
+    """The move goes on with the next member, and asks for a voter if there is none."""
+    site = Site(tmp_path, stack, has_users=False)
+    learner = site.add_learner()
+    assert "add a voting member" in site.move(f"--from={learner}", status=1)
+    assert "RaftKV takes writes since" in site.move(f"--from={learner},{site.url}", "--cut=true")

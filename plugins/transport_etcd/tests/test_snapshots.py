@@ -1,13 +1,18 @@
 """Real snapshots of each release of etcd, which tests/etcd/make_snapshots.py has made."""
 
 import fcntl
+import gzip
 import lzma
 import os
 import random
+import zipfile
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.moving import archives
 from raftkv_transport_etcd.moving.bolt import Bolt, Row, find_database
 from raftkv_transport_etcd.moving.convert import convert
 from raftkv_transport_etcd.moving.snapshot import open_snapshot
@@ -74,6 +79,31 @@ def test_a_right_is_widened_only_with_consent(tmp_path, release, widens):
         assert part in line
 
 
+def plan_name(user, *roles):
+    snapshot = SimpleNamespace(has_auth=True, users=lambda: [user], roles=lambda: roles)
+    (name,) = plan_names(snapshot, bool, with_subjects=False)
+    return name
+
+
+@pytest.mark.parametrize(
+    ("key", "end", "rules"), [(b"", b"\0", []), (b"", b"m", []), (b"", b"", []), (b"\0", b"\0", ["*"])]
+)
+def test_a_right_from_the_empty_key_allows_nothing(key, end, rules):
+    """Even with --accept, only a right from the zero byte on covers all keys."""
+    role = pb.StoredRole(name=b"odd", keyPermission=[{"permType": "READWRITE", "key": key, "range_end": end}])
+    name = plan_name(pb.StoredUser(name=b"ann", roles=[b"odd"]), role)
+    assert (name.read, name.write) == ([], rules)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_user_without_a_password_gains_none(tmp_path, release):
+    """A hash that etcd has stored for a user with --no-password stays behind."""
+    with open_snapshot(unpack(tmp_path, release)) as snapshot:
+        users = {each.name: each for each in snapshot.users()}
+    users[b"svc"].password = users[b"ann"].password
+    assert plan_name(users[b"svc"]).password_hash == ""
+
+
 def test_a_bumped_revision_is_no_damage(tmp_path, monkeypatch):
     """`etcdutl snapshot restore --bump-revision` leaves a row without a key."""
     rows, bump = Bolt.rows, Row((5_000).to_bytes(8, "big") + b"_" + bytes(8), b"", 0)
@@ -120,6 +150,39 @@ def test_a_cut_file_is_refused(tmp_path, end):
     """The error says what to do."""
     with pytest.raises(StreamInvalid, match="save"):
         read_all(unpack(tmp_path, end=end))
+
+
+def pack(folder, kind, data):
+    path = folder / "packed"
+    if kind == "gzip":
+        path.write_bytes(gzip.compress(data))
+    else:
+        with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
+            archive.writestr("daily/", b"")
+            archive.writestr("daily/snapshot", data)
+    return path
+
+
+@pytest.mark.parametrize("kind", ["gzip", "zip"])
+def test_a_packed_snapshot_is_read_up_to_a_size(tmp_path, monkeypatch, kind):
+    """An archive gives the same keys, leases and users as the plain file, unless it unpacks to too much."""
+    plain = unpack(tmp_path)
+    packed = pack(tmp_path, kind, plain.read_bytes())
+    assert read_all(packed) == read_all(plain)
+    monkeypatch.setattr(archives, "UNPACKED_BYTES_MAX", plain.stat().st_size - 1)
+    with pytest.raises(StreamInvalid, match="unpacks to over"):
+        read_all(packed)
+
+
+@pytest.mark.parametrize("kind", ["gzip", "zip"])
+def test_a_bad_archive_is_refused_with_its_cause(tmp_path, kind):
+    """The error tells other content from a file that is cut short."""
+    packed = pack(tmp_path, kind, b"some notes")
+    with pytest.raises(StreamInvalid, match="other than a snapshot"):
+        read_all(packed)
+    packed.write_bytes(packed.read_bytes()[:-9])
+    with pytest.raises(StreamInvalid, match="Copy it again"):
+        read_all(packed)
 
 
 def test_a_pipe_is_refused():

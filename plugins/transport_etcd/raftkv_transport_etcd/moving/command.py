@@ -98,15 +98,22 @@ def move_command(
             "--linger", "How long it then looks for writes and renewals that still reach etcd.", minimum_s=0
         ),
     ] = 10,
+    ignore_streams: Annotated[
+        bool,
+        typer.Option("--ignore-streams", help="Cut over although etcd still counts open watches or keep-alives."),
+    ] = False,
 ) -> None:
     """Copy a running etcd into an empty RaftKV, follow it, and cut over. etcd is never changed.
 
     Keys keep their revisions, leases their ids, and users their passwords. Until
     the cut, clients can read from RaftKV but not write. The command can be
-    interrupted and repeated.
+    interrupted and repeated. If RaftKV asks for a client certificate, set
+    RAFTKV_CERT_FILE to a file with a certificate and its key.
     """
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC logs a refused certificate as "Corruption detected"
+    from raftkv_transport_etcd.moving.credentials import Credentials
     from raftkv_transport_etcd.moving.move import Move
-    from raftkv_transport_etcd.moving.server import Credentials, Server
+    from raftkv_transport_etcd.moving.server import Server
 
     own_cert = os.environ.get("RAFTKV_CERT_FILE")
     token = read_tokens(token_file)[0].decode() if token_file else ""
@@ -119,7 +126,7 @@ def move_command(
         Credentials(ca_file, Path(own_cert) if own_cert else None, token=token),
     )
     with closing(Server("etcd", endpoints, theirs)) as etcd, closing(Server("RaftKV", to, ours)) as raftkv:
-        Move(etcd, raftkv, check, accept, certificates, history, cut, switch, quiet, linger).run()
+        Move(etcd, raftkv, check, accept, certificates, history, cut, switch, quiet, linger, ignore_streams).run()
 
 
 def _login(user: str | None) -> tuple[str, str] | None:
