@@ -24,7 +24,10 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
     """Return the document of `/v1/cluster`. `more`: findings that only the caller can make. With `needs_all`, a
     check that could not be made is a warning."""
     findings = [*more]
-    if survey.statuses:
+    if survey.is_outsider and not survey.leader:
+        own_findings = [each for each in survey.own["findings"] if not each.get("member")]
+        findings[:0] = reported.findings(survey._replace(statuses={survey.asked: {"findings": own_findings}}), ())
+    elif survey.statuses:
         survey = cluster_checks.without_settled_alarms(add_findings(survey))
         made = [each for part in (cluster_checks, node_checks, shared_options) for each in part.findings(survey)]
         findings[:0] = [*made, *reported.findings(survey, made)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from raftkv_client.health.survey import Finding, Survey, figure, listed
@@ -30,6 +30,8 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
         told = (each for status in survey.answers.values() for each in status["findings"])
         if any((each["check"], each["severity"]) == ("rolled_back", "critical") for each in told):
             remedy = "Start the members that are not refused. A refused member has lost acknowledged writes"
+        elif _other_nodes(survey):
+            remedy = f"Run {listed(away)} on their own volumes. Nothing acknowledged is lost"
         else:
             remedy = f"Start {listed(away)}, or repair the network. Nothing acknowledged is lost"
         noun, last_resort = "members", "stop a surviving node and run `raftkv recover` there"
@@ -83,6 +85,12 @@ def _spare_members(survey: Survey) -> Iterator[Finding]:
         yield Finding("spare_members", "note", None, summary, "Add or remove one")
 
 
+def _other_nodes(survey: Survey) -> dict[str, Mapping[str, str]]:
+    """Return the findings about other nodes at members' addresses, by the member's id."""
+    told = (each for status in survey.answers.values() for each in status["findings"])
+    return {each["member"]: each for each in told if each["check"] == "other_node"}
+
+
 def _absences(survey: Survey) -> Iterator[Finding]:
     for member in survey.members:
         node_id, address = member["node_id"], member["address"]
@@ -100,6 +108,10 @@ def _absences(survey: Survey) -> Iterator[Finding]:
             summary = f"{node_id} runs, but {survey.leader or survey.asked} cannot reach it at {address}"
             remedy = "Check the network between the members, and their secrets and certificates; its log says more"
             yield Finding("member_away", "warning", node_id, summary, remedy)
+        elif node_id in survey.away and (other := _other_nodes(survey).get(node_id)):
+            yield Finding(
+                "member_away", "warning", node_id, f"{node_id} is away: {other['summary']}", other["remedy"]
+            )
         elif node_id in survey.away:
             summary = f"{node_id} is away: it cannot be reached at {address}"
             remedy, command = "Start it, or check its machine, the network and cluster.members", ""

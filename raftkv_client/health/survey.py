@@ -79,6 +79,11 @@ class Survey(NamedTuple):
         ]
 
     @property
+    def is_outsider(self) -> bool:
+        """Whether the asked node takes no part in the cluster, so that its view of the members means nothing."""
+        return any(each["check"] in ("removed", "wrong_address") for each in self.own.get("findings", ()))
+
+    @property
     def checking(self) -> list[str]:
         """The members that are still finding out whether they would come back after a restart."""
         return [node_id for node_id, status in self.answers.items() if status.get("restart_check") == "running"]

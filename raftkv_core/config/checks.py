@@ -182,7 +182,6 @@ def _auto_join(config: Config, where: Where) -> str:
         f"makes the node's id, so remove node.id{where('node.id')}": where("node.id"),
         f"begins no cluster by itself, so remove node.bootstrap{where('node.bootstrap')} and run `raftkv begin` "
         "once": node.bootstrap,
-        f"finds the members itself, so remove cluster.members{where('cluster.members')}": config.cluster.members,
         "needs node.join_addr: the management addresses of the nodes": not node.join_addr,
         "needs cluster.secret_file, with which a node proves that it may take a member's place; `raftkv config "
         "secret` creates one": not config.cluster.secret_file,

@@ -305,6 +305,8 @@ class ConsensusContext:
     notes: Notes = field(default_factory=MemoryNotes)
     syncs: bool = True
     """False with `[log] sync = false`: a power loss may take entries that `open_log` has reported as synced."""
+    lists_itself: bool = True
+    """Whether `cluster.members` names this node. If not, its address in `members` is only its own word."""
 
 
 @dataclass(frozen=True)

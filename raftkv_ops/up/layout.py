@@ -251,7 +251,8 @@ def _conflict(directories: list[Path], wanted: ClusterOptions) -> str:
     """Return an error message if the options ask for a different cluster than the existing one, or ""."""
     first = _values(directories[-1])  # after a restore, the first node's file lists only that node
     root, members = directories[0].parent, list(first.get("cluster.members", ())) or [first.get("node.id")]
-    observers = sum(bool(_values(each).get(_OBSERVER)) for each in directories)
+    observing = [each.name for each in directories if _values(each).get(_OBSERVER)]
+    members, observers = [each for each in members if each not in observing], len(observing)
     if wanted.restored:
         return f"--restore starts a new cluster, but {root} holds one; choose another --data-dir, or pass --fresh"
     for asked, what, there in (
@@ -283,10 +284,14 @@ def _move_ports(directories: list[Path], wanted: ClusterOptions, registry: Regis
     """Rewrite the configuration files whose ports differ from the requested ones."""
     if wanted.http_port is None and wanted.management_port is None and wanted.etcd_port is None:
         return
+    # A member that moves must be listed. But until a node has joined, the list may still name the first voters.
+    joiners = [each for each in directories if _values(each).get("node.join_addr")]
+    lists_all = any(Layout(each / _DATA).has_joined() for each in joiners)
     for number, directory in enumerate(directories):
         values = _values(directory)
         moved = {"transport.use": _transports(values.get("transport.use", registry.defaults("transport")), wanted)}
-        addresses = _addresses(values | moved, wanted, number, registry)
+        everyone = {"cluster.members": [each.name for each in directories]} if lists_all else {}
+        addresses = _addresses(values | moved | everyone, wanted, number, registry)
         moved |= {key: address for key, address in addresses.items() if _is_asked_for(key, wanted)}
         if any(values.get(key) != value for key, value in moved.items()):
             text = _text(directory, len(directories), {**values, **moved}, registry)

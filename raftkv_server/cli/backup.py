@@ -145,12 +145,12 @@ def restore(
         meta = make_restore(resolved, registry, file, progress, min_revision=min_revision, short=short_revisions)
     typer.echo(f"{resolved.node.data_dir}: {meta.state.keys:,} keys as of revision {meta.state.revision}")
     _print_age(read_backup(file))
-    if others := [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]:
-        how = ", with the same options," if short_revisions or min_revision is not None else ""
-        typer.echo(f"Restore the same file on {', '.join(others)} too{how} before you start the nodes.")
     if resolved.node.auto_join:
         typer.echo("Start this node; it begins the cluster. Restore no other node: the empty ones join it.")
         return
+    if others := [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]:
+        how = ", with the same options," if short_revisions or min_revision is not None else ""
+        typer.echo(f"Restore the same file on {', '.join(others)} too{how} before you start the nodes.")
     if not resolved.node.bootstrap:
         unless = " If another member has it, change nothing here." if others else ""
         typer.echo(f"For the first start, one node needs node.bootstrap = true, or BOOTSTRAP=true.{unless}")

@@ -28,6 +28,7 @@ Read it in this order:
     reads/                 `barrier`, then the watch registry and the node's lag
     damage/                the scrub, and the repair of a damaged store
     join, status, survey   joining a cluster; status and readiness; the other members' statuses
+    removal                whether the others have removed this node
     catch_up               how far a member that is behind has come
     closed_time            letting leases age while a store inside a program is closed
     history_reach          how far back in time the history reaches, and who used it up

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 import time
@@ -26,6 +27,7 @@ from raftkv_core.interfaces.consensus import Consensus, ConsensusContext
 from raftkv_core.registry import Registry
 from raftkv_core.registry.files import FILES
 from raftkv_core.values import Finding
+from raftkv_server.node.survey import member_ids
 from raftkv_server.process import preflight
 from raftkv_server.process.datadir import Layout, identify
 from raftkv_server.process.launch import RESOLVED, without_current_folder
@@ -148,11 +150,14 @@ class RestartCheck:
             yield Finding("bootstrap", "note", summary, "Delete `bootstrap` from its file; that needs no restart")
         for member in sorted(members & self._unreached.keys()):
             reason = self._unreached[member]
+            if other := re.search(r"refused: this is node ([\w.-]+)", reason):
+                yield _other_node(member, other[1], is_member=other[1] in member_ids(self._engine))
             remedy = f"Restart no node until this is mended. {_mend_link(reason)}"
             yield Finding("links", "warning", f"a new connection to {member} fails ({reason})", remedy, member=member)
 
     def _is_waiting(self) -> bool:
-        return self._is_new() and not self._engine.members() and len(self._running.cluster.members) > 1
+        has_founders = len(self._running.cluster.members) > 1 and not self._running.node.auto_join
+        return has_founders and self._is_new() and not self._engine.members()
 
     def _have_changed(self) -> bool:
         return fingerprint(self._config, self.origin.file) != self._fingerprint
@@ -199,6 +204,19 @@ class RestartCheck:
                 "links", "note", summary, "After a change of secrets or certificates, restart one node"
             )
         return unreached
+
+
+def _other_node(member: str, other: str, *, is_member: bool) -> Finding:
+    summary = f"{other} answers at the address of {member}"
+    if is_member:
+        remedy = "Unless it is replacing that member, give each node its own volume, or correct cluster.members"
+    else:
+        summary += ", and was removed or has yet to join"
+        remedy = (
+            f"Give that node the volume of {member}. If that is lost, give it an empty data directory, and replace "
+            f"{member} (node.auto_join does that itself)"
+        )
+    return Finding("other_node", "warning", summary, remedy, member=member)
 
 
 def _mend_link(reason: str) -> str:

@@ -172,6 +172,7 @@ class NodeRuntime:
             self._spawn(self._housekeeping(), "housekeeping")
             self._spawn(self.parts.reads.lag_monitor.run(), "catching up")
             self._spawn(self.parts.status.catch_up.run(), "members that are behind")
+            self._spawn(self.parts.status.removal_check.run(), "check for a removal")
             self._spawn(self.parts.damage.scrubber.run(), "scrub")
             self._spawn(self._repair(), "repair")
             self._spawn(self.parts.reads.compare_digests(), "comparing digests")
@@ -208,6 +209,7 @@ class NodeRuntime:
         parts.status.tls.poll(self._logger)  # now, as a bootstrap waits for members that may refuse the certificate
         parts.writes.admission.on_unlabelled = parts.state.audit.note_unlabelled
         parts.status.findings.watch(parts.state.audit.findings, parts.writes.quota_monitor.findings, hang_findings)
+        self._spawn(parts.reads.hang_monitor.run(), "check for a hung storage")
         if socket is not None:
             await self._listen(parts, socket)
             self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")

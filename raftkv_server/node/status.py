@@ -18,7 +18,7 @@ from raftkv_core.commands.principal import LABELS_FORMAT
 from raftkv_core.config import Config, read_tokens
 from raftkv_core.config.checks import capabilities, config_finding, insecure_listeners, listeners
 from raftkv_core.errors import ConfigError
-from raftkv_core.interfaces.consensus import Consensus
+from raftkv_core.interfaces.consensus import Consensus, ConsensusStatus
 from raftkv_core.limits import FORMATS_REPORTED
 from raftkv_core.registry import Registry
 from raftkv_core.values import Finding
@@ -32,8 +32,10 @@ from raftkv_server.node.findings import Findings, summaries
 from raftkv_server.node.history_reach import HistoryReach
 from raftkv_server.node.preferred_leader import PreferredLeader
 from raftkv_server.node.reads.lag import LagMonitor
+from raftkv_server.node.removal import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.storage.digest_check import DigestCheck
+from raftkv_server.node.storage.hang_monitor import HangMonitor
 from raftkv_server.node.storage.incoming_copy import IncomingCopy
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.storage.sync_times import Durations, RecentSyncs
@@ -107,6 +109,8 @@ class NodeStatus:
     replaying: Callable[[], bool]
     """Whether the engine is still starting."""
     lag_monitor: LagMonitor
+    hang_monitor: HangMonitor
+    removal_check: RemovalCheck
     incoming: IncomingCopy
     catch_up: CatchUpMonitor
     history: HistoryReach
@@ -129,7 +133,7 @@ class NodeStatus:
         self.findings = Findings()
         self.findings.watch(self.digest_check.findings, self._write_findings)
         self.findings.watch(self._config_findings, self.tls.findings, self._admin_findings)
-        self.findings.watch(self.space.file_findings)
+        self.findings.watch(self.space.file_findings, self.hang_monitor.findings)
         self.findings.watch(self.history.findings, self.restart_check.findings)
         self.findings.watch(self.catch_up.findings, self._copy_findings)
         self.findings.watch(self.repair.findings, self.repair.scrubber.findings)
@@ -155,10 +159,12 @@ class NodeStatus:
             applied, last = self.machine.applied.index, status.last_index
             reasons.append(f"replaying the log: {applied} of {last}" if applied < last else "starting")
         elif status.leader is None:
-            why = self._why_no_member() or status.reason
+            why = self._why_no_leader(status)
             reasons.append(f"no leader is known (this node is {status.role}){': ' if why else ''}{why}")
         elif behind := self.lag_monitor.reason():
             reasons.append(behind)
+        if stuck := self.hang_monitor.reason():
+            reasons.append(stuck)
         if copying := self.incoming.reason():
             reasons.append(copying)
         if not self.machine.history_id:
@@ -172,19 +178,15 @@ class NodeStatus:
     def _copy_findings(self) -> Iterable[Finding]:
         return self.incoming.findings(self.space.used_bytes if len(member_ids(self.engine)) > 1 else 0)
 
-    def _why_no_member(self) -> str:
-        """Return an explanation if this node is not a member any more, and thus hears of no leader; otherwise ""."""
-        members = member_ids(self.engine)
-        if not members or self.config.node.id in members:
-            return ""
-        if self.config.node.auto_join:
-            return (
-                f"it was removed; the members are {', '.join(members)}. To rejoin, it needs an empty data directory"
-            )
-        return (
-            f"it was removed; the members are {', '.join(members)}. Stop it for good, and have a new node join with "
-            "an empty data directory and another node id"
-        )
+    def _engine_findings(self, status: ConsensusStatus) -> list[Finding]:
+        may_be_removed = status.leader is None and not (self.replaying() or self.why_not_joined())
+        return [*status.findings, *(self.removal_check.findings() if may_be_removed else ())]
+
+    def _why_no_leader(self, status: ConsensusStatus) -> str:
+        for finding in self._engine_findings(status):
+            if finding.check in ("removed", "wrong_address"):
+                return f"{finding.summary}. {finding.remedy}"
+        return status.reason
 
     def _older_members(self, form: int = TIMES_FORM) -> list[str]:
         """Members that have reported that they cannot read a format."""
@@ -256,7 +258,7 @@ class NodeStatus:
     def __call__(self) -> NodeFacts:
         machine, status, config = self.machine, self.engine.status(), self.config
         reasons = self.reasons()
-        findings = [*status.findings, *self.findings()]
+        findings = [*self._engine_findings(status), *self.findings()]
         return {
             "node_id": config.node.id,
             "cluster_id": machine.cluster_id.hex(),

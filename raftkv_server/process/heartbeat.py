@@ -22,7 +22,7 @@ from typing import Final
 from raftkv_core.values import Finding
 from raftkv_server.process.heartbeat_table import HEARTBEATS, INTERVAL_S, STACK_SIGNAL, HeartbeatTable, Kind
 
-__all__ = ["beat", "hang_findings", "keep_beating", "liveness_failure", "start_heartbeat"]
+__all__ = ["beat", "hang_findings", "keep_beating", "liveness_failure", "set_stuck", "start_heartbeat"]
 
 NODE_SILENCE_S: Final = 4.5
 """Workers send their clients elsewhere once the node process has been silent for this long."""
@@ -43,6 +43,12 @@ def beat() -> None:
     """Show that this process's loop has turned. It never blocks."""
     if (table := _table(os.getpid())) is not None:
         table.beat()
+
+
+def set_stuck(is_stuck: bool) -> None:
+    """Say whether a thread hangs that this process needs. The watchdog then counts it as hung, although it beats."""
+    if (table := _table(os.getpid())) is not None:
+        table.is_stuck = is_stuck
 
 
 async def keep_beating(note_node: Callable[[bool], None] = lambda _is_silent: None) -> None:

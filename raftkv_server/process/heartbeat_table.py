@@ -39,6 +39,8 @@ STACK_BYTES_MAX: Final = 256 << 10
 
 _ROW: Final = struct.Struct("<QB55s")
 """The number of beats, the `Kind`, and the name."""
+_STUCK: Final = 0x80
+"""Added to the kind of a process that reports a hung thread."""
 _FLOCK: Final = struct.Struct("hhqqi4x")
 
 
@@ -70,6 +72,10 @@ class HeartbeatTable:
         self.timeout_s = timeout_s
         self.silent: Mapping[int, Silence] = {}
         """By pid, as of the last `beat`."""
+        self.stuck: Mapping[int, Silence] = {}
+        """Likewise, the processes that report a hung thread, whether they beat or not."""
+        self.is_stuck = False
+        """What this process reports with its next beat."""
         self._now = now
         self._looked_at = now()
         self._seen: list[tuple[int, int, bytes]] = []
@@ -116,7 +122,7 @@ class HeartbeatTable:
         fcntl.lockf(self.descriptor, fcntl.LOCK_UN)
 
     def beat(self) -> None:
-        """Count a beat of this process, and update `silent`."""
+        """Count a beat of this process, and update `silent` and `stuck`."""
         self._beats += 1
         self._write_row()
         now = self._now()
@@ -124,12 +130,17 @@ class HeartbeatTable:
         count = min(len(self._seen) + NEW_ROWS_MAX, ROWS_MAX)
         rows = _ROW.iter_unpack(os.pread(self.descriptor, count * _ROW.size, 0))
         before, self._seen = self._seen, [*takewhile(itemgetter(1), rows)]  # a row that was never used has no kind
-        silent = {}
+        silent, stuck = {}, {}
         for row, (old, (beats, kind, name)) in enumerate(zip(before, self._seen, strict=False)):
-            if beats == old[0] and (pid := self._owner(row)):
+            is_silent, is_stuck = beats == old[0], kind & _STUCK
+            if (is_silent or is_stuck) and (pid := self._owner(row)):
                 seconds = step_s + (known.seconds if (known := self.silent.get(pid)) else 0.0)
-                silent[pid] = Silence(pid, kind, name.rstrip(b"\0").decode(errors="replace"), beats, row, seconds)
-        self.silent = silent
+                found = Silence(pid, kind & ~_STUCK, name.rstrip(b"\0").decode(errors="replace"), beats, row, seconds)
+                if is_silent:
+                    silent[pid] = found
+                if is_stuck:
+                    stuck[pid] = found
+        self.silent, self.stuck = silent, stuck
 
     def silence_s(self, kind: Kind) -> float:
         """Return for how long a process of this kind has been silent."""
@@ -149,7 +160,7 @@ class HeartbeatTable:
     def _write_row(self) -> None:
         if (own := self._own) is not None:  # another thread may leave
             row, kind, name = own
-            os.pwrite(self.descriptor, _ROW.pack(self._beats, kind, name), row * _ROW.size)
+            os.pwrite(self.descriptor, _ROW.pack(self._beats, kind | _STUCK * self.is_stuck, name), row * _ROW.size)
             os.lseek(self.descriptor, _stack_offset(row), os.SEEK_SET)  # faulthandler writes there
 
     def _owner(self, row: int) -> int:

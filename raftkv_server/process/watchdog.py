@@ -1,7 +1,8 @@
 """Kills the processes of a node that hang. Their parents reap and replace them, like any process that dies.
 
 A process hangs if it has neither beaten nor moved data for `node.hang_timeout_s`. Only the time counts in which it
-slept or computed: not that in which it waited for a processor, nor that in which the supervisor was paused too.
+slept or computed: not that in which it waited for a processor, nor that in which the supervisor was paused too. It
+also hangs if it reports a stuck thread for that long.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class Watchdog:
         yet."""
         silent = {
             pid: Silence(pid, Kind.OTHER, name, 0, None, 0.0) for pid, name in children.items() if is_stopped(pid)
-        } | {**self._table.silent}
+        } | {**self._table.silent, **self._table.stuck}
         self._suspects = {
             pid: suspect
             for pid, suspect in self._suspects.items()
@@ -93,7 +94,9 @@ class Watchdog:
         if suspect.at_progress.resident_bytes - activity.resident_bytes >= FREED_BYTES:
             suspect.at_progress = suspect.at_progress._replace(resident_bytes=activity.resident_bytes)
         has_progressed = activity.bytes_since(suspect.at_progress) >= PROGRESS_BYTES
-        if has_progressed or (is_starting and activity.is_runnable and computed_s):
+        if process.pid in self._table.stuck:  # the work of its other threads is no progress
+            suspect.hung_s += INTERVAL_S
+        elif has_progressed or (is_starting and activity.is_runnable and computed_s):
             suspect.hung_s, suspect.at_progress = 0.0, activity
         else:
             suspect.hung_s += min(computed_s, INTERVAL_S) if activity.is_runnable else INTERVAL_S

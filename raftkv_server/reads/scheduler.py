@@ -339,4 +339,6 @@ def _fail(reads: list[_Read], error: Exception) -> None:
 
 
 def _too_late(_future: asyncio.Future[Any]) -> Unavailable:
-    return Unavailable("the read could not be confirmed in time: no leader or no quorum; retry, or use a stale read")
+    return Unavailable(
+        "the read could not be confirmed in time: no leader, no quorum, or slow storage; retry, or use a stale read"
+    )

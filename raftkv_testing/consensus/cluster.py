@@ -8,12 +8,14 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Protocol, TypeVar
 
+from raftkv_core.addresses import Address
 from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.errors import ConfigError, NotApplied, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Consensus, ConsensusContext, Level, Member, Position
 from raftkv_server.node.environment import SystemClock
 from raftkv_server.node.storage.checks import check_log
 from raftkv_testing.consensus.recording import NOTHING, RecordingMachine, Referee, Stored, Submission
+from raftkv_testing.ports import free_ports
 from raftkv_testing.real_context import RealLife, RealNode, RealNodes
 from raftkv_testing.simulation.clock import SimulatedClock
 from raftkv_testing.simulation.context import EPOCH, Life, SimulatedNode, Simulation
@@ -195,6 +197,13 @@ class ClusterMember:
     def power_loss(self) -> None:
         """Cut the power. Unsynced data is lost, except for parts that the seed selects."""
         self.node.power_loss(self._cluster.simulation.random)
+
+    def move(self) -> Member:
+        """Give the member another address, which no configuration has yet. The member must be down."""
+        host, port = Address.parse(self._node.member.address)
+        port = port + 1_000 if self.is_simulated else free_ports(1)[0]
+        self._node.member = Member(self.node_id, f"{host}:{port}")
+        return self._node.member
 
     def lose_log(self) -> None:
         """Delete the log, the core's or the engine's own, but not the store. The member must be down."""

@@ -147,6 +147,48 @@ class MembershipContract(ConsensusKit):
 
     @needs("membership", "replicated")
     @on_cluster()
+    async def test_a_voter_that_missed_a_replacement_elects_the_new_member(self, cluster: ClusterUnderTest) -> None:
+        """Two of three voters elect a leader, although the list of one lacks the other: logs decide a vote."""
+        leader = await cluster.leader()
+        away, replaced = cluster.others(leader)
+        await away.stop()
+        newcomer = await _join(cluster, leader)
+        await _change(leader, leader.engine.remove_member, replaced.node_id)
+        await _elect_with(cluster, newcomer, away)
+
+    @needs("observers")
+    @on_cluster()
+    async def test_a_voter_that_missed_a_promotion_elects_the_new_voter(self, cluster: ClusterUnderTest) -> None:
+        """Two of three voters elect a leader, although one takes the other for an observer."""
+        leader = await cluster.leader()
+        away, demoted = cluster.others(leader)
+        promoted = await _join(cluster, leader, is_observer=True)
+        await _wait_for_observers(away, {promoted.node_id})
+        await away.stop()
+        await _set_role(leader, promoted, is_observer=False)
+        await _set_role(leader, demoted, is_observer=True)
+        await _elect_with(cluster, promoted, away)
+
+    @needs("membership", "replicated")
+    @on_cluster()
+    async def test_a_member_moves_only_when_the_others_list_it(self, cluster: ClusterUnderTest) -> None:
+        """A process at another address may be a copy, so its own word gets no entry into the log."""
+        other = await cluster.leader()
+        moved, gone = cluster.others(other)
+        await moved.stop()
+        await gone.stop()
+        cluster.configured = [moved.move() if each.node_id == moved.node_id else each for each in cluster.configured]
+        await moved.start()
+        submission = await moved.submit()
+        assert submission.position is submission.applied is None, (
+            f"{moved} has written from an address that no other member lists: only the configuration moves a member"
+        )
+        await other.stop()
+        await other.start()
+        await moved.write_at_last()
+
+    @needs("membership", "replicated")
+    @on_cluster()
     async def test_leadership_is_handed_over(self, cluster: ClusterUnderTest) -> None:
         """Leadership moves to the given member, or to any other; no write is lost."""
         leader = await cluster.leader()
@@ -252,6 +294,16 @@ async def _join(cluster: ClusterUnderTest, leader: ClusterMember, *, is_observer
         ) from error
     await _change(leader, leader.engine.add_member, replace(member, is_observer=is_observer))
     return newcomer
+
+
+async def _elect_with(cluster: ClusterUnderTest, candidate: ClusterMember, returning: ClusterMember) -> None:
+    """Stop all members, and start only these two."""
+    await candidate.write_at_last()
+    for member in cluster.running:
+        await member.stop()
+    await cluster.restart([candidate, returning])
+    await cluster.leader()
+    await returning.write_at_last()
 
 
 async def _set_role(asked: ClusterMember, member: ClusterMember, *, is_observer: bool) -> None:

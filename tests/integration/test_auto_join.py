@@ -11,6 +11,7 @@ import pytest
 from raftkv_backup.api import make_key
 
 from raftkv_testing.deployment import wait_for
+from tests.support.commands import said_here
 from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes, raftkv
 
 pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.backup, pytest.mark.timeout(600)]
@@ -198,6 +199,58 @@ def test_a_removed_node_asks_for_an_empty_directory(three: list[ClusterNode]) ->
     path = f"/v1/members?node_id={removed.status()['node_id']}"
     assert first.request("DELETE", path, port=first.management_port).status == 204
     wait_for(lambda: "it needs an empty data directory" in str(removed.status()["reasons"]), "the remedy", PATIENCE_S)
+
+
+def wait_for_doctor(node: ClusterNode, words: str) -> str:
+    """Return the doctor's report once it has these words."""
+
+    def report() -> str:
+        said = " ".join(said_here("doctor", "--url", f"http://127.0.0.1:{node.port}").stdout.split())
+        return said if words in said else ""
+
+    return wait_for(report, words, PATIENCE_S)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("three", ENGINES, indirect=True)
+def test_a_returned_volume_is_known_as_removed(three: list[ClusterNode], tmp_path: Path) -> None:
+    """The node has replaced itself without its volume. Back on it, the doctor says so, there and at a member."""
+    first, node, _ = three
+    assert begin(first).returncode == 0
+    start(*three)
+    node.stop()
+    volume = node.data.rename(tmp_path / "volume")
+    start(node)
+    lose(node)
+    volume.rename(node.data)
+    node.start(wait=False)
+    for asked in (node, first):
+        report = wait_for_doctor(asked, "was removed")
+        assert ("empty data directory" in report, "Start it" in report) == (True, False), report
+    assert "it was removed" in str(node.status()["reasons"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("three", ENGINES, indirect=True)
+def test_nodes_with_swapped_volumes_wait_until_they_are_listed(three: list[ClusterNode], tmp_path: Path) -> None:
+    """Both name the remedy, and `cluster.members` carries it out without a leader."""
+    first, one, other = three
+    assert begin(first).returncode == 0
+    start(*three)
+    listed = f'"{one.status()["node_id"]}" = "{other.raft}", "{other.status()["node_id"]}" = "{one.raft}"'
+    for node in (one, other):
+        node.stop()
+    volume = one.data.rename(tmp_path / "volume")
+    other.data.rename(one.data)
+    volume.rename(other.data)
+    for node in (one, other):
+        node.start(wait=False)
+        wait_for_doctor(node, "give it its own volume")
+    for node in three:
+        node.stop()
+        edit(node, "members = {", f"members = {{ {listed}")
+    start(*three)
+    check_members(*three)
 
 
 @pytest.mark.pysyncobj

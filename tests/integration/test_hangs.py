@@ -14,6 +14,8 @@ import pytest
 from raftkv_server.process.heartbeat_table import STACK_BYTES_MAX, STACK_SIGNAL
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 from tests.etcd.servers import EtcdNode
+from tests.robustness.cluster import Cluster
+from tests.robustness.engines import ALL
 from tests.robustness.hangs import SERVICE
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
@@ -120,3 +122,39 @@ def test_the_supervisor_beats_for_systemd(tmp_path, timeout_s, message):
         environ = {TIMEOUT: timeout_s, "NOTIFY_SOCKET": address, "WATCHDOG_USEC": "120000000"}
         with EtcdNode(tmp_path, environ=environ).started():
             assert next(each for each in iter(lambda: systemd.recv(99), b"") if b"WATCHDOG" in each) == message
+
+
+STUCK_COMMIT = """
+import os, threading
+from raftkv_server.fsm.state import StateMachine
+
+write_commit = StateMachine.write_commit
+
+def write_or_hang(*arguments, **options):
+    if os.path.exists(f"{os.path.dirname(__file__)}/stuck-{os.getpid()}"):
+        threading.Event().wait()
+    write_commit(*arguments, **options)
+
+StateMachine.write_commit = write_or_hang
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ALL)
+def test_a_leader_with_a_stuck_store_hands_over_and_is_replaced(tmp_path, engine):
+    """Until then it is not ready, and its reads name the storage. Its successor has the acknowledged write."""
+    (tmp_path / "sitecustomize.py").write_text(STUCK_COMMIT)
+    with Cluster(tmp_path, engine=engine, environ={TIMEOUT: "10", "PYTHONPATH": str(tmp_path)}).started() as cluster:
+        node = cluster.leader()
+        (pid,) = node.pids("node")
+        (tmp_path / f"stuck-{pid}").touch()
+        assert node.served("PUT", "/v1/kv/a", b"1").status < 300
+        wait_for(lambda: findings(node, "hung_storage"), "a finding")
+        assert node.request("GET", "/readyz").status == 503
+        assert "its storage 'lmdb'" in node.request("GET", "/v1/kv?prefix=a").json()["detail"]
+        wait_for(lambda: cluster.leader() is not node, "another leader")
+        assert node.pids("node") == [pid]
+        wait_for(lambda: pid not in node.pids("node"), "the end of the process")
+        node.wait_ready()
+        assert node.served("GET", "/v1/kv/a").body == b"1"
+        assert "write_or_hang" in node.output()

@@ -8,6 +8,7 @@ import copy
 from collections.abc import Awaitable, Callable
 
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftkv_core.errors import DataDirectoryError
@@ -83,8 +84,17 @@ def clone_of(host: Host, *, advertises_itself: bool) -> Host:
     snapshot(host)(clone)
     advertise = (clone if advertises_itself else host).member.address
     node = replace(host.config.node, raft_bind=clone.member.address, raft_advertise=advertise)
-    clone.config = replace(host.config, node=node)
+    cluster = replace(host.config.cluster, members={**host.config.cluster.members, host.node_id: advertise})
+    clone.config = replace(host.config, node=node, cluster=cluster)
     return clone
+
+
+async def forget_meetings(*hosts: Host) -> None:
+    """Restart nodes on their notes as release 0.1.6 leaves them."""
+    for host in hosts:
+        host.kill()
+        await host.notes.save(msgpack.encode(msgpack.decode(host.notes.load()) | {"meetings": {}}))
+    await start(*hosts)
 
 
 async def forget_witness(host: Host) -> None:
@@ -233,7 +243,7 @@ async def test_a_clone_is_refused_and_reported_while_it_runs(leader: Host, membe
 @on_three
 async def test_an_old_clone_points_to_the_member(leader: Host, member: Host, other: Host) -> None:
     """While the member restarts, its clone looks rolled back. The member needs no replacement."""
-    clone = clone_of(member, advertises_itself=True)
+    clone = clone_of(member, advertises_itself=False)
     await write(member)
     await asyncio.sleep(SETTLE_S)  # the others learn that the member has synced the write
     member.kill()
@@ -259,13 +269,14 @@ async def test_a_clone_that_starts_first_does_not_take_over(leader: Host, member
 
 @on_three
 async def test_a_moved_member_yields_to_the_one_at_the_address(leader: Host, member: Host, other: Host) -> None:
-    """Alone, the process at the new address is the member."""
+    """Peers that have never met the member take the process at the new address for it, and report that."""
     member.kill()
+    await forget_meetings(leader, other)
     moved = clone_of(member, advertises_itself=True)
     await start(moved)
     await write(moved)
     await asyncio.sleep(SETTLE_S)
-    assert not findings(leader, moved, other)
+    assert findings(leader, moved, other) == {("unlisted_address", "warning")}
     snapshot(moved)(member)
     await start(member)
     await write(member)
@@ -278,7 +289,7 @@ async def test_only_the_process_at_the_address_is_a_witness(leader: Host, member
     """The same word stops no node if it comes from elsewhere, whichever address the caller claims."""
     await roll_back(leader, member, other)
     leader.kill()
-    await start(member)
+    await forget_meetings(member)
     for advertises_itself in (True, False):
         clone = clone_of(leader, advertises_itself=advertises_itself)
         await start(clone)
@@ -293,6 +304,7 @@ async def test_only_the_process_at_the_address_is_a_witness(leader: Host, member
 async def test_a_member_returns_after_a_copy_stood_in(leader: Host, member: Host, other: Host) -> None:
     """Entries that a process at another address has acknowledged do not count against the member."""
     member.kill()
+    await forget_meetings(leader, other)
     clone = clone_of(member, advertises_itself=True)
     await start(clone)
     await write(clone)
@@ -318,3 +330,37 @@ async def test_a_real_rollback_is_refused_again(leader: Host, member: Host, othe
     await start(leader)
     assert LOSS in failure(member)
     assert leader_at(other) == leader.node_id
+
+
+@on_three
+async def test_a_copy_does_not_stand_in_for_its_original(leader: Host, member: Host, other: Host) -> None:
+    """The others remember through a restart where they have met the member, and tell the copy so."""
+    for host in (leader, member, other):
+        host.kill()
+    clone = clone_of(member, advertises_itself=True)
+    await start(leader, other, clone)
+    assert leader_at(clone) is None
+    assert "stop it if it is a copy" in clone.parts.engine.status().reason
+
+
+@on_three
+async def test_a_node_at_an_unlisted_address_calls_nobody(leader: Host, member: Host, other: Host) -> None:
+    """So not even peers that would take its word let it in."""
+    member.kill()
+    await forget_meetings(leader, other)
+    clone = clone_of(member, advertises_itself=True)
+    clone.config = replace(clone.config, cluster=replace(clone.config.cluster, members={}))
+    await start(clone)
+    assert leader_at(clone) is None
+    assert findings(leader, clone, other) == {("wrong_address", "critical")}
+
+
+@on_three
+async def test_members_find_themselves_at_their_listed_addresses(leader: Host, member: Host, other: Host) -> None:
+    """Nobody waits although all name other addresses, as with a host name in the list and an IP address in use."""
+    for host in (leader, member, other):
+        host.kill()
+        host.config = replace(host.config, node=replace(host.config.node, raft_advertise=f"{host}-alias:1"))
+    await start(leader, member, other)
+    await write(member)
+    assert not findings(leader, member, other)

@@ -173,7 +173,7 @@ class Changes:
 
     async def _check_override(self, link: Link) -> None:
         """Refuse a new member that is not at its address in the configuration, where it would be called."""
-        configured = self._engine.configured.get(link.node_id, link.address)
+        configured = self._engine.places.configured.get(link.node_id, link.address)
         if configured == link.address:
             return
         try:

@@ -6,19 +6,22 @@ calls, and reports it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftkv_consensus_pysyncobj.handshake import Hello
 from raftkv_consensus_pysyncobj.marks import Marks
 from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
-from raftkv_consensus_pysyncobj.wire import Link, Wire
+from raftkv_consensus_pysyncobj.places import Places, is_dialable
+from raftkv_consensus_pysyncobj.wire import Wire
 from raftkv_core.interfaces.consensus import Finding
 
 __all__ = ["Clones"]
 
 SHOWN_S: Final = 15.0
 """How long a clone stays a finding after its last call."""
+CALL_BACK_S: Final = 1.5
+"""The part of a handshake's time that is spent on a caller that names an unlisted address."""
 
 
 class _Refusal(NamedTuple):
@@ -34,7 +37,8 @@ class _Refusal(NamedTuple):
 class Clones:
     """Checks callers against the process that this node's link leads to."""
 
-    def __init__(self, wire: Wire, marks: Marks) -> None:
+    def __init__(self, wire: Wire, marks: Marks, places: Places) -> None:
+        self._places = places
         self._marks = marks
         self._wire = wire
         self._now = wire.context.clock.monotonic
@@ -45,9 +49,11 @@ class Clones:
         link = self._wire.links.get(hello.node_id)
         if link is not None and (hello.node_id, hello.process) in self._marks.copies:  # `Marks.meet` refuses it
             self._note_refusal(hello, link.addresses[0], challenged_at)
-        if link is None or not link.leads_to_other(hello):
+        if link is None or not link.connected:
+            return await self._check_address(hello)
+        if not link.leads_to_other(hello):
             return ""
-        address, process = await self._locate(link)
+        address, process = await self._locate(link.node_id, link.directory_id, link.addresses)
         if link.process != process:  # the member has restarted, or is back at its address
             link.reconnect()
         if process in (None, hello.process):
@@ -55,23 +61,46 @@ class Clones:
         self._note_refusal(hello, address, challenged_at)
         return f"{hello.node_id} runs at {address}, and the caller is a clone of it; stop the clone"
 
+    async def _check_address(self, hello: Hello) -> str:
+        """Tell a caller at an unlisted address why it is not heard. The wire would read nothing from it anyway."""
+        addresses = self._places.of(hello.node_id, hello.address)
+        if not self._wire.is_member(hello.node_id) or hello.address in addresses or not is_dialable(hello.address):
+            return ""
+        try:
+            locating = self._locate(hello.node_id, hello.directory_id, addresses)
+            _address, process = await self._wire.with_timeout(locating, CALL_BACK_S)
+        except WireError:
+            return ""  # the member may only be far away
+        if process == hello.process:
+            return ""
+        return (
+            f"{hello.node_id} cannot be called back at {addresses[0]}, where {hello.to} lists it; stop it if it is a "
+            f"copy. If the member runs at {hello.address}, set that in cluster.members of every node"
+        )
+
+    async def is_own_address(self, address: str) -> bool:
+        """Return whether this very process answers there."""
+        me = self._wire.context.identity
+        _address, process = await self._locate(me.node_id, me.directory_id, [address])
+        return bool(process) and process == self._wire.greeting.process
+
     def _note_refusal(self, hello: Hello, address: str, challenged_at: float) -> None:
         self._forget_old()
         earlier = self._refusals.get(hello.process)
         is_repeated = earlier is not None and (earlier.is_repeated or earlier.at < challenged_at)
         self._refusals[hello.process] = _Refusal(hello.node_id, address, self._now(), is_repeated)
 
-    async def _locate(self, link: Link) -> tuple[str, bytes | None]:
+    async def _locate(self, node_id: str, directory_id: str, addresses: Sequence[str]) -> tuple[str, bytes | None]:
         """Return the likeliest address at which the member answers, and its process; None if there is none."""
-        for address in link.addresses:
+        for address in addresses:
             try:
-                connection = await self._wire.connect(link.node_id, address, "ask")
+                connection = await self._wire.connect(node_id, address, "ask")
             except (*BROKEN, WireError):
                 continue
             connection.close()
-            if connection.directory_id == link.directory_id:
+            if connection.directory_id == directory_id:
                 return address, connection.process
-        return link.address, None
+        return addresses[0], None
 
     def _forget_old(self) -> None:
         self._refusals = {key: each for key, each in self._refusals.items() if self._now() < each.at + SHOWN_S}

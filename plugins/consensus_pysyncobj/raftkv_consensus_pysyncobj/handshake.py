@@ -114,15 +114,15 @@ class Greeting:
     """None where connections are only tried."""
     check_clone: Callable[[Hello, float], Awaitable[str]] | None = None
     """See `Clones.check`."""
-    _process: bytes = b""
+    process: bytes = b""
     """This process is known by the first nonce that it introduces itself with."""
 
     def _known_marks(self) -> dict[str, Mark]:
         return self.marks.collect() if self.marks else {}
 
     def _introduce(self, nonce: bytes, mark: Mark | None) -> Introduction | None:
-        self._process = self._process or nonce
-        return self.marks.introduce(self._process, mark) if self.marks else None
+        self.process = self.process or nonce
+        return self.marks.introduce(self.process, mark) if self.marks else None
 
     def proof(self, *parts: bytes | str, previous: bool = False) -> bytes:
         """Sign `parts` with the secret, or the `previous` one. They are encoded as a list, so that adjacent parts

@@ -18,6 +18,7 @@ import msgspec
 
 from raftkv_consensus_pysyncobj.membership import Membership
 from raftkv_consensus_pysyncobj.messages import Mark
+from raftkv_consensus_pysyncobj.places import Meeting, Places
 from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_core.errors import DataDirectoryError
 from raftkv_core.interfaces.consensus import ConsensusContext, Finding, Position, Refusal
@@ -49,14 +50,16 @@ class _Saved(msgspec.Struct):
     witness: str = ""
     address: str = ""
     forgotten: list[str] = msgspec.field(default_factory=list)
+    meetings: dict[str, Meeting] = msgspec.field(default_factory=dict)
+    """Release 0.1.6 ignores and drops them."""
 
 
 class Peers(Protocol):
     """What the marks need of `RaftNode`."""
 
     membership: Membership
+    places: Places
 
-    def member_address(self, node_id: str) -> str: ...
     def hang_up(self, node_id: str) -> None: ...
 
 
@@ -106,6 +109,7 @@ class Marks:
             self._context.logger.warning("the members' marks cannot be read, and are learned anew", reason=str(error))
         saved = msgspec.msgpack.decode(self._saved, type=_Saved) if self._saved else _Saved()
         self._marks, self._forgotten = saved.marks, saved.forgotten
+        self._peers.places.meetings = saved.meetings
         self._refusal = Refusal(saved.refusal, saved.witness, saved.address)
         if loss := self._check_own(self._marks.get(self._me)):
             raise DataDirectoryError(f"{loss}. The node's own records show this, and they cannot be forgotten")
@@ -116,7 +120,9 @@ class Marks:
         if not self._refusal.reason:
             return None
         confirm(self._refusal)
-        saved = _Saved(self._marks, forgotten=[*self._forgotten, self._refusal.witness])
+        saved = _Saved(
+            self._marks, forgotten=[*self._forgotten, self._refusal.witness], meetings=self._peers.places.meetings
+        )
         try:
             await self._context.notes.save(msgspec.msgpack.encode(saved))
         except OSError as error:
@@ -143,7 +149,7 @@ class Marks:
             self._cleared_by.add(node_id)
 
     def _is_witness(self, node_id: str) -> bool:
-        return node_id == self._me or self._addresses.get(node_id) == self._peers.member_address(node_id)
+        return node_id == self._me or self._addresses.get(node_id) == self._peers.places.listed(node_id)
 
     def collect(self) -> dict[str, Mark]:
         """Bring the marks up to date, and return a copy."""
@@ -178,7 +184,9 @@ class Marks:
             return
         if not self.awaited():
             self._forgotten = []
-        data = msgspec.msgpack.encode(_Saved(self.collect(), *self._refusal, self._forgotten))
+        data = msgspec.msgpack.encode(
+            _Saved(self.collect(), *self._refusal, self._forgotten, self._peers.places.meetings)
+        )
         if data == self._saved:
             return
         try:
@@ -206,7 +214,7 @@ class Marks:
         self._raft.synced.pop(node_id, None)  # an earlier process may have reported it, with other settings
         process = peer.process if peer else b""
         loss = self._check_own(peer.mark) if peer else ""
-        if address == self._peers.member_address(node_id):
+        if address == self._peers.places.listed(node_id):
             self.copies.discard((node_id, process))
             if loss:
                 self._refuse(node_id, loss)
@@ -285,7 +293,7 @@ class Marks:
 
     def _refuse(self, witness: str, reason: str) -> None:
         """Stop the node; for good, unless its settings allow the loss of writes."""
-        address = self._peers.member_address(witness)
+        address = self._peers.places.listed(witness)
         reason = f"{reason}. The witness is {witness} at {address}"
         if self._context.syncs and not self._refusal.reason:
             self._refusal = Refusal(reason, witness, address)

@@ -6,18 +6,17 @@ import asyncio
 import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from functools import lru_cache
 from typing import Final
 
 from raftkv_consensus_pysyncobj.membership import Membership
 from raftkv_consensus_pysyncobj.messages import Answer, Message
 from raftkv_consensus_pysyncobj.peer_connection import FRAME_BYTES_MAX
+from raftkv_consensus_pysyncobj.places import Places
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.wire import Link, Wire
-from raftkv_core.addresses import Address
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import ConsensusContext, EntryKind, Machine, Member, Position, Role
 
@@ -65,7 +64,7 @@ class RaftNode(ABC):
         tell."""
         self._role: Role = "starting"
         self._alone = False
-        self.configured = {member.node_id: member.address for member in context.members}
+        self.places = Places(context, self.membership)
         self._advertised: dict[str, str] = {}
         """Addresses that peers gave for themselves when they connected."""
         self._ids = itertools.count(int(context.clock.boottime() * 1e6))
@@ -195,8 +194,20 @@ class RaftNode(ABC):
         self.raft.set_members(self.me, self.membership.now)
         self.wire.check_directories()
         self.report_alone()
+        self.link_members()
+
+    def link_members(self) -> None:
+        if self.places.displaced_from:
+            return
         for node_id in self.others():
-            self.link(node_id)
+            if (link := self.link(node_id)).connected:
+                self.note_meeting(link)
+
+    def note_meeting(self, link: Link) -> None:
+        """From now on, a member is not called at other addresses that callers name."""
+        if link.node_id in self.membership.now:
+            self.places.note_meeting(link.node_id, link.address)
+            link.addresses = self.addresses(link.node_id)
 
     def report_alone(self) -> None:
         """Report to the core whether this node is the only member. Also called before a new member catches up, as it
@@ -214,33 +225,11 @@ class RaftNode(ABC):
     def hang_up(self, node_id: str) -> None:
         self.wire.hang_up(node_id)
 
-    def member_address(self, node_id: str) -> str:
-        """Return a member's address in the configuration, else the stored one; "" for another node."""
-        members = self.membership.now
-        if members and node_id not in members:
-            return ""
-        return self.configured.get(node_id) or members.get(node_id, "")
-
     def addresses(self, node_id: str) -> list[str]:
-        """Return where to call a node: at its configured or else its stored address, then at the one that it gives
-        for itself. An overridden address is never among them: if this node is a copy, the original runs there.
-        """
-        stored, advertised = self.membership.now.get(node_id), self._advertised.get(node_id)
-        known = self.configured.get(node_id, stored), None if advertised == stored else advertised
-        found = list(dict.fromkeys(address for address in known if address is not None))
-        return [address for address in found if _is_dialable(address)] or found
+        """Return where to call a node, the likeliest address first."""
+        return self.places.of(node_id, self._advertised.get(node_id))
 
     def _address(self, node_id: str) -> str:
         """Address to show for a member."""
         link = self.wire.links.get(node_id)
         return self.addresses(node_id)[0] if link is None else link.address
-
-
-@lru_cache
-def _is_dialable(address: str) -> bool:
-    """False for a wildcard address, which a node sends if it listens everywhere and no `raft_advertise` is set, and
-    for any invalid text that a peer sends."""
-    try:
-        return not Address.parse(address).is_wildcard
-    except ValueError:
-        return False

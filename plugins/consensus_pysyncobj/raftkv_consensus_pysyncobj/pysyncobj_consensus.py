@@ -59,6 +59,7 @@ DISK_STALL_TIMEOUTS: Final = 3
 and then, and the next leader may well share it."""
 MARKS_INTERVAL_S: Final = 1.0
 """How often the marks are saved, and sent by the leader."""
+OWN_CALL_INTERVAL_S: Final = 1.0
 HAND_OVER_TIMEOUT_S: Final = 2.0
 """Limit for handing over leadership at a stop; after it the others elect a leader themselves."""
 
@@ -75,13 +76,14 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.statuses = Statuses(self)
         self.bootstrap_check = BootstrapCheck(self)
         self.marks = self.wire.greeting.marks = Marks(context, self.log, self)
-        self.clones = Clones(self.wire, self.marks)
+        self.clones = Clones(self.wire, self.marks, self.places)
         self.wire.greeting.check_clone = self.clones.check
         self.wire.greeting.directory_of = lambda peer: self.membership.directories.get(peer, "")
         self.wire.greeting.is_alone = lambda: list(self.membership.now) == [self.me]
         self.wire.greeting.history_id = lambda: self.log.history_id
         self.wire.standing = self.bootstrap_check.standing
         self.wire.is_wanted = self._is_wanted
+        self.wire.is_member = lambda peer: peer in self.membership.now
         self._handlers: Mapping[type[Any], Callable[[str, Any], object]]
         self._reported: tuple[Any, ...] = ()
         """The role, term and leader last reported to the core."""
@@ -154,7 +156,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         )
         self.append = self.replicator.append
         self.rounds = Rounds(self.raft, self.context.clock, self.settings)
-        election.on_timeout = self._on_election_due
+        election.on_timeout = self.replicator.ask_for_election
         self.raft.on_config = self._on_config
         self.raft.on_cut = self._on_cut
         self._handlers = {
@@ -172,7 +174,11 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.wire.on_known = self._known
         self.wire.on_snapshot = self.snapshots.receive
         self._role = "follower"
+        if self.others() and self.log.last_index > 1:  # a lone member may run anywhere, and a new one has no copy
+            self.places.check_own_address()
         await self.wire.listen()  # peers connect back when they are called, perhaps only once
+        if self.places.displaced_from:
+            self.context.spawn(self._seek_own_address(), "own address")
         self.use_members()
         self.wire.greeting.closed = ""
         election.reset_timer()
@@ -300,10 +306,6 @@ class PySyncObjConsensus(RaftNode, Consensus):
         if self._waits:
             self._check_waits()
 
-    def _on_election_due(self) -> None:
-        self.replicator.ask_for_election()
-        self.statuses.election_due()
-
     def _synced(self, _index: int) -> None:
         if self.raft.leads:
             try:
@@ -359,8 +361,6 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.snapshots.led_by(leader)
         if role == "leader":
             self.tick_often()
-        if leader is not None:
-            self.statuses.led()
         self.machine.on_role(role, raft.term, leader)
         self.report_alone()
 
@@ -419,6 +419,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         if connected:
             link = self.wire.links[peer]
             self.marks.note_link(peer, link.address, link.process)
+            self.note_meeting(link)
         if not connected and peer == self.raft.election.leader:
             self._hurry_election(peer)
         if not connected:
@@ -442,8 +443,25 @@ class PySyncObjConsensus(RaftNode, Consensus):
             return
         self._advertised = {each: at for each, at in self._advertised.items() if each in self.wire.links}
         self._advertised[node_id] = address
+        self._confirm_own_address()
         if node_id not in self.adding:  # `add_member` names the address of a new member
             self.link(node_id)
+
+    async def _seek_own_address(self) -> None:
+        """Call this node's listed address, which may be another name for the same port, until it is not displaced."""
+        has_warned = False
+        while (listed := self.places.displaced_from) and not await self.clones.is_own_address(listed):
+            if self.places.displaced_from and not has_warned:
+                finding, has_warned = self.places.wrong_address(), True
+                self.context.logger.warning(finding.summary, remedy=finding.remedy)
+            await self.context.clock.sleep(OWN_CALL_INTERVAL_S)
+        self._confirm_own_address()
+
+    def _confirm_own_address(self) -> None:
+        was_displaced = bool(self.places.displaced_from)
+        self.places.confirm_own_address()
+        if was_displaced and self.started:
+            self.link_members()
 
     # ---------------------------------------------------------------- members
 
@@ -508,16 +526,11 @@ class PySyncObjConsensus(RaftNode, Consensus):
         metrics = {**self.log.figures(), **self.statuses.metrics()}
         leader = None if role == "stopped" else raft.election.leader
         reason = "" if leader is not None else self._explain_no_leader()
-        findings = (*self.marks.findings(), *self.clones.findings())
+        findings = (*self.marks.findings(), *self.clones.findings(), *self.places.findings())
         return ConsensusStatus(role, raft.term, leader, raft.commit, self.log.last_index, metrics, reason, findings)
 
     def _explain_no_leader(self) -> str:
         """Explain why no leader is known. A member that lost its disk learns here what to do."""
-        if self.statuses.removed_from:
-            return (
-                f"it was removed: the leader's members are {', '.join(self.statuses.removed_from)}; stop it for "
-                "good, or let it join as a new node, with another node.id and an empty data directory"
-            )
         if awaited := self.marks.awaited():
             return f"it does not vote until it has met {', '.join(awaited)}"
         links = sorted(self.wire.links.values(), key=lambda link: "refused" not in link.refusal)

@@ -212,6 +212,7 @@ class SnapshotTransfer:
             self._source = None
             engine.installs += machine.applied != before  # counts even if a full disk kept it from becoming durable
         self._installed(position)
+        engine.context.logger.info("a snapshot was installed", peer=peer, index=position.index, term=position.term)
         await self._acknowledge(peer, position.index)
 
     async def _acknowledge(self, peer: str, index: int) -> None:

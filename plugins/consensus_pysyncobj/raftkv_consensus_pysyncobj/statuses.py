@@ -16,9 +16,6 @@ from raftkv_server.ipc.frames import UNDECODABLE
 
 __all__ = ["Statuses"]
 
-ALONE_ELECTIONS: Final = 5
-"""Failed elections in a row before a node asks whether it was removed."""
-ASK_TIMEOUT_S: Final = 2.0
 DESCRIBED: Final = "described"
 """The code of an answer with a description. Release 0.1.2 answers that request with the members, or refuses it."""
 
@@ -30,11 +27,6 @@ class Statuses:
 
     def __init__(self, engine: RaftNode) -> None:
         self._engine = engine
-        self._alone = 0
-        """Election timeouts since a leader was last known."""
-        self.removed_from: list[str] = []
-        """The current members, if a leader says that this node is not one of them. This node's log may not show that,
-        as a removed member receives no more entries."""
 
     def here(self) -> list[MemberStatus]:
         """Return the status as far as this node knows it. Members that an uncommitted change would remove are still
@@ -111,25 +103,6 @@ class Statuses:
         if answer is None:
             raise Unavailable(f"{peer} did not answer; retry")
         return answer.data if answer.code == DESCRIBED else b""
-
-    def led(self) -> None:
-        """Reset the count: a leader is known."""
-        self._alone = 0
-        self.removed_from = []
-
-    def election_due(self) -> None:
-        """Count an election timeout without a leader. After several, ask the others whether this node was removed:
-        members that hear a leader ignore its requests for votes."""
-        engine = self._engine
-        self._alone += 1
-        if self._alone % ALONE_ELECTIONS == 0:
-            for peer in engine.others():
-                engine.context.spawn(self._ask_if_removed(peer), f"question to {peer}")
-
-    async def _ask_if_removed(self, peer: str) -> None:
-        members = [each.node_id for each in await self._ask_peer(peer, ASK_TIMEOUT_S)]
-        if members and self._engine.me not in members and self._alone:
-            self.removed_from = members
 
     def asked(self, peer: str, message: MembersAsked) -> None:
         """Answer a peer that wants this node's description, or believes that it is the leader."""

@@ -127,7 +127,8 @@ class Votes(ABC):
         if request.term < raft.term:
             self._send(peer, Newer(raft.term))
             return
-        if ((raft.leads or self.hears_leader) and not request.takeover) or self._marks.awaited():
+        is_takeover = request.takeover and peer in self._voters()  # a removed node must not depose a leader
+        if ((raft.leads or self.hears_leader) and not is_takeover) or self._marks.awaited():
             return
         is_current = self._is_current(request.last_term, request.last_index)
         if request.term == raft.term and self._log.vote == peer and is_current:

@@ -35,6 +35,7 @@ __all__ = ["Link", "Wire"]
 
 HANDSHAKE_TIMEOUT_S: Final = 2.0
 CONNECT_TIMEOUT_S: Final = 1.0
+CALL_BACK_TIMEOUT_S: Final = 5.0
 BACKOFF_S: Final = (0.02, 0.5)
 """Shortest and longest delay between attempts to connect."""
 LOG_INTERVAL_S: Final = 10.0
@@ -123,8 +124,7 @@ class Link:
             self.directory_id, self.process = connection.directory_id, connection.process
             self.transport = connection.transport
             self.write = connection.write if connection.is_encrypted else self.transport.write
-            self._wire.drop_other_processes(self)
-            self._wire.on_connected(self.node_id, True)
+            self._wire.note_connected(self)
             with suppress(OSError):
                 await connection.until_closed()
             self._lost()
@@ -213,7 +213,9 @@ class Wire:
         """Returns the answer for a node that asks whether this one belongs to a cluster."""
         self.is_wanted: Callable[[str], bool] = lambda _node_id: True
         """Whether to keep trying to connect to a peer."""
+        self.is_member: Callable[[str], bool] = lambda _node_id: False
         self.links: dict[str, Link] = {}
+        self._linked = asyncio.Event()
         self.greeting = Greeting(context, secret, previous_secret=context.previous_secret)
         self._tls = Reloading(tls.tls_files, tls.tls_contexts) if tls.tls_certificate_file else None
         self._requires_tls = tls.requires_tls
@@ -290,7 +292,12 @@ class Wire:
             if self.greeting.is_other(inbox.hello.node_id, inbox.hello.directory_id):
                 inbox.end(WireError(lost_disk_message(inbox.hello.node_id)))
 
-    def drop_other_processes(self, link: Link) -> None:
+    def note_connected(self, link: Link) -> None:
+        self._drop_other_processes(link)
+        self.on_connected(link.node_id, True)
+        self._linked.set()
+
+    def _drop_other_processes(self, link: Link) -> None:
         """Disconnect a member's other processes: an earlier one, or a clone, whose next call is refused."""
         for inbox in self._inboxes:
             if link.leads_to_other(inbox.hello):
@@ -370,6 +377,9 @@ class Wire:
                 await self.with_timeout(connection.until_closed(), HANDSHAKE_TIMEOUT_S)
                 return
             self.on_known(hello.node_id, hello.address)
+            if not self._is_called_back(hello):
+                hint = f"; {hello.node_id} cannot be called back at its listed address, and may be a copy"
+                await self.with_timeout(self._wait_for_call_back(hello), CALL_BACK_TIMEOUT_S, hint)
             if hello.kind == "stream":
                 await self.on_snapshot(hello.node_id, connection)
             else:
@@ -387,13 +397,26 @@ class Wire:
             del self._accepted[connection]
             connection.close()
 
+    def _is_called_back(self, hello: Hello) -> bool:
+        """Whether to read a caller's messages. A node that the members lack may bring the entry that adds it."""
+        link = self.links.get(hello.node_id)
+        is_linked = link is not None and link.connected and link.process == hello.process
+        return is_linked or not self.is_member(hello.node_id)
+
+    async def _wait_for_call_back(self, hello: Hello) -> None:
+        while not self._is_called_back(hello):
+            if (link := self.links.get(hello.node_id)) is not None and link.leads_to_other(hello):
+                raise ConnectionResetError  # its next call is checked for a clone
+            self._linked.clear()
+            await self._linked.wait()
+
     async def _receive(self, connection: PeerConnection, hello: Hello) -> None:
         inbox = _Inbox(self, hello)
         self._inboxes.append(inbox)
         try:
             self.check_directories()  # the members may have changed since the handshake
             if (link := self.links.get(hello.node_id)) is not None:  # and so may the link
-                self.drop_other_processes(link)
+                self._drop_other_processes(link)
             await connection.give_to(inbox)
             raise await inbox.ended
         finally:

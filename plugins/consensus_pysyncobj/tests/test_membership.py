@@ -193,11 +193,11 @@ class TestMembers(Nodes):
         del cluster.members[gone.node_id]
 
     @on_cluster()
-    async def test_a_member_that_was_removed_while_it_was_away_says_so(self, cluster: ClusterUnderTest) -> None:
-        """Its log does not show the removal, so the leader tells it the members when it calls back. It does that only
+    async def test_a_member_that_was_removed_while_it_was_away_is_answered(self, cluster: ClusterUnderTest) -> None:
+        """Its log does not show the removal, so its node asks the leader, which calls back. It does that only
         once, so no member may be called before this node listens, which takes a while on a busy machine."""
         leader = await cluster.leader()
-        gone, other = cluster.others(leader)
+        gone = cluster.others(leader)[0]
         await gone.stop()
         await soon(leader.engine.remove_member(gone.node_id, SOON_S))
         links = engine_of(leader).wire.links
@@ -211,9 +211,8 @@ class TestMembers(Nodes):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Wire, "listen", listen_late)
             await gone.start()
-        left = ", ".join(sorted([leader.node_id, other.node_id]))
-        told = f"it was removed: the leader's members are {left};"
-        await until(lambda: told in gone.engine.status().reason, lambda: gone.engine.status().reason)
+        await until(lambda: gone.node_id in leader.engine.connected_peers(), lambda: "it is not called back")
+        await soon(gone.engine.ask_description(leader.node_id, SOON_S))
         await gone.stop()
         del cluster.members[gone.node_id]
 
@@ -263,9 +262,11 @@ class TestMembers(Nodes):
         node = cluster.others(await cluster.leader())[0]
         await node.stop()
         members = cluster.configured
-        cluster.configured = [Member(member.node_id, f"127.0.0.1:{port}") for port, member in enumerate(members, 1)]
+        elsewhere = [Member(each.node_id, f"127.0.0.1:{port}") for port, each in enumerate(cluster.others(node), 1)]
+        cluster.configured = [node.node.member, *elsewhere]
         await node.start()
-        await until(lambda: node.engine.status().leader is not None, lambda: "the leader does not call")
+        await asyncio.sleep(SOON_S)
+        assert node.engine.status().leader is None
         called = {address for link in engine_of(node).wire.links.values() for address in link.addresses}
         assert called == {member.address for member in cluster.configured if member.node_id != node.node_id}
         await node.stop()
@@ -278,7 +279,7 @@ class TestMembers(Nodes):
         leader = await cluster.leader()
         newcomer, joining = cluster.add()
         await newcomer.start()
-        engine_of(leader).configured[joining.node_id] = "127.0.0.1:1"
+        engine_of(leader).places.configured[joining.node_id] = "127.0.0.1:1"
         with pytest.raises(InvalidRequest, match=r"correct cluster\.members"):
             await soon(leader.engine.add_member(joining, SOON_S))
         assert joining not in leader.engine.members()

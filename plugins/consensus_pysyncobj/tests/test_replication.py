@@ -189,11 +189,12 @@ async def test_no_term_begins_without_a_majority_for_it(rig: Rig) -> None:
 
 @on_rig
 async def test_who_hears_a_leader_votes_for_nobody_else(rig: Rig) -> None:
-    """The exception is a candidate that the leader itself asked to stand."""
+    """The exception is a member that the leader itself asked to stand."""
     await rig.follow(entry(2, 5))
     last = 2, 5
     assert await rig.hear("node3", PreVote(6, *last)) == []
     assert await rig.hear("node3", VoteRequest(6, *last, False)) == []
+    assert await rig.hear("removed", VoteRequest(6, *last, True)) == []
     assert rig.engine.raft.term == 5
     assert await rig.hear("node3", VoteRequest(6, *last, True)) == [Vote(6)]
 

@@ -27,6 +27,9 @@ class Configuration:
     def __init__(self, context: ConsensusContext, settings: SidecarSettings) -> None:
         identity = context.identity
         self._cluster_id = identity.cluster_id
+        members = {member.node_id: member.address for member in context.members}
+        if not context.lists_itself:
+            del members[identity.node_id]
         self._line: dict[str, Any] = {
             "protocol": PROTOCOL,
             "node_id": identity.node_id,
@@ -38,7 +41,7 @@ class Configuration:
             "secret": base64.b64encode(context.secret).decode(),
             "previous_secret": base64.b64encode(context.previous_secret).decode(),
             "insecure": context.insecure,
-            "members": {member.node_id: member.address for member in context.members},
+            "members": members,
             "tls": settings.tls_files._asdict() if settings.tls_certificate_file else None,
             "accept_clear_text": settings.tls_accept_clear_text,
             **{

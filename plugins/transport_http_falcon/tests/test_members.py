@@ -240,3 +240,17 @@ def test_a_page_of_another_origin_changes_nothing(served: Any) -> None:
         answer = served.management.request(method, path, headers={"Origin": "http://elsewhere.example"})
         answer.assert_problem(403, "cross_origin")
     assert served.store.asked == []
+
+
+def test_the_successor_of_a_promoted_observer_votes(served: Any) -> None:
+    """The predecessor's role counts, although the node's file still asks to observe."""
+    _changeable(served, "node1 node2 node3", away="node3")
+    added = []
+
+    async def add(member: Member, *, timeout_s: float) -> None:
+        added.append(member.is_observer)
+
+    served.store.add_member = add
+    for address in ("node3:1", "node4:1"):
+        served.management.get(f"/join?observerID=new&peerAddress={address}&replace=true")
+    assert added == [False, True]

@@ -127,6 +127,7 @@ class ConsensusParts:
             previous_secret=read_secret(config.cluster.previous_secret_file, "previous_secret_file"),
             notes=env.notes(env.data.consensus),
             syncs=config.log.sync,
+            lists_itself=config.node.id in config.cluster.members,
         )
 
     # ---------------------------------------------------------------- members
@@ -167,7 +168,9 @@ class ConsensusParts:
         return not address
 
     async def _bootstrap(self) -> None:
-        members = configured_members(self._env.config)
+        members, node = configured_members(self._env.config), self._env.config.node
+        if node.auto_join:  # its `cluster.members` only says where members have moved
+            members = [member for member in members if member.node_id == node.id]
         if await self.engine.ask_before_bootstrap(members):
             if not self._machine.revision and self._env.data.unrestored_file.exists():
                 raise DataDirectoryError(

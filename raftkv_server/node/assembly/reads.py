@@ -16,6 +16,7 @@ from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.storage.digest_check import DigestCheck
+from raftkv_server.node.storage.hang_monitor import HangMonitor
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.proposer import Proposer
 
@@ -45,6 +46,7 @@ class ReadParts:
         self.barrier = ReadBarrier(self._read_index, state.committer.visible)
         has_read_index = {"replicated", "linearizable_reads"} <= consensus.capabilities
         self.lag_monitor = LagMonitor(machine, consensus.engine, env.clock, alone=not has_read_index)
+        self.hang_monitor = HangMonitor(config, lambda: state.committer.job, consensus.engine, env.clock, env.logger)
         self.users = UserPublisher(
             machine,
             proposer.propose,
@@ -65,6 +67,7 @@ class ReadParts:
 
     def _read_index(self, level: Level, timeout_s: float) -> Awaitable[int]:
         self.digest_check.refuse()
+        self.hang_monitor.refuse()
         if level == "lease" and "lease_reads" not in self._consensus.capabilities:
             raise InvalidRequest(
                 f"consensus {self._state.env.config.consensus.name!r} has no lease reads; use level=linearizable",

@@ -14,6 +14,7 @@ from raftkv_server.node.catch_up import CatchUpMonitor
 from raftkv_server.node.damage.repair import Repair
 from raftkv_server.node.history_reach import HistoryReach
 from raftkv_server.node.preferred_leader import PreferredLeader
+from raftkv_server.node.removal import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.shared_options import shared_options, unenforced_rules, write_checks
 from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin
@@ -68,6 +69,8 @@ def make_status(
         },
         replaying=lambda: not consensus.started,
         lag_monitor=reads.lag_monitor,
+        hang_monitor=reads.hang_monitor,
+        removal_check=RemovalCheck(config.node, consensus.engine, env.clock),
         incoming=state.incoming,
         catch_up=CatchUpMonitor(
             consensus.engine,

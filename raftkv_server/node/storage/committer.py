@@ -76,6 +76,7 @@ class Committer:
         self._writer = thread("raftkv-storage")
         self._busy: asyncio.Future[None] | None = None
         """Done when the writer thread becomes idle; None while it is idle."""
+        self._other_job: asyncio.Future[Any] | None = None
         self._paused = False
         self._exclusive = asyncio.Lock()
         self._halted = ""
@@ -118,6 +119,11 @@ class Committer:
     def full(self) -> bool:
         """Whether a commit failed because the disk was full."""
         return isinstance(self.failure, StorageFull)
+
+    @property
+    def job(self) -> object:
+        """Identifies what the writer thread is doing; None while it is idle."""
+        return self._busy or self._other_job
 
     def metrics(self) -> dict[str, int | float]:
         """Return counters since the start."""
@@ -399,8 +405,10 @@ class Committer:
         """Run `work` in the writer thread, between two commits."""
         await self._hold()
         try:
-            return await self._loop.run_in_executor(self._writer, work)
+            self._other_job = self._loop.run_in_executor(self._writer, work)
+            return await self._other_job
         finally:
+            self._other_job = None
             self.resume()
 
     async def pause(self) -> None:

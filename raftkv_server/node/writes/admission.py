@@ -30,7 +30,7 @@ from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.commands.typed.base import Growth, Sender, TypedOperation
 from raftkv_core.commands.typed.cluster import FinishUpgrade
 from raftkv_core.commands.typed.leases import LeaseKeepalive, LeaseRevoke
-from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
+from raftkv_core.errors import InvalidRequest, NoSpace, NotApplied, Refused, RequestError
 from raftkv_server.fsm.apply import SEALED
 from raftkv_server.fsm.parts import leaves_nothing
 from raftkv_server.fsm.sizes import LONG_KEYS, largest_value, needed_by
@@ -86,6 +86,7 @@ class Admission:
         self._proposer = proposer
         self._machine = machine
         self._pricing = Pricing(machine, logger)
+        self._logger = logger
         self._space = space
         self._digest_check = digest_check
         self._value_bytes = value_bytes
@@ -178,11 +179,12 @@ class Admission:
                 return
             try:
                 principal_id, operation, lacking = self._check(command)
-            except RequestError as error:
+                weight, cost = operation.weight(), self._pricing.cost_of(operation)
+                growth = self._pricing.growth_from_now(operation, cost) if cost else None
+            except Exception as error:  # noqa: BLE001 - even a bug fails only this command
                 end_run(number)
-                sink.failed(Batch(sink, number, [command], deadline), error)
+                sink.failed(Batch(sink, number, [command], deadline), self._refusal_for(error))
                 continue
-            weight, cost = operation.weight(), self._pricing.cost_of(operation)
             self._checked_parts += self._pricing.take_looked_rows()
             is_revoke = isinstance(operation, LeaseRevoke)
             if not (cost or is_revoke or lacking or self.write_gate):
@@ -195,7 +197,7 @@ class Admission:
             end_run(number)
             alone = Batch(sink, number, [command], deadline, [weight])
             alone.cost = cost and max(cost, cost_of_bytes(len(command)))
-            alone.growth = self._pricing.growth_from_now(operation, cost) if cost else None
+            alone.growth = growth
             alone.renews = isinstance(operation, LeaseKeepalive) and not cost
             queue = partial(self._queue_alone, alone, operation, principal_id, lacking)
             if self.write_gate is None:
@@ -203,6 +205,12 @@ class Admission:
             else:
                 self.write_gate.add(alone, operation, queue)
         end_run(token + len(commands))
+
+    def _refusal_for(self, error: Exception) -> RequestError:
+        if isinstance(error, RequestError):
+            return error
+        self._logger.error("the check of a command failed", exc_info=error)
+        return NotApplied("the node failed to check this command; its log has the traceback", retryable=False)
 
     def _queue_alone(self, batch: Batch, operation: TypedOperation, principal_id: bytes, lacking: int) -> None:
         if isinstance(operation, LeaseRevoke):

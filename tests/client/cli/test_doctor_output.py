@@ -238,3 +238,18 @@ def test_a_node_with_another_token_file_is_not_called_broken(serve: Any, tmp_pat
         urls.append(Cluster(serve(token_file=str(tmp_path / name))).url)
     ended = run_here("doctor", environ={"RAFTKV_URL": ",".join(urls), "RAFTKV_TOKEN_FILE": str(tmp_path / "new")})
     assert (b"may still accept the old one" in ended.stdout, b"repair its listener" in ended.stdout) == (True, False)
+
+
+def test_a_removed_node_does_not_judge_the_cluster(served: Any) -> None:
+    """Its list of members is out of date, so the doctor reports the removal and no lost majority."""
+    cluster = Cluster(served)
+    removed = {
+        "check": "removed",
+        "severity": "critical",
+        "summary": "it was removed",
+        "remedy": "Stop",
+        "command": "",
+    }
+    cluster.statuses["node1"] |= {"leader": None, "findings": [removed]}
+    code, said = cluster.run("doctor")[:2]
+    assert (code, "node1: it was removed" in said, "leader" in said) == (1, True, False)

@@ -44,7 +44,6 @@ AUTO_JOIN = "node.auto_join = true\nnode.join_addr = 'a:6000, b:6000'\ncluster.s
     [
         ("", "node.id = 'node1'\n", "remove node.id"),
         ("", "node.bootstrap = true\n", "run `raftkv begin`"),
-        ("", MEMBERS, "remove cluster.members"),
         ("", "node.raft_bind = '0.0.0.0:8088'\n", "needs node.raft_advertise"),
         ("'a:6000, b:6000'", "''", "needs node.join_addr"),
         ("b:6000", "b", "expected host:port"),

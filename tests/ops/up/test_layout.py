@@ -541,3 +541,18 @@ def test_a_listener_is_told_as_it_is_reached(tmp_path: Path, alone: Registry, bi
 def test_a_unix_socket_needs_no_port() -> None:
     """Nothing connects to its path as if it were a host's name."""
     assert ports.accepts(Address.parse("unix:/run/nobody.sock"))
+
+
+@pytest.mark.sidecar
+@pytest.mark.lmdb
+@pytest.mark.http
+def test_moving_the_ports_lists_observers_that_have_joined(tmp_path: Path) -> None:
+    """Until then they stay unlisted, as they would begin the cluster as voters."""
+    registry = Registry.discover()
+    nodes = laid_out(tmp_path, registry, nodes=1, observers=1, consensus="sidecar")
+    begun(nodes[:1])
+    assert laid_out(tmp_path, registry, http_port=9080)[0].config.cluster.members.keys() == {"node1"}
+    begun(nodes[1:])
+    moved = laid_out(tmp_path, registry, http_port=9180)
+    assert [node.config.cluster.members["node2"] for node in moved] == ["127.0.0.1:9189"] * 2
+    assert laid_out(tmp_path, registry, nodes=1, observers=1) == moved

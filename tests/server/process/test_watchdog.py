@@ -181,3 +181,10 @@ def test_a_process_may_load_a_store_in_place_of_another(rig):
     rig.watchdog = Watchdog(rig.table, lambda *_, **__: None, lambda _: Activity(False, 0.0, 0, next(sizes)))
     rig.start()
     assert rig.checks_until_kill() is None
+
+
+def test_a_process_with_a_stuck_thread_is_killed_although_it_moves_data(rig):
+    """Its successor gets twice the time, as after any hang."""
+    for factor in (1, 2):
+        rig.start(f"{WATCHED}; from raftkv_server.process.heartbeat import set_stuck; set_stuck(True); beat()")
+        assert rig.checks_until_kill(moved_bytes=1 << 30) == factor * TIMEOUT_S + 1

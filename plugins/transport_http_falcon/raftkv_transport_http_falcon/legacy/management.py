@@ -84,8 +84,9 @@ class JoinResource(_ChangeResource):
         if "clusterID" in query:  # a node always sends it; a script that asks for one cannot know its storage
             await _check_sizes(req, node_id)
         role = "observer" if observer_id else ""
-        if role and any(each.node_id == node_id and each.role != "learner" for each in await req.store.members()):
-            role = ""  # it may have been promoted since its file was written
+        for each in await req.store.members() if role else ():
+            if each.role != "learner" and (each.node_id == node_id or each.address == address):
+                role = ""  # it or its predecessor may have been promoted since its file was written
         admit = take_address if query.flag("replace") else add_member
         await admit(req.store, node_id, address, role, timeout_s=ADD_S)
         resp.data = b"Joined successfully"

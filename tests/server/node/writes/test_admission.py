@@ -354,3 +354,12 @@ def test_a_deferred_check_that_raises_does_not_block_other_batches() -> None:
         assert (handler.call_count, sorted(bench.queue.taken)) == (1, [100, 101, 102, 103, 300])
 
     asyncio.run(work())
+
+
+def test_a_bug_in_a_check_fails_only_its_command() -> None:
+    """The commands before and after it are queued, and the traceback is logged."""
+    bench = Bench()
+    bench.admission._check_format = Mock(side_effect=[None, KeyError("a bug"), None])
+    bench.propose(*[commands.delete(b"a")] * 3)
+    assert sorted(bench.queue.taken) == [100, 102]
+    assert (bench.sink.errors[101].outcome, bench.logger.error.call_count) == ("not_applied", 1)

@@ -315,7 +315,8 @@ func (e *Engine) setRole(ctx context.Context, raftNode *raft.Raft, asked peers.A
 	stored, err := peers.Decode(known.Address)
 	at := stored
 	at.HostPort = cmp.Or(e.config.Members[at.NodeID], stored.HostPort)
-	if err != nil || asked.HostPort != at.HostPort && asked.HostPort != stored.HostPort {
+	isOwn := known.ID == e.me && asked.HostPort == e.config.Advertise
+	if err != nil || asked.HostPort != at.HostPort && asked.HostPort != stored.HostPort && !isOwn {
 		return notChanged(fmt.Errorf("%s is a member already, at %s; give the newcomer another id, or remove %s first",
 			asked.NodeID, at.HostPort, asked.NodeID), memberExists)
 	}

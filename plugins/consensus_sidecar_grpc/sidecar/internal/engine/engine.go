@@ -142,6 +142,7 @@ func (e *Engine) Start(found *pb.NodeState) error {
 		report.Hclog(e.logger))
 	transport.OnInstall, transport.Holds, transport.Rebase = snapshots.Announce, e.holds, e.rebase
 	transport.CheckLeader, transport.CheckVote = e.marks.checkLeader, e.marks.checkVote
+	transport.IsBehind = e.isBehind
 	transport.Await, transport.Taken = e.store.Await, feeder.AwaitTaken
 	transport.TakeOver = config.Milliseconds(e.config.ElectionTimeoutMS) / 2
 	transport.Patience = config.Milliseconds(e.config.LeaderLeaseTimeoutMS) / 4
@@ -154,6 +155,7 @@ func (e *Engine) Start(found *pb.NodeState) error {
 	}
 	committed := min(last, max(1, found.GetApplied().GetIndex())) // at least 1: a cluster begins with entry 1
 	machine := node.NewMachine(e.ctx, feeder, node.Members{Index: committed, Servers: e.serversAt(committed)})
+	e.checkOwnAddress(last)
 	raftNode, err := raft.NewRaft(e.settings(), machine, e.store, e.store, snapshots, transport)
 	if err != nil {
 		return errors.Join(err, transport.Close())
@@ -163,6 +165,15 @@ func (e *Engine) Start(found *pb.NodeState) error {
 	e.running = &running{raftNode, transport, machine, feeder, snapshots}
 	e.tend(e.running)
 	return nil
+}
+
+// checkOwnAddress spares a lone member, which may run anywhere, and one that is only beginning its cluster.
+func (e *Engine) checkOwnAddress(last uint64) {
+	servers := e.loggedServers()
+	own, _ := find(servers, e.config.NodeID)
+	if stored, err := peers.Decode(own.Address); err == nil && len(servers) > 1 && last != 1 {
+		e.port.CheckOwnAddress(stored)
+	}
 }
 
 // fit checks the node's state against the log, and resolves an interrupted installation of a stream.

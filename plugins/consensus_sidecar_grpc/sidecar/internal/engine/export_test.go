@@ -1,6 +1,12 @@
 package engine
 
-import "time"
+import (
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"raftkv/sidecar/internal/peers"
+)
 
 // HasDistant reports whether this member knows that another one is far enough for a pipeline.
 func (e *Engine) HasDistant() bool {
@@ -10,3 +16,12 @@ func (e *Engine) HasDistant() bool {
 
 // KeepUpWait is keepUpWait.
 var KeepUpWait = keepUpWait
+
+// Promote gives a member a vote without asking it, as if it had stopped right after it caught up.
+func (e *Engine) Promote(member peers.Address) error {
+	running, err := e.now()
+	if err != nil {
+		return err
+	}
+	return running.raft.AddVoter(raft.ServerID(member.NodeID), member.Encode(), 0, 0).Error()
+}

@@ -159,7 +159,7 @@ func (m *marks) keepSaving(ctx context.Context) {
 func (m *marks) save() {
 	m.saving.Lock()
 	defer m.saving.Unlock()
-	now := &peerpb.SavedMarks{Marks: m.Marks()}
+	now := &peerpb.SavedMarks{Marks: m.Marks(), Meetings: m.engine.port.Meetings()}
 	m.mu.Lock()
 	now.Refusal, now.Witness, now.Address = m.refusal.GetReason(), m.refusal.GetWitness(), m.refusal.GetAddress()
 	now.Forgotten = m.forgotten

@@ -149,19 +149,3 @@ func TestTheMemberAtTheAddressWins(t *testing.T) {
 		t.Fatal(leader, other.engine.Status().GetFindings())
 	}
 }
-
-// A member comes back at an address that only it knows.
-func TestAMovedMemberIsNoClone(t *testing.T) {
-	testnode.Long(t)
-	t.Parallel()
-	c, leader := three(t, nil)
-	moved := c.others(leader)[0].copied()
-	moved.config.Bind = testnode.FreeAddress(t)
-	moved.config.Advertise = moved.config.Bind
-	moved.again()
-	leader.mustSubmit("moved")
-	agree(t, []*member{leader, moved}, "moved")
-	if found := leader.engine.Status().GetFindings(); len(found) > 0 {
-		t.Fatal(found)
-	}
-}

@@ -1052,7 +1052,7 @@ func TestReplacedAfterItWasConfigured(t *testing.T) {
 	}
 }
 
-// After a move, a member with the whole log can lead, even if its configuration does not name the others.
+// After a move, a member with the whole log can lead, even if it has neither met nor listed the others.
 func TestMovedPortsOfWhoIsNotConfigured(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -1068,7 +1068,9 @@ func TestMovedPortsOfWhoIsNotConfigured(t *testing.T) {
 	for _, m := range c.members {
 		move(t, m)
 	}
-	behind.config.Members = map[string]string{whole.config.NodeID: whole.config.Advertise}
+	whole.forgetMeetings()
+	listsItself(t, behind)
+	behind.config.Members[whole.config.NodeID] = whole.config.Advertise
 	for _, m := range c.members {
 		m.again()
 	}

@@ -141,6 +141,7 @@ func (e *Engine) openPort(wire *frames.Wire) error {
 		e.machine.Close()
 		return err
 	}
+	e.port.Recall(e.marks.saved.GetMeetings())
 	e.calls = peers.NewCalls(e.port)
 	e.asked, e.called = grpc.NewServer(peers.ServerOptions()...), grpc.NewServer(peers.ServerOptions()...)
 	peerpb.RegisterBeginningServer(e.asked, &askedService{engine: e})

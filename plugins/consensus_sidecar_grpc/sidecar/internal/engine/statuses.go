@@ -91,6 +91,12 @@ func (e *Engine) position(index uint64) *pb.Position {
 	return &pb.Position{Index: index, Term: e.termAt(index)}
 }
 
+// isBehind reports whether a log with this end is newer than this one.
+func (e *Engine) isBehind(index, term uint64) bool {
+	last, err := e.marks.LastIndex()
+	return err == nil && cmp.Or(cmp.Compare(term, e.termAt(last)), cmp.Compare(index, last)) > 0
+}
+
 // holds reports whether the log has a committed entry, or had it before trimming.
 func (e *Engine) holds(index, term uint64) bool {
 	return index < e.remembered.Get().Base.Index || e.termAt(index) == term

@@ -37,6 +37,7 @@ func (e *Engine) tend(running *running) {
 		func() { e.keepShort(e.ctx, running) },
 		func() { e.watchLeader(e.ctx, running) },
 		func() { e.keepProbing(e.ctx) },
+		func() { e.port.SeekOwnAddress(e.ctx) },
 		func() { e.marks.keepSaving(e.ctx) },
 		func() { e.reads.run(e.ctx, running) },
 	} {

@@ -29,7 +29,9 @@ func (e *Engine) ForgetWitness(confirmed bool) (*pb.Refusal, error) {
 	defer m.mu.Unlock()
 	refusal := m.refusal
 	if confirmed && refusal.GetReason() != "" {
-		saved := &peerpb.SavedMarks{Marks: m.all, Forgotten: append(m.forgotten, refusal.GetWitness())}
+		saved := &peerpb.SavedMarks{
+			Marks: m.all, Forgotten: append(m.forgotten, refusal.GetWitness()), Meetings: e.port.Meetings(),
+		}
 		if err := state.SaveMarks(e.config.Directory, saved); err != nil {
 			return nil, refused("the change cannot be saved: %v; correct that, and retry", err)
 		}

@@ -35,7 +35,8 @@ func TestOnlyTheProcessAtTheAddressIsAWitness(t *testing.T) {
 	t.Parallel()
 	witness, old, _ := rolledBack(t)
 	twin := witness.copied()
-	move(t, twin)
+	listsItself(t, twin)
+	old.forgetMeetings()
 	old.again()
 	twin.again()
 	waitFor(t, "the finding", func() bool { return old.finds("cloned_member") })
@@ -75,7 +76,12 @@ func TestAMemberReturnsAfterACopyStoodIn(t *testing.T) {
 	c, leader := three(t, nil)
 	original := c.others(leader)[0]
 	twin := original.copied()
-	move(t, twin)
+	listsItself(t, twin)
+	for _, m := range c.others(original) {
+		m.stop()
+		m.forgetMeetings()
+		m.again()
+	}
 	twin.again()
 	leader.mustSubmit("meanwhile")
 	agree(t, []*member{leader, twin}, "meanwhile")

@@ -495,7 +495,8 @@ type SavedMarks struct {
 	Refusal       string                 `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`                                                                       // why this member takes part no more, or ""
 	Witness       string                 `protobuf:"bytes,3,opt,name=witness,proto3" json:"witness,omitempty"`                                                                       // as in consensus.Refusal
 	Address       string                 `protobuf:"bytes,4,opt,name=address,proto3" json:"address,omitempty"`
-	Forgotten     []string               `protobuf:"bytes,5,rep,name=forgotten,proto3" json:"forgotten,omitempty"` // witnesses to meet before this member votes; "" stands for all members
+	Forgotten     []string               `protobuf:"bytes,5,rep,name=forgotten,proto3" json:"forgotten,omitempty"`                                                                         // witnesses to meet before this member votes; "" stands for all members
+	Meetings      map[string]*Meeting    `protobuf:"bytes,6,rep,name=meetings,proto3" json:"meetings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by node id; release 0.1.6 ignores and drops them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -565,6 +566,66 @@ func (x *SavedMarks) GetForgotten() []string {
 	return nil
 }
 
+func (x *SavedMarks) GetMeetings() map[string]*Meeting {
+	if x != nil {
+		return x.Meetings
+	}
+	return nil
+}
+
+// Where a member has last answered. It counts only while the member's listed address stays the same.
+type Meeting struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Listed        string                 `protobuf:"bytes,1,opt,name=listed,proto3" json:"listed,omitempty"`
+	Address       string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Meeting) Reset() {
+	*x = Meeting{}
+	mi := &file_peer_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Meeting) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Meeting) ProtoMessage() {}
+
+func (x *Meeting) ProtoReflect() protoreflect.Message {
+	mi := &file_peer_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Meeting.ProtoReflect.Descriptor instead.
+func (*Meeting) Descriptor() ([]byte, []int) {
+	return file_peer_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Meeting) GetListed() string {
+	if x != nil {
+		return x.Listed
+	}
+	return ""
+}
+
+func (x *Meeting) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
 type StandRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -573,7 +634,7 @@ type StandRequest struct {
 
 func (x *StandRequest) Reset() {
 	*x = StandRequest{}
-	mi := &file_peer_proto_msgTypes[7]
+	mi := &file_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -585,7 +646,7 @@ func (x *StandRequest) String() string {
 func (*StandRequest) ProtoMessage() {}
 
 func (x *StandRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[7]
+	mi := &file_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -598,7 +659,7 @@ func (x *StandRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StandRequest.ProtoReflect.Descriptor instead.
 func (*StandRequest) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{7}
+	return file_peer_proto_rawDescGZIP(), []int{8}
 }
 
 type StandResponse struct {
@@ -612,7 +673,7 @@ type StandResponse struct {
 
 func (x *StandResponse) Reset() {
 	*x = StandResponse{}
-	mi := &file_peer_proto_msgTypes[8]
+	mi := &file_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -624,7 +685,7 @@ func (x *StandResponse) String() string {
 func (*StandResponse) ProtoMessage() {}
 
 func (x *StandResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[8]
+	mi := &file_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -637,7 +698,7 @@ func (x *StandResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StandResponse.ProtoReflect.Descriptor instead.
 func (*StandResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{8}
+	return file_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StandResponse) GetBegun() bool {
@@ -672,7 +733,7 @@ type ForwardRequest struct {
 
 func (x *ForwardRequest) Reset() {
 	*x = ForwardRequest{}
-	mi := &file_peer_proto_msgTypes[9]
+	mi := &file_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -684,7 +745,7 @@ func (x *ForwardRequest) String() string {
 func (*ForwardRequest) ProtoMessage() {}
 
 func (x *ForwardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[9]
+	mi := &file_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -697,7 +758,7 @@ func (x *ForwardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardRequest.ProtoReflect.Descriptor instead.
 func (*ForwardRequest) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{9}
+	return file_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ForwardRequest) GetEntries() [][]byte {
@@ -730,7 +791,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_peer_proto_msgTypes[10]
+	mi := &file_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -742,7 +803,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[10]
+	mi := &file_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -755,7 +816,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{10}
+	return file_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ConfirmRequest) GetTerm() uint64 {
@@ -774,7 +835,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_peer_proto_msgTypes[11]
+	mi := &file_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -786,7 +847,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[11]
+	mi := &file_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -799,7 +860,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{11}
+	return file_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ConfirmResponse) GetConfirmed() bool {
@@ -819,7 +880,7 @@ type PeerChangeResponse struct {
 
 func (x *PeerChangeResponse) Reset() {
 	*x = PeerChangeResponse{}
-	mi := &file_peer_proto_msgTypes[12]
+	mi := &file_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -831,7 +892,7 @@ func (x *PeerChangeResponse) String() string {
 func (*PeerChangeResponse) ProtoMessage() {}
 
 func (x *PeerChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[12]
+	mi := &file_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -844,7 +905,7 @@ func (x *PeerChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerChangeResponse.ProtoReflect.Descriptor instead.
 func (*PeerChangeResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{12}
+	return file_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PeerChangeResponse) GetResponse() *consensuspb.ChangeResponse {
@@ -874,7 +935,7 @@ type Candidacy struct {
 
 func (x *Candidacy) Reset() {
 	*x = Candidacy{}
-	mi := &file_peer_proto_msgTypes[13]
+	mi := &file_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -886,7 +947,7 @@ func (x *Candidacy) String() string {
 func (*Candidacy) ProtoMessage() {}
 
 func (x *Candidacy) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[13]
+	mi := &file_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -899,7 +960,7 @@ func (x *Candidacy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidacy.ProtoReflect.Descriptor instead.
 func (*Candidacy) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{13}
+	return file_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Candidacy) GetNodeId() string {
@@ -945,7 +1006,7 @@ type ProbeRequest struct {
 
 func (x *ProbeRequest) Reset() {
 	*x = ProbeRequest{}
-	mi := &file_peer_proto_msgTypes[14]
+	mi := &file_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -957,7 +1018,7 @@ func (x *ProbeRequest) String() string {
 func (*ProbeRequest) ProtoMessage() {}
 
 func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[14]
+	mi := &file_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -970,7 +1031,7 @@ func (x *ProbeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeRequest.ProtoReflect.Descriptor instead.
 func (*ProbeRequest) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{14}
+	return file_peer_proto_rawDescGZIP(), []int{15}
 }
 
 type ProbeResponse struct {
@@ -986,7 +1047,7 @@ type ProbeResponse struct {
 
 func (x *ProbeResponse) Reset() {
 	*x = ProbeResponse{}
-	mi := &file_peer_proto_msgTypes[15]
+	mi := &file_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -998,7 +1059,7 @@ func (x *ProbeResponse) String() string {
 func (*ProbeResponse) ProtoMessage() {}
 
 func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peer_proto_msgTypes[15]
+	mi := &file_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1011,7 +1072,7 @@ func (x *ProbeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeResponse.ProtoReflect.Descriptor instead.
 func (*ProbeResponse) Descriptor() ([]byte, []int) {
-	return file_peer_proto_rawDescGZIP(), []int{15}
+	return file_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ProbeResponse) GetLast() *consensuspb.Position {
@@ -1088,18 +1149,25 @@ const file_peer_proto_rawDesc = "" +
 	"\x04Mark\x12!\n" +
 	"\fdirectory_id\x18\x01 \x01(\tR\vdirectoryId\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term\"\x8f\x02\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\"\xb5\x03\n" +
 	"\n" +
 	"SavedMarks\x12@\n" +
 	"\x05marks\x18\x01 \x03(\v2*.raftkv.sidecar.peer.SavedMarks.MarksEntryR\x05marks\x12\x18\n" +
 	"\arefusal\x18\x02 \x01(\tR\arefusal\x12\x18\n" +
 	"\awitness\x18\x03 \x01(\tR\awitness\x12\x18\n" +
 	"\aaddress\x18\x04 \x01(\tR\aaddress\x12\x1c\n" +
-	"\tforgotten\x18\x05 \x03(\tR\tforgotten\x1aS\n" +
+	"\tforgotten\x18\x05 \x03(\tR\tforgotten\x12I\n" +
+	"\bmeetings\x18\x06 \x03(\v2-.raftkv.sidecar.peer.SavedMarks.MeetingsEntryR\bmeetings\x1aS\n" +
 	"\n" +
 	"MarksEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
-	"\x05value\x18\x02 \x01(\v2\x19.raftkv.sidecar.peer.MarkR\x05value:\x028\x01\"\x0e\n" +
+	"\x05value\x18\x02 \x01(\v2\x19.raftkv.sidecar.peer.MarkR\x05value:\x028\x01\x1aY\n" +
+	"\rMeetingsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x122\n" +
+	"\x05value\x18\x02 \x01(\v2\x1c.raftkv.sidecar.peer.MeetingR\x05value:\x028\x01\";\n" +
+	"\aMeeting\x12\x16\n" +
+	"\x06listed\x18\x01 \x01(\tR\x06listed\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\"\x0e\n" +
 	"\fStandRequest\"\x7f\n" +
 	"\rStandResponse\x12\x14\n" +
 	"\x05begun\x18\x01 \x01(\bR\x05begun\x125\n" +
@@ -1167,7 +1235,7 @@ func file_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_peer_proto_goTypes = []any{
 	(Kind)(0),                               // 0: raftkv.sidecar.peer.Kind
 	(*Challenge)(nil),                       // 1: raftkv.sidecar.peer.Challenge
@@ -1177,65 +1245,69 @@ var file_peer_proto_goTypes = []any{
 	(*Introduction)(nil),                    // 5: raftkv.sidecar.peer.Introduction
 	(*Mark)(nil),                            // 6: raftkv.sidecar.peer.Mark
 	(*SavedMarks)(nil),                      // 7: raftkv.sidecar.peer.SavedMarks
-	(*StandRequest)(nil),                    // 8: raftkv.sidecar.peer.StandRequest
-	(*StandResponse)(nil),                   // 9: raftkv.sidecar.peer.StandResponse
-	(*ForwardRequest)(nil),                  // 10: raftkv.sidecar.peer.ForwardRequest
-	(*ConfirmRequest)(nil),                  // 11: raftkv.sidecar.peer.ConfirmRequest
-	(*ConfirmResponse)(nil),                 // 12: raftkv.sidecar.peer.ConfirmResponse
-	(*PeerChangeResponse)(nil),              // 13: raftkv.sidecar.peer.PeerChangeResponse
-	(*Candidacy)(nil),                       // 14: raftkv.sidecar.peer.Candidacy
-	(*ProbeRequest)(nil),                    // 15: raftkv.sidecar.peer.ProbeRequest
-	(*ProbeResponse)(nil),                   // 16: raftkv.sidecar.peer.ProbeResponse
-	nil,                                     // 17: raftkv.sidecar.peer.SavedMarks.MarksEntry
-	nil,                                     // 18: raftkv.sidecar.peer.ProbeResponse.MarksEntry
-	(*consensuspb.Membership)(nil),          // 19: consensus.Membership
-	(*consensuspb.ChangeResponse)(nil),      // 20: consensus.ChangeResponse
-	(*consensuspb.Position)(nil),            // 21: consensus.Position
-	(*consensuspb.ReadIndexRequest)(nil),    // 22: consensus.ReadIndexRequest
-	(*consensuspb.ChangeRequest)(nil),       // 23: consensus.ChangeRequest
-	(*consensuspb.ListMembersRequest)(nil),  // 24: consensus.ListMembersRequest
-	(*consensuspb.DescribeRequest)(nil),     // 25: consensus.DescribeRequest
-	(*consensuspb.SubmitResponse)(nil),      // 26: consensus.SubmitResponse
-	(*consensuspb.ReadIndexResponse)(nil),   // 27: consensus.ReadIndexResponse
-	(*consensuspb.ListMembersResponse)(nil), // 28: consensus.ListMembersResponse
-	(*consensuspb.Description)(nil),         // 29: consensus.Description
+	(*Meeting)(nil),                         // 8: raftkv.sidecar.peer.Meeting
+	(*StandRequest)(nil),                    // 9: raftkv.sidecar.peer.StandRequest
+	(*StandResponse)(nil),                   // 10: raftkv.sidecar.peer.StandResponse
+	(*ForwardRequest)(nil),                  // 11: raftkv.sidecar.peer.ForwardRequest
+	(*ConfirmRequest)(nil),                  // 12: raftkv.sidecar.peer.ConfirmRequest
+	(*ConfirmResponse)(nil),                 // 13: raftkv.sidecar.peer.ConfirmResponse
+	(*PeerChangeResponse)(nil),              // 14: raftkv.sidecar.peer.PeerChangeResponse
+	(*Candidacy)(nil),                       // 15: raftkv.sidecar.peer.Candidacy
+	(*ProbeRequest)(nil),                    // 16: raftkv.sidecar.peer.ProbeRequest
+	(*ProbeResponse)(nil),                   // 17: raftkv.sidecar.peer.ProbeResponse
+	nil,                                     // 18: raftkv.sidecar.peer.SavedMarks.MarksEntry
+	nil,                                     // 19: raftkv.sidecar.peer.SavedMarks.MeetingsEntry
+	nil,                                     // 20: raftkv.sidecar.peer.ProbeResponse.MarksEntry
+	(*consensuspb.Membership)(nil),          // 21: consensus.Membership
+	(*consensuspb.ChangeResponse)(nil),      // 22: consensus.ChangeResponse
+	(*consensuspb.Position)(nil),            // 23: consensus.Position
+	(*consensuspb.ReadIndexRequest)(nil),    // 24: consensus.ReadIndexRequest
+	(*consensuspb.ChangeRequest)(nil),       // 25: consensus.ChangeRequest
+	(*consensuspb.ListMembersRequest)(nil),  // 26: consensus.ListMembersRequest
+	(*consensuspb.DescribeRequest)(nil),     // 27: consensus.DescribeRequest
+	(*consensuspb.SubmitResponse)(nil),      // 28: consensus.SubmitResponse
+	(*consensuspb.ReadIndexResponse)(nil),   // 29: consensus.ReadIndexResponse
+	(*consensuspb.ListMembersResponse)(nil), // 30: consensus.ListMembersResponse
+	(*consensuspb.Description)(nil),         // 31: consensus.Description
 }
 var file_peer_proto_depIdxs = []int32{
 	0,  // 0: raftkv.sidecar.peer.Greeting.kind:type_name -> raftkv.sidecar.peer.Kind
 	5,  // 1: raftkv.sidecar.peer.Greeting.introduction:type_name -> raftkv.sidecar.peer.Introduction
 	5,  // 2: raftkv.sidecar.peer.Welcome.introduction:type_name -> raftkv.sidecar.peer.Introduction
 	6,  // 3: raftkv.sidecar.peer.Introduction.mark:type_name -> raftkv.sidecar.peer.Mark
-	17, // 4: raftkv.sidecar.peer.SavedMarks.marks:type_name -> raftkv.sidecar.peer.SavedMarks.MarksEntry
-	19, // 5: raftkv.sidecar.peer.StandResponse.membership:type_name -> consensus.Membership
-	20, // 6: raftkv.sidecar.peer.PeerChangeResponse.response:type_name -> consensus.ChangeResponse
-	21, // 7: raftkv.sidecar.peer.Candidacy.last:type_name -> consensus.Position
-	21, // 8: raftkv.sidecar.peer.ProbeResponse.last:type_name -> consensus.Position
-	18, // 9: raftkv.sidecar.peer.ProbeResponse.marks:type_name -> raftkv.sidecar.peer.ProbeResponse.MarksEntry
-	6,  // 10: raftkv.sidecar.peer.SavedMarks.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
-	6,  // 11: raftkv.sidecar.peer.ProbeResponse.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
-	8,  // 12: raftkv.sidecar.peer.Beginning.Stand:input_type -> raftkv.sidecar.peer.StandRequest
-	10, // 13: raftkv.sidecar.peer.Peer.Forward:input_type -> raftkv.sidecar.peer.ForwardRequest
-	22, // 14: raftkv.sidecar.peer.Peer.ReadIndex:input_type -> consensus.ReadIndexRequest
-	11, // 15: raftkv.sidecar.peer.Peer.Confirm:input_type -> raftkv.sidecar.peer.ConfirmRequest
-	23, // 16: raftkv.sidecar.peer.Peer.Change:input_type -> consensus.ChangeRequest
-	24, // 17: raftkv.sidecar.peer.Peer.ListMembers:input_type -> consensus.ListMembersRequest
-	15, // 18: raftkv.sidecar.peer.Peer.Probe:input_type -> raftkv.sidecar.peer.ProbeRequest
-	14, // 19: raftkv.sidecar.peer.Peer.ConfirmLoss:input_type -> raftkv.sidecar.peer.Candidacy
-	25, // 20: raftkv.sidecar.peer.Peer.Describe:input_type -> consensus.DescribeRequest
-	9,  // 21: raftkv.sidecar.peer.Beginning.Stand:output_type -> raftkv.sidecar.peer.StandResponse
-	26, // 22: raftkv.sidecar.peer.Peer.Forward:output_type -> consensus.SubmitResponse
-	27, // 23: raftkv.sidecar.peer.Peer.ReadIndex:output_type -> consensus.ReadIndexResponse
-	12, // 24: raftkv.sidecar.peer.Peer.Confirm:output_type -> raftkv.sidecar.peer.ConfirmResponse
-	13, // 25: raftkv.sidecar.peer.Peer.Change:output_type -> raftkv.sidecar.peer.PeerChangeResponse
-	28, // 26: raftkv.sidecar.peer.Peer.ListMembers:output_type -> consensus.ListMembersResponse
-	16, // 27: raftkv.sidecar.peer.Peer.Probe:output_type -> raftkv.sidecar.peer.ProbeResponse
-	14, // 28: raftkv.sidecar.peer.Peer.ConfirmLoss:output_type -> raftkv.sidecar.peer.Candidacy
-	29, // 29: raftkv.sidecar.peer.Peer.Describe:output_type -> consensus.Description
-	21, // [21:30] is the sub-list for method output_type
-	12, // [12:21] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	18, // 4: raftkv.sidecar.peer.SavedMarks.marks:type_name -> raftkv.sidecar.peer.SavedMarks.MarksEntry
+	19, // 5: raftkv.sidecar.peer.SavedMarks.meetings:type_name -> raftkv.sidecar.peer.SavedMarks.MeetingsEntry
+	21, // 6: raftkv.sidecar.peer.StandResponse.membership:type_name -> consensus.Membership
+	22, // 7: raftkv.sidecar.peer.PeerChangeResponse.response:type_name -> consensus.ChangeResponse
+	23, // 8: raftkv.sidecar.peer.Candidacy.last:type_name -> consensus.Position
+	23, // 9: raftkv.sidecar.peer.ProbeResponse.last:type_name -> consensus.Position
+	20, // 10: raftkv.sidecar.peer.ProbeResponse.marks:type_name -> raftkv.sidecar.peer.ProbeResponse.MarksEntry
+	6,  // 11: raftkv.sidecar.peer.SavedMarks.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
+	8,  // 12: raftkv.sidecar.peer.SavedMarks.MeetingsEntry.value:type_name -> raftkv.sidecar.peer.Meeting
+	6,  // 13: raftkv.sidecar.peer.ProbeResponse.MarksEntry.value:type_name -> raftkv.sidecar.peer.Mark
+	9,  // 14: raftkv.sidecar.peer.Beginning.Stand:input_type -> raftkv.sidecar.peer.StandRequest
+	11, // 15: raftkv.sidecar.peer.Peer.Forward:input_type -> raftkv.sidecar.peer.ForwardRequest
+	24, // 16: raftkv.sidecar.peer.Peer.ReadIndex:input_type -> consensus.ReadIndexRequest
+	12, // 17: raftkv.sidecar.peer.Peer.Confirm:input_type -> raftkv.sidecar.peer.ConfirmRequest
+	25, // 18: raftkv.sidecar.peer.Peer.Change:input_type -> consensus.ChangeRequest
+	26, // 19: raftkv.sidecar.peer.Peer.ListMembers:input_type -> consensus.ListMembersRequest
+	16, // 20: raftkv.sidecar.peer.Peer.Probe:input_type -> raftkv.sidecar.peer.ProbeRequest
+	15, // 21: raftkv.sidecar.peer.Peer.ConfirmLoss:input_type -> raftkv.sidecar.peer.Candidacy
+	27, // 22: raftkv.sidecar.peer.Peer.Describe:input_type -> consensus.DescribeRequest
+	10, // 23: raftkv.sidecar.peer.Beginning.Stand:output_type -> raftkv.sidecar.peer.StandResponse
+	28, // 24: raftkv.sidecar.peer.Peer.Forward:output_type -> consensus.SubmitResponse
+	29, // 25: raftkv.sidecar.peer.Peer.ReadIndex:output_type -> consensus.ReadIndexResponse
+	13, // 26: raftkv.sidecar.peer.Peer.Confirm:output_type -> raftkv.sidecar.peer.ConfirmResponse
+	14, // 27: raftkv.sidecar.peer.Peer.Change:output_type -> raftkv.sidecar.peer.PeerChangeResponse
+	30, // 28: raftkv.sidecar.peer.Peer.ListMembers:output_type -> consensus.ListMembersResponse
+	17, // 29: raftkv.sidecar.peer.Peer.Probe:output_type -> raftkv.sidecar.peer.ProbeResponse
+	15, // 30: raftkv.sidecar.peer.Peer.ConfirmLoss:output_type -> raftkv.sidecar.peer.Candidacy
+	31, // 31: raftkv.sidecar.peer.Peer.Describe:output_type -> consensus.Description
+	23, // [23:32] is the sub-list for method output_type
+	14, // [14:23] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_peer_proto_init() }
@@ -1249,7 +1321,7 @@ func file_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_peer_proto_rawDesc), len(file_peer_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   18,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -49,6 +49,8 @@ type clones struct {
 	residents map[string]resident     // by node id
 	refusals  map[string]cloneRefusal // by process
 	copies    map[string]bool         // processes that contradicted this log, and have not answered at a member's address
+	guests    map[string]Process      // by node id; see guests.go
+	unproven  map[string]time.Time    // when a guest was last refused a vote, by node id
 }
 
 // checkClone returns where a process answers that gives this address, or the reason to refuse it. Its handshake began
@@ -64,16 +66,17 @@ func (p *Port) checkClone(peer Address, process string, began time.Time) (Proces
 	case !isMember && isCopy:
 		return Process{}, p.copyError(peer.NodeID)
 	case !isMember:
-		return Process{NodeID: peer.NodeID, ID: process}, nil
+		return Process{NodeID: peer.NodeID, ID: process}, p.checkGuest(peer, process)
 	case before.ID == process && !isCopy && (!before.isAway || peer.HostPort != home):
 		return before.Process, nil
 	}
-	found, err := p.locate(peer, p.places(member, peer.HostPort))
-	if err != nil {
-		return Process{}, err
+	found, isFound := p.locate(peer, p.places(peer), p.timeout)
+	if !isFound {
+		return Process{}, p.callBackError(peer, home)
 	}
-	if before.ID != "" && before.ID != found.ID && before.HostPort != found.HostPort {
-		p.hangUpOn(before.ID)
+	p.noteMeeting(member, found.HostPort)
+	if before.HostPort != found.HostPort {
+		p.hangUpOnOthers(found)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -81,10 +84,11 @@ func (p *Port) checkClone(peer Address, process string, began time.Time) (Proces
 	if found.HostPort == home {
 		delete(c.copies, found.ID)
 	}
+	var err error
 	switch {
 	case found.ID != process:
 		home = found.HostPort
-		err = fmt.Errorf("%s runs at %s, and the other process is a clone of it; stop the clone", peer.NodeID, home)
+		err = cloneError(found)
 	case c.copies[process]:
 		err = p.copyError(peer.NodeID)
 	default:
@@ -94,6 +98,19 @@ func (p *Port) checkClone(peer Address, process string, began time.Time) (Proces
 	repeated := wasRefused && (earlier.repeated || earlier.at.Before(began))
 	c.refusals[process] = cloneRefusal{peer.NodeID, home, time.Now(), repeated}
 	return Process{}, err
+}
+
+func cloneError(original Process) error {
+	return fmt.Errorf("%s runs at %s, and the other process is a clone of it; stop the clone", original.NodeID, original.HostPort)
+}
+
+func (p *Port) callBackError(peer Address, listed string) error {
+	if peer.HostPort != listed && !isWildcard(peer.HostPort) {
+		return fmt.Errorf("%s cannot be called back at %s, where %s lists it; stop it if it is a copy. If the member runs "+
+			"at %s, set that in cluster.members of every node", peer.NodeID, listed, p.config.NodeID, peer.HostPort)
+	}
+	return fmt.Errorf("%s cannot be called back at %s; stop it if it is a clone, else check its "+
+		"node.raft_advertise, its certificate and the firewall", peer.NodeID, listed)
 }
 
 // Resident returns the process that is taken for a member; only its node id, if none was called back.
@@ -136,8 +153,8 @@ func (p *Port) copyError(nodeID string) error {
 }
 
 // locate asks at all places at once, and returns the first in their order where the peer's data directory is in use.
-func (p *Port) locate(peer Address, places []string) (Process, error) {
-	ctx, cancel := context.WithTimeout(p.ctx, p.timeout)
+func (p *Port) locate(peer Address, places []string, timeout time.Duration) (Process, bool) {
+	ctx, cancel := context.WithTimeout(p.ctx, timeout)
 	defer cancel()
 	answers := make([]chan string, len(places))
 	for i, hostPort := range places {
@@ -165,19 +182,18 @@ func (p *Port) locate(peer Address, places []string) (Process, error) {
 			}
 		}
 		if answered {
-			return Process{peer.NodeID, process, places[i]}, nil
+			return Process{peer.NodeID, process, places[i]}, true
 		}
 	}
-	if configured := p.config.Members[peer.NodeID]; configured != "" && !slices.Contains(places, peer.HostPort) {
-		return Process{}, fmt.Errorf("%s cannot be called back at %s, where cluster.members of %s has it; if the member "+
-			"runs at %s, correct that setting", peer.NodeID, configured, p.config.NodeID, peer.HostPort)
-	}
-	return Process{}, fmt.Errorf("%s cannot be called back at %s; stop it if it is a clone, else check its "+
-		"node.raft_advertise, its certificate and the firewall", peer.NodeID, peer.HostPort)
+	return Process{}, false
 }
 
-// Findings reports the clones that have called lately.
-func (p *Port) Findings() (found []*pb.Finding) {
+// Findings reports clones, and nodes that are not where they should be.
+func (p *Port) Findings() []*pb.Finding {
+	return slices.Concat(p.cloneFindings(), p.addressFindings(), p.guestFindings())
+}
+
+func (p *Port) cloneFindings() (found []*pb.Finding) {
 	c := &p.clones
 	c.mu.Lock()
 	defer c.mu.Unlock()

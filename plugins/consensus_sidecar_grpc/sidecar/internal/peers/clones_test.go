@@ -32,7 +32,7 @@ func TestACallerWhoseAddressIsSilent(t *testing.T) {
 // A stored address that cluster.members overrides is not called, so the reason names that setting.
 func TestACallerWhoseAddressIsOverridden(t *testing.T) {
 	t.Parallel()
-	checkSilentCaller(t, true, "where cluster.members of n2 has it; if the member runs at 127.0.0.1:0,")
+	checkSilentCaller(t, true, "If the member runs at 127.0.0.1:0, set that in cluster.members")
 }
 
 func checkSilentCaller(t *testing.T, isOverridden bool, reason string) {

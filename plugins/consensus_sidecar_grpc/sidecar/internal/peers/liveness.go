@@ -22,6 +22,7 @@ const stuckRetransmits = 3
 type otherEnd struct {
 	nodeID, process string
 	sendsRaft       bool // it has opened the connection, for messages of Raft
+	onlyAsks        bool // the connection is of KIND_ASK
 }
 
 // state returns zeros for a connection that this process has closed.

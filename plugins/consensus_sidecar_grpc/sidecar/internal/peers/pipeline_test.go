@@ -33,7 +33,7 @@ func near(t *testing.T) *link {
 	l.caller, l.called, l.address = pair(t)
 	l.caller.Ask(peers.Standing{
 		Leads: func(uint64) bool { return !l.deposed.Load() }, Last: func() uint64 { return 7 },
-		Votes: func(raft.ServerID) bool { return true },
+		Voters: func() []raft.ServerID { return []raft.ServerID{"n1", "n2"} },
 	})
 	go l.hear("6 1 0", true)
 	must(t, l.caller.AppendEntries("n2", l.address, entry(7, 1), &raft.AppendEntriesResponse{}))

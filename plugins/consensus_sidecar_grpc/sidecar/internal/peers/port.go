@@ -1,7 +1,6 @@
 package peers
 
 import (
-	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -11,8 +10,8 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"slices"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -42,14 +41,17 @@ type Port struct {
 	clones   clones
 	spares   spares
 
+	// displacedFrom is this node's listed address while nothing shows that it runs there; else nil.
+	displacedFrom atomic.Pointer[string]
+
 	// HungUp is poked when an accepted connection of Raft ends.
 	HungUp chan struct{}
 
-	mu     sync.Mutex
-	open   map[*trackedConnection]otherEnd
-	closed bool
-	said   map[string]string    // addresses that members give for themselves, by node id
-	saidAt map[string]time.Time // when each refusal was last logged
+	mu       sync.Mutex
+	open     map[*trackedConnection]otherEnd
+	closed   bool
+	meetings map[string]*peerpb.Meeting // by node id
+	saidAt   map[string]time.Time       // when each refusal was last logged
 }
 
 // saidFor is how long a repeated refusal is not logged again, as a refused node keeps trying.
@@ -68,10 +70,13 @@ func Listen(c *config.Config, greeter *Greeter, logger *slog.Logger) (*Port, err
 	p := &Port{
 		config: c, greeter: greeter, logger: logger, listener: listener, tls: secured,
 		timeout: config.Milliseconds(c.PeerTimeoutMS), lines: map[peerpb.Kind]*line{},
-		greeting: make(chan struct{}, greetingsMax), open: map[*trackedConnection]otherEnd{}, said: map[string]string{},
-		saidAt: map[string]time.Time{}, HungUp: make(chan struct{}, 1),
+		greeting: make(chan struct{}, greetingsMax), open: map[*trackedConnection]otherEnd{},
+		meetings: map[string]*peerpb.Meeting{}, saidAt: map[string]time.Time{}, HungUp: make(chan struct{}, 1),
 		spares: spares{ready: map[Address][]*greeted{}, opening: map[Address]int{}},
-		clones: clones{residents: map[string]resident{}, refusals: map[string]cloneRefusal{}, copies: map[string]bool{}},
+		clones: clones{
+			residents: map[string]resident{}, refusals: map[string]cloneRefusal{}, copies: map[string]bool{},
+			guests: map[string]Process{}, unproven: map[string]time.Time{},
+		},
 	}
 	greeter.checkClone = p.checkClone
 	p.ctx, p.end = context.WithCancel(context.Background())
@@ -168,8 +173,12 @@ func (p *Port) receive(connection net.Conn) {
 		p.sayRefused(connection.RemoteAddr(), p.hinted(err))
 		return
 	}
+	onlyAsks := greeting.GetKind() == peerpb.Kind_KIND_ASK
+	if p.greeter.witness != nil && !onlyAsks {
+		p.confirmOwnAddress()
+	}
 	isRaft := greeting.GetKind() == peerpb.Kind_KIND_RAFT
-	p.noteOtherEnd(tracked, otherEnd{greeting.GetNodeId(), greeting.GetIntroduction().GetProcess(), isRaft})
+	p.noteOtherEnd(tracked, otherEnd{greeting.GetNodeId(), greeting.GetIntroduction().GetProcess(), isRaft, onlyAsks})
 	if isRaft {
 		accepted = &raftConnection{Conn: accepted, patience: p.timeout}
 	}
@@ -247,6 +256,9 @@ func (p *Port) Dial(ctx context.Context, address Address, kind peerpb.Kind) (net
 }
 
 func (p *Port) dialAny(ctx context.Context, address Address, kind peerpb.Kind) (*greeted, error) {
+	if p.displacedFrom.Load() != nil {
+		return nil, errDisplaced
+	}
 	type answer struct {
 		connection *greeted
 		err        error
@@ -280,41 +292,6 @@ func (p *Port) dialAny(ctx context.Context, address Address, kind peerpb.Kind) (
 		return first.connection, nil
 	}
 	return nil, errors.Join(failed...)
-}
-
-// places returns where to call a member: at its configured or else its stored address, then at those that it gives for
-// itself. An overridden address is never among them: if this node is a copy, the original runs there.
-func (p *Port) places(address Address, more ...string) []string {
-	p.mu.Lock()
-	said := p.said[address.NodeID]
-	p.mu.Unlock()
-	stored := address
-	if p.greeter.witness != nil {
-		if member, isMember := p.greeter.witness.AddressOf(address.NodeID); isMember {
-			stored = member
-		}
-	}
-	found := []string{p.addressOf(stored)}
-	for _, hostPort := range append([]string{address.HostPort, said}, more...) {
-		if hostPort != "" && hostPort != stored.HostPort && !slices.Contains(found, hostPort) {
-			found = append(found, hostPort)
-		}
-	}
-	return found
-}
-
-// addressOf returns a member's address in the configuration, else the stored one.
-func (p *Port) addressOf(stored Address) string {
-	return cmp.Or(p.config.Members[stored.NodeID], stored.HostPort)
-}
-
-// note records the address that a member gives for itself.
-func (p *Port) note(address raft.ServerAddress) {
-	if decoded, err := Decode(address); err == nil {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.said[decoded.NodeID] = decoded.HostPort
-	}
 }
 
 // greeted is a connection that this port has opened.
@@ -390,7 +367,9 @@ func (p *Port) dial(ctx context.Context, address Address, kind peerpb.Kind, encr
 		_ = connection.Close()
 		return nil, p.hinted(err)
 	}
-	p.noteOtherEnd(tracked, otherEnd{nodeID: address.NodeID, process: welcome.GetIntroduction().GetProcess()})
+	p.noteOtherEnd(tracked, otherEnd{
+		nodeID: address.NodeID, process: welcome.GetIntroduction().GetProcess(), onlyAsks: kind == peerpb.Kind_KIND_ASK,
+	})
 	return &greeted{connection, welcome, tracked}, nil
 }
 
@@ -469,11 +448,15 @@ func (p *Port) noteOtherEnd(tracked *trackedConnection, other otherEnd) {
 	}
 }
 
-// hangUpOn closes all connections with one process.
-func (p *Port) hangUpOn(process string) {
-	for _, connection := range p.connections(func(other otherEnd) bool { return other.process == process }) {
+// hangUpOnOthers closes the connections with all other processes of a node, and reports whether there were any.
+func (p *Port) hangUpOnOthers(kept Process) bool {
+	others := p.connections(func(other otherEnd) bool {
+		return other.nodeID == kept.NodeID && other.process != kept.ID && !other.onlyAsks
+	})
+	for _, connection := range others {
 		_ = connection.Close()
 	}
+	return len(others) > 0
 }
 
 // raftConnection is an accepted connection with a read timeout within messages: a leader that falls silent there

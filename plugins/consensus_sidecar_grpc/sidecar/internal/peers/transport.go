@@ -49,6 +49,8 @@ type Transport struct {
 	CheckLeader func(leader []byte, leaderTerm, index, term uint64) error
 	// CheckVote returns an error while this member must not vote.
 	CheckVote func() error
+	// IsBehind reports whether a log with this end is newer than this member's.
+	IsBehind func(index, term uint64) bool
 	// Rebase adapts an append to a trimmed log.
 	Rebase func(*raft.AppendEntriesRequest)
 	// Await waits until this log has synced an entry. Raft itself assumes that the leader's log is synced.
@@ -75,9 +77,12 @@ type Standing struct {
 	Last func() uint64
 	// Has reports whether another node is a member.
 	Has func(id raft.ServerID) bool
-	// Votes reports whether another node is a voter.
-	Votes func(id raft.ServerID) bool
+	// Voters returns the members with a vote.
+	Voters func() []raft.ServerID
 }
+
+// Votes reports whether a node is a voter.
+func (s *Standing) Votes(id raft.ServerID) bool { return slices.Contains(s.Voters(), id) }
 
 // StandingOf returns the access to a member's state.
 func StandingOf(member *raft.Raft) Standing {
@@ -91,11 +96,13 @@ func StandingOf(member *raft.Raft) Standing {
 			servers := member.GetConfiguration().Configuration().Servers
 			return slices.ContainsFunc(servers, func(server raft.Server) bool { return server.ID == id })
 		},
-		Votes: func(id raft.ServerID) bool {
-			servers := member.GetConfiguration().Configuration().Servers
-			return slices.ContainsFunc(servers, func(server raft.Server) bool {
-				return server.ID == id && server.Suffrage == raft.Voter
-			})
+		Voters: func() (found []raft.ServerID) {
+			for _, server := range member.GetConfiguration().Configuration().Servers {
+				if server.Suffrage == raft.Voter {
+					found = append(found, server.ID)
+				}
+			}
+			return found
 		},
 	}
 }
@@ -119,6 +126,7 @@ func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, 
 		told:      map[raft.ServerID]*told{},
 		OnInstall: func(int64) {},
 		Holds:     func(uint64, uint64) bool { return false },
+		IsBehind:  func(uint64, uint64) bool { return false },
 		Rebase:    func(*raft.AppendEntriesRequest) {},
 		Await:     func(uint64) {},
 		Taken:     func(uint64, time.Duration) {},
@@ -420,9 +428,6 @@ func (t *Transport) check() {
 		case <-t.ended:
 			return
 		case message := <-t.NetworkTransport.Consumer():
-			if from, ok := message.Command.(raft.WithRPCHeader); ok {
-				t.port.note(t.DecodePeer(from.GetRPCHeader().Addr))
-			}
 			stream, ok := message.Command.(*raft.InstallSnapshotRequest)
 			if ok && t.Holds(stream.LastLogIndex, stream.LastLogTerm) {
 				go passOver(message, stream)
@@ -478,7 +483,11 @@ func (t *Transport) refuse(command any) error {
 			return err
 		}
 		t.OnInstall(request.Size)
-	case *raft.RequestPreVoteRequest, *raft.RequestVoteRequest:
+	case *raft.RequestPreVoteRequest:
+		t.adaptPreVote(request)
+		return t.CheckVote()
+	case *raft.RequestVoteRequest:
+		t.adaptVote(request)
 		return t.CheckVote()
 	case *raft.TimeoutNowRequest:
 		if err := t.CheckVote(); err != nil {

@@ -1,0 +1,107 @@
+"""Decide where members are called, and whether this node is where it should be.
+
+A member's *listed* address is the one in `cluster.members`, else the stored one. A copy of its data directory would
+name another, so a caller's own word counts only until the member has been met once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import NamedTuple
+
+from raftkv_consensus_pysyncobj.membership import Membership
+from raftkv_core.addresses import Address
+from raftkv_core.interfaces.consensus import ConsensusContext, Finding
+
+__all__ = ["Meeting", "Places", "is_dialable"]
+
+
+class Meeting(NamedTuple):
+    """Where a member has last answered. It counts only while the member's listed address stays the same."""
+
+    listed: str
+    address: str
+
+
+class Places:
+    """The addresses of all nodes, as this one knows them."""
+
+    def __init__(self, context: ConsensusContext, membership: Membership) -> None:
+        self._context = context
+        self._membership = membership
+        self._me = context.identity.node_id
+        self.configured = {member.node_id: member.address for member in context.members}
+        self.meetings: dict[str, Meeting] = {}
+        """By node id. They are saved with the marks."""
+        self.displaced_from = ""
+        """This node's listed address while nothing shows that it runs there. It calls nobody meanwhile."""
+
+    def listed(self, node_id: str) -> str:
+        """Return a member's listed address; "" for another node."""
+        members = self._membership.now
+        if members and node_id not in members:
+            return ""
+        if node_id == self._me and not self._context.lists_itself:
+            return members.get(node_id, "")
+        return self.configured.get(node_id) or members.get(node_id, "")
+
+    def of(self, node_id: str, named: str | None) -> list[str]:
+        """Return where to call a node that names this address: at its listed one, then where it was met. An
+        overridden address is never among them: if this node is a copy, the original runs there."""
+        stored = self._membership.now.get(node_id)
+        listed, unlisted = self.configured.get(node_id, stored), named
+        if stored is not None and (meeting := self.meetings.get(node_id)):
+            unlisted = meeting.address if meeting.listed == listed else None
+        known = listed, None if unlisted == stored else unlisted
+        found = list(dict.fromkeys(address for address in known if address is not None))
+        return [address for address in found if is_dialable(address)] or found
+
+    def note_meeting(self, node_id: str, address: str) -> None:
+        if node_id in self._membership.now:
+            self.meetings[node_id] = Meeting(self.listed(node_id), address)
+
+    def check_own_address(self) -> None:
+        """Silence this node if it names a new address that is not its listed one. Peers of release 0.1.6, and those
+        that have not met the member, would take its word."""
+        listed, named = self.listed(self._me), self._context.advertise
+        if named != listed and self.meetings.get(self._me) != (listed, named) and is_dialable(named):
+            self.displaced_from = listed
+
+    def confirm_own_address(self) -> None:
+        """Record that a call for this member has arrived here."""
+        self.displaced_from = ""
+        self.note_meeting(self._me, self._context.advertise)
+
+    def wrong_address(self) -> Finding:
+        named = self._context.advertise
+        return Finding(
+            "wrong_address",
+            "critical",
+            f"it runs at {named} on the data of the member at {self.displaced_from}, so it waits",
+            f'Stop it if it is a copy, or give it its own volume. If the member has moved, set "{self._me}" = '
+            f'"{named}" in cluster.members of every node, and restart them',
+        )
+
+    def findings(self) -> Iterator[Finding]:
+        if self.displaced_from:
+            yield self.wrong_address()
+        for node_id, (listed, address) in self.meetings.items():
+            if node_id != self._me and address != listed == self.listed(node_id):
+                yield Finding(
+                    "unlisted_address",
+                    "warning",
+                    f"has met {node_id} at {address}, but lists it at {listed}",
+                    f'If the member has moved, set "{node_id}" = "{address}" in cluster.members of every node, and '
+                    "restart them one by one. Otherwise stop that copy",
+                )
+
+
+@lru_cache
+def is_dialable(address: str) -> bool:
+    """False for a wildcard address, which a node sends if it listens everywhere and no `raft_advertise` is set, and
+    for any invalid text that a peer sends."""
+    try:
+        return not Address.parse(address).is_wildcard
+    except ValueError:
+        return False

@@ -1,0 +1,146 @@
+package engine_test
+
+import (
+	"context"
+	"log/slog"
+	"testing"
+
+	"github.com/hashicorp/raft"
+
+	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/peerpb"
+	"raftkv/sidecar/internal/peers"
+	"raftkv/sidecar/internal/report"
+	"raftkv/sidecar/internal/testnode"
+)
+
+const farAhead = 1_000
+
+// blank is the state of a node that knows nothing about its cluster.
+type blank struct{}
+
+func (blank) History() ([]byte, string)                            { return nil, "" }
+func (blank) DirectoryOf(string) string                            { return "" }
+func (blank) Alone() bool                                          { return false }
+func (blank) Closed() string                                       { return "" }
+func (blank) Marks() map[string]*peerpb.Mark                       { return nil }
+func (blank) LastIndex() (uint64, error)                           { return farAhead, nil }
+func (blank) CheckPeer(string, string, uint64, *peerpb.Mark) error { return nil }
+func (blank) CheckOwn(peers.Process, *peerpb.Mark) error           { return nil }
+func (blank) AddressOf(string) (peers.Address, bool)               { return peers.Address{}, false }
+
+// candidate runs only the port of a node. The function asks a member for its vote, as after a transfer of leadership,
+// for a log whose last index and term are both `last`.
+func candidate(t *testing.T, m *member) func(voter *member, last uint64) bool {
+	t.Helper()
+	settings, logger := m.config, slog.New(slog.DiscardHandler)
+	greeter, err := peers.NewGreeter(&settings, blank{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	greeter.Consult(blank{})
+	port, err := peers.Listen(&settings, greeter, logger)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(port.Close)
+	transport := peers.NewTransport(context.Background(), port.Raft(), patience, func() bool { return true }, report.Hclog(logger))
+	t.Cleanup(func() { _ = transport.Close() })
+	header := raft.RPCHeader{
+		ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(settings.NodeID), Addr: []byte(transport.LocalAddr()),
+	}
+	return func(voter *member, last uint64) bool {
+		address := peers.Address{HostPort: voter.config.Advertise, NodeID: voter.config.NodeID}
+		request := &raft.RequestVoteRequest{
+			RPCHeader: header, Term: farAhead, LastLogIndex: last, LastLogTerm: last, LeadershipTransfer: true,
+		}
+		var answer raft.RequestVoteResponse
+		return transport.RequestVote(raft.ServerID(address.NodeID), address.Encode(), request, &answer) == nil && answer.Granted
+	}
+}
+
+// loneVoter returns the only running member of three, which has no leader.
+func loneVoter(t *testing.T) *member {
+	t.Helper()
+	c, voter := three(t, nil)
+	for _, m := range c.members {
+		m.stop()
+	}
+	voter.again()
+	return voter
+}
+
+// A node that is no member deposes no leader with the flag of a transfer, whatever its log.
+func TestAnOutsiderDeposesNoLeader(t *testing.T) {
+	t.Parallel()
+	leader := begin(t, 1, nil).leader()
+	ask := candidate(t, newMember(t, "removed", nil))
+	for _, last := range []uint64{1, farAhead} {
+		if ask(leader, last) || leader.engine.Standing().GetTerm() >= farAhead {
+			t.Fatal(last, leader.engine.Standing())
+		}
+	}
+}
+
+// An unlisted candidate gets the one vote of a term, but only with a newer log, and not as a clone.
+func TestVotesForUnlistedCandidates(t *testing.T) {
+	t.Parallel()
+	voter, unlisted := loneVoter(t), newMember(t, "n4", nil)
+	clone := *unlisted
+	clone.config.Bind = testnode.FreeAddress(t)
+	askAsClone := candidate(t, &clone)
+	if askAsClone(voter, farAhead) || !voter.finds("unknown_candidate") {
+		t.Fatal("a clone whose original is down", voter.engine.Status())
+	}
+	ask := candidate(t, unlisted)
+	if askAsClone(voter, farAhead) || ask(voter, 1) || voter.engine.Standing().GetTerm() >= farAhead {
+		t.Fatal("a clone beside its original, or an old log", voter.engine.Standing())
+	}
+	if !ask(voter, farAhead) {
+		t.Fatal("no vote for the newer log")
+	}
+	if candidate(t, newMember(t, "n5", nil))(voter, farAhead) {
+		t.Fatal("two votes in one term")
+	}
+}
+
+// A member that may have lost data gives an unlisted candidate no vote either.
+func TestAMemberThatAwaitsAWitnessVotesForNoOutsider(t *testing.T) {
+	testnode.Long(t)
+	t.Parallel()
+	voter := loneVoter(t)
+	voter.stop()
+	voter.changeMarks(func(saved *peerpb.SavedMarks) { saved.Forgotten = []string{""} })
+	voter.again()
+	if candidate(t, newMember(t, "n4", nil))(voter, farAhead) {
+		t.Fatal("it votes")
+	}
+}
+
+// A member whose list gives neither itself nor the candidate a vote elects that candidate.
+func TestAMemberVotesBeforeItKnowsOfItsPromotion(t *testing.T) {
+	testnode.Long(t)
+	t.Parallel()
+	c := begin(t, 2, nil)
+	c.leader().mustSubmit("kept")
+	unaware := newMember(t, "n3", nil)
+	unaware.again()
+	observe := addOf(unaware)
+	observe.GetAdd().Observer = true
+	c.leader().mustChange(observe)
+	waitFor(t, "its role", func() bool { return unaware.engine.Standing().GetRole() == pb.Role_ROLE_OBSERVER })
+	unaware.stop()
+	if err := c.leader().engine.Promote(peers.Address{HostPort: unaware.config.Advertise, NodeID: "n3"}); err != nil {
+		t.Fatal(err)
+	}
+	fresh := join(t, c, "n4", nil)
+	fresh.mustChange(removeOf(c.members[0]))
+	fresh.mustSubmit("newest")
+	agree(t, c.members[1:], "newest")
+	for _, m := range c.members {
+		m.stop()
+	}
+	fresh.again()
+	unaware.again()
+	agree(t, []*member{fresh, unaware}, "newest")
+}

@@ -1,0 +1,46 @@
+package peers
+
+// The library refuses a candidate that is no voter in this member's list. But that list may be older than the
+// candidate's vote, so the logs must decide (Ongaro's thesis, section 4.1). Such a request is rewritten to pass the
+// library's check of the list. Its other checks stay: a known leader, the term, one vote in each term, and the log.
+
+import (
+	"slices"
+
+	"github.com/hashicorp/raft"
+)
+
+func (t *Transport) adaptPreVote(request *raft.RequestPreVoteRequest) {
+	voters, isOutsider := t.votersWithout(request.ID)
+	if isOutsider && t.mayBeNewVoter(request.ID, request.LastLogIndex, request.LastLogTerm) {
+		request.ID = []byte(voters[0]) // the library only looks it up; this member itself may have no vote in its list
+	}
+}
+
+func (t *Transport) adaptVote(request *raft.RequestVoteRequest) {
+	if _, isOutsider := t.votersWithout(request.ID); !isOutsider {
+		return
+	}
+	request.LeadershipTransfer = false // with it, a removed node would depose a living leader
+	if t.mayBeNewVoter(request.ID, request.LastLogIndex, request.LastLogTerm) {
+		request.ID = nil // the library stores a vote by the candidate's address
+	}
+}
+
+// votersWithout returns the voters, and whether there are some and the candidate is none of them.
+func (t *Transport) votersWithout(candidate []byte) ([]raft.ServerID, bool) {
+	standing := t.standing.Load()
+	if standing == nil {
+		return nil, false
+	}
+	voters := standing.Voters()
+	return voters, len(voters) > 0 && !slices.Contains(voters, raft.ServerID(candidate))
+}
+
+// mayBeNewVoter reports whether a candidate has entries that this member lacks, and is no clone.
+func (t *Transport) mayBeNewVoter(candidate []byte, lastIndex, lastTerm uint64) bool {
+	if !t.IsBehind(lastIndex, lastTerm) {
+		return false
+	}
+	return t.standing.Load().Has(raft.ServerID(candidate)) || t.port.checkCandidate(string(candidate))
+}

@@ -1,0 +1,59 @@
+"""Finds out whether this node was removed from its cluster.
+
+A removed node gets no more entries, so its own log may never show that. While it knows no leader, it asks the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from raftkv_core.config import NodeSettings
+from raftkv_core.interfaces.consensus import Clock, Consensus
+from raftkv_core.values import Finding
+from raftkv_server.node.survey import ask_others, member_ids
+
+__all__ = ["RemovalCheck"]
+
+INTERVAL_S: Final = 3.0
+
+
+class RemovalCheck:
+    """Asks for as long as `run` is running."""
+
+    def __init__(self, node: NodeSettings, engine: Consensus, clock: Clock) -> None:
+        self._node = node
+        self._engine = engine
+        self._clock = clock
+        self._newer_members: list[str] = []
+        """The members at a peer that has applied all that this node knows of; empty if none has answered."""
+
+    async def run(self) -> None:
+        while True:
+            await self._clock.sleep(INTERVAL_S)
+            await self.check()
+
+    async def check(self) -> None:
+        if self._engine.status().leader is not None:
+            self._newer_members = []
+            return
+        others = [each for each in member_ids(self._engine) if each != self._node.id]
+        statuses = [each for each in (await ask_others(self._engine, others)).values() if each]
+        newest = max(statuses, key=lambda status: status["applied_index"], default=None)
+        # A peer that is behind may not know yet that this node was added.
+        if newest is not None and newest["applied_index"] >= self._engine.status().last_index:
+            self._newer_members = [member["node_id"] for member in newest["members"]]
+
+    def findings(self) -> Iterator[Finding]:
+        """Call this only while no leader is known. A member stays listed until its removal is committed."""
+        members = self._newer_members or [member.node_id for member in self._engine.member_statuses()]
+        if not members or self._node.id in members:
+            return
+        if self._node.auto_join:
+            remedy = (
+                "To rejoin, it needs an empty data directory and a leader among the others. If a member has run here "
+                "since, give the node that member's volume instead"
+            )
+        else:
+            remedy = "Stop it for good, and have a new node join with an empty data directory and another node id"
+        yield Finding("removed", "critical", f"it was removed; the members are {', '.join(members)}", remedy)

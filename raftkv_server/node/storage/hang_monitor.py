@@ -1,0 +1,79 @@
+"""Notices a storage whose writer thread does not return, as after a lost disk request or a deadlock in a plugin.
+
+The event loop goes on meanwhile, so the process's heartbeat shows nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from raftkv_core.config import Config, NodeSettings
+from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.interfaces.consensus import Clock, Consensus
+from raftkv_core.values import Finding
+from raftkv_server.process.heartbeat import set_stuck
+
+__all__ = ["HangMonitor"]
+
+POLL_INTERVAL_S: Final = 1.0
+HAND_OVER_S: Final = 5.0
+"""Time for one attempt to hand over, and the pause after it: the next leader's storage may hang too."""
+
+
+class HangMonitor:
+    """Watches for as long as `run` is running. It counts its polls, so that a suspended machine shows no hang."""
+
+    def __init__(
+        self, config: Config, current_job: Callable[[], object], engine: Consensus, clock: Clock, logger: Any
+    ) -> None:
+        """`current_job` identifies the work of the writer thread; it returns None while that is idle."""
+        self._storage_name = config.storage.name
+        self._timeout_s = config.node.hang_timeout_s or NodeSettings().hang_timeout_s
+        self._current_job = current_job
+        self._engine = engine
+        self._clock = clock
+        self._logger = logger
+        self._job: object = None
+        self._job_s = 0.0
+
+    async def run(self) -> None:
+        hand_over_at = 0.0
+        while True:
+            self._poll()
+            if self.reason() and self._clock.monotonic() >= hand_over_at:
+                await self._hand_over()
+                hand_over_at = self._clock.monotonic() + HAND_OVER_S
+            await self._clock.sleep(POLL_INTERVAL_S)
+
+    def _poll(self) -> None:
+        job, was_stuck = self._current_job(), bool(self.reason())
+        self._job_s = self._job_s + POLL_INTERVAL_S if job is not None and job is self._job else 0.0
+        self._job = job
+        set_stuck(bool(reason := self.reason()))
+        if reason and not was_stuck:
+            self._logger.error(reason)
+
+    async def _hand_over(self) -> None:
+        if self._engine.status().role != "leader" or len(self._engine.members()) < 2:
+            return
+        try:
+            await self._engine.transfer_leadership(None, HAND_OVER_S)
+        except RequestError as error:
+            self._logger.warning("nobody took over yet", reason=str(error))
+
+    def reason(self) -> str:
+        """Return why the node is not ready, or ""."""
+        if self._job_s < self._timeout_s or self._job is not self._current_job():
+            return ""
+        return f"its storage {self._storage_name!r} has not finished a write for over {self._timeout_s:g} s"
+
+    def refuse(self) -> None:
+        """Raise Unavailable if a read would wait in vain."""
+        if reason := self.reason():
+            raise Unavailable(f"this node cannot read, as {reason}; use another member")
+
+    def findings(self) -> Iterator[Finding]:
+        if reason := self.reason():
+            remedy = "Check its disk. Unless the node is restarted by its supervisor soon, restart it"
+            yield Finding("hung_storage", "critical", reason, remedy)
