@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -30,7 +29,7 @@ from raftkv_testing.ports import free_ports
 from tests.robustness.client import ADMIN_TOKEN, AS_ADMIN
 from tests.robustness.invariants import duplicate_leaders, rows, unsound
 
-__all__ = ["AUDITED", "NAMES", "Cluster", "SoakNode", "output_tail"]
+__all__ = ["AUDITED", "KEEP_ENTRIES", "NAMES", "Cluster", "SoakNode", "output_tail"]
 
 NAMES = ("node1", "node2", "node3")
 CLUSTER_ID = "c1" * 16
@@ -51,6 +50,8 @@ PATIENCE_S = 600.0
 CUT_OFF_S = 5.0
 """The shortest that a node accepts, so that most partitions outlast it."""
 AUDITED = "heavy/"
+KEEP_ENTRIES = {"pysyncobj": "RAFTKV_LOG__KEEP_ENTRIES", "sidecar": "RAFTKV_CONSENSUS__SIDECAR__KEEP_ENTRIES"}
+"""With little log, a member that was away gets a snapshot under writes."""
 ResultT = TypeVar("ResultT")
 
 
@@ -173,8 +174,7 @@ class Cluster:
         return {name: f"{host.address}:{RAFT_PORT + self._lives}" for name, host in self.network.hosts.items()}
 
     def renew(self, machine: str) -> Deployment:
-        """Replace a machine's node and its data by a node with a new id that knows no members yet."""
-        shutil.rmtree(self.nodes[machine].data)
+        """Give a machine a node with a new id that knows no members yet. The caller disposes of the old one."""
         self._lives += 1
         made = self._make(machine, f"{machine}-{self._lives}", self._addresses()[machine], "")
         self.nodes[machine] = made

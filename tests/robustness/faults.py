@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import random
+import shutil
 import signal
 import subprocess
 import time
@@ -27,6 +28,7 @@ from raftkv_testing.namespaces import Host, Network
 from tests.robustness.cluster import PATIENCE_S, Cluster, output_tail
 from tests.robustness.hangs import ENGINE_HANGS, HANGS
 from tests.robustness.heavy import HEAVY
+from tests.robustness.overload import Period
 from tests.robustness.workload import Workload
 
 __all__ = [
@@ -70,6 +72,7 @@ class Run:
     """Time until every node served again, after each fault and restart."""
     replaced: Counter[tuple[int, ProcessKind]] = field(default_factory=Counter)
     """Hung processes that were replaced, by their supervisor's pid and their kind."""
+    periods: list[Period] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -77,8 +80,12 @@ class Run:
 
     def do(self, name: str) -> None:
         """Inject one fault and wait for the recovery."""
-        self.happen(name)
-        self.recover()
+        began = time.monotonic()
+        try:
+            self.happen(name)
+            self.recover()
+        finally:
+            self.periods.append(Period(name, began, time.monotonic()))
 
     def recover(self) -> None:
         """Return when every node serves and writes go on."""
@@ -282,11 +289,35 @@ def replace_a_member(run: Run) -> None:
     # A repeated request gets 400, because the node is no longer a member.
     path = f"/v1/members?node_id={node.node_id}&force=true"  # others may be away for the moment
     wait_for(lambda: _manage(left, "DELETE", path) in (204, 400), "its removal")
+    shutil.rmtree(node.data)
     newcomer = run.cluster.renew(machine)
     newcomer.start(wait=False)
     path = f"/v1/members?node_id={newcomer.node_id}&address={newcomer.raft}"
     path += "&role=observer" * (machine in run.cluster.observers)
     wait_for(lambda: _manage(left, "POST", path) == 204, "a new member", PATIENCE_S)
+
+
+def miss_a_change_of_members(run: Run) -> None:
+    """A voter is down while another is replaced, and the leader fails before it returns. Of three voters, it must
+    then elect one that it has never heard of, which release 0.1.6 does not."""
+    cluster = run.cluster
+    leader = cluster.leader()
+    voters = [cluster.nodes[machine] for machine in cluster.others(leader) if machine not in cluster.observers]
+    away = run.choice.choice([each for each in voters if each in cluster.of_this_release()])
+    old = run.choice.choice([each for each in voters if each is not away])
+    away.kill_all()
+    newcomer = cluster.renew(cluster.machine(old))
+    try:
+        newcomer.start(wait=False)
+        path = f"/v1/members?node_id={newcomer.node_id}&address={newcomer.raft}&replaces={old.node_id}"
+        wait_for(lambda: _manage(leader, "POST", path) == 204, "a new member", PATIENCE_S)
+    finally:
+        old.kill_all()
+    shutil.rmtree(old.data)
+    leader.kill_all()
+    with run.failover("a voter returns that has missed a change of members"):
+        away.start(wait=False)
+    leader.start(wait=False)
 
 
 def set_role(run: Run, machine: str, role: str) -> None:
@@ -511,6 +542,7 @@ ENGINES: Final[dict[str, Callable[[Run], None]]] = {
 MEMBERS: Final[dict[str, Callable[[Run], None]]] = {
     "transfer leadership": transfer_leadership,
     "replace a member": replace_a_member,
+    "miss a change of members": miss_a_change_of_members,
 }
 OBSERVERS: Final[dict[str, Callable[[Run], None]]] = {
     "swap roles": swap_roles,

@@ -23,6 +23,7 @@ from tests.robustness.cluster import PATIENCE_S, Cluster
 from tests.robustness.faults import Run
 from tests.robustness.history import History
 from tests.robustness.holders import Holders
+from tests.robustness.overload import describe_overload, sampling
 from tests.robustness.python_client import reaching
 from tests.robustness.stalls import Turn, longest_turns, probed, stalls
 from tests.robustness.tenants import Tenants
@@ -77,6 +78,8 @@ class Outcome:
     turns: list[Turn] | None
     """The longest turns of event loops; None if they were not measured."""
     history: Path
+    overload: list[str] = field(default_factory=list)
+    """When the machine was too busy. It excuses no violation, but says whether to repeat the run."""
     notes: list[str] = field(default_factory=list)
     broken_off: list[str] = field(default_factory=list)
     """The reason why the run ended early, and the checks that could not run then."""
@@ -119,10 +122,19 @@ class Outcome:
             f"differences between the nodes: {_found(self.differences)}",
             f"terms with two leaders: {_found(self.duplicate_leaders)}",
             f"verdict: {verdict} ({verdict.keys} keys, at most {verdict.longest} operations each)",
+            *(f"overload: {span}" for span in self.overload or ["none"]),
             *self.notes,
             *self.broken_off,
+            *([f"FAILED: {self._blame()}"] if self.faults and not self.interrupted else []),
         ]
         return "\n".join(lines)
+
+    def _blame(self) -> str:
+        if self.lost or self.returned or self.duplicate_leaders or self.verdict.illegal:
+            return "data or leadership is wrong, which no overload explains"
+        if self.overload:
+            return "overload can explain a missed deadline, but no wrong answer; repeat the run on a quiet machine"
+        return "the machine was not overloaded, so this is a fault of the store or of the rig"
 
 
 def run(
@@ -161,7 +173,12 @@ def run(
     if heavy:
         options["environ"] = {**options.get("environ", {}), **probed(turns_file)}
     cluster = Cluster(folder / "cluster", engine=engine, etcd=etcd, audited=heavy, **options)
-    with cluster.started(), reaching(cluster.nodes), History(folder / "history.jsonl") as history:
+    with (
+        cluster.started(),
+        reaching(cluster.nodes),
+        History(folder / "history.jsonl") as history,
+        sampling() as samples,
+    ):
         if etcd:  # the transport's own write, which its watches do not show, must get revision 1
             node = next(iter(cluster.nodes.values()))
             wait_for(lambda: node.call_etcd("kv/range", {"key": "YQ=="})[0] == 200, "a first revision", PATIENCE_S)
@@ -217,6 +234,7 @@ def run(
             held=holders.happened if holders else Counter(),
             written=writers.happened if writers else Counter(),
             history=history.path,
+            overload=describe_overload(samples, done.periods),
             notes=done.notes,
             broken_off=broken_off,
             interrupted=interrupted,

@@ -97,7 +97,7 @@ def test_heavy_requests(tmp_path: Path, engine: str, report: Report) -> None:
 @each_engine
 @pytest.mark.long
 def test_members_that_come_and_go(tmp_path: Path, engine: str, report: Report) -> None:
-    """Leadership is handed over, and a node that is gone for good is replaced by another."""
+    """Leadership is handed over, and a node that is gone for good is replaced, also while a voter is down."""
     outcome = run(tmp_path, each_of(MEMBERS), engine=engine)
     report(outcome)
     assert outcome.faults == []

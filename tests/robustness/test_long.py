@@ -21,6 +21,7 @@ import pytest
 
 from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
+from tests.robustness.cluster import KEEP_ENTRIES
 from tests.robustness.conftest import KILLS, MINUTES
 from tests.robustness.engines import ALL, APART
 from tests.robustness.faults import (
@@ -48,8 +49,6 @@ SHORT_KILLS = 3
 OVERLAP = 0.3
 ALL_AFTER = 5
 """Number of single-node kills before each kill of all nodes."""
-KEEP_ENTRIES = {"pysyncobj": "RAFTKV_LOG__KEEP_ENTRIES", "sidecar": "RAFTKV_CONSENSUS__SIDECAR__KEEP_ENTRIES"}
-"""A long run keeps little log, so that a member that was away gets a snapshot under writes."""
 
 
 def runs_alone(engine: str) -> bool:
