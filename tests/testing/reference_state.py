@@ -211,7 +211,8 @@ class RaftState(Consensus):
 
     def _know(self, peer: str, address: str) -> None:
         if peer not in self.links:
-            self.links[peer] = Link(self, address)
+            configured = {member.node_id: member.address for member in self.context.members}
+            self.links[peer] = Link(self, configured.get(peer, address))
 
     async def _accept(self, reader: Any, writer: Any) -> None:
         self.accepted.add(writer)
