@@ -3,7 +3,7 @@
     json.dumps(to_plain(order))
     from_plain(json.loads(text), Order)
 
-It knows a model by its methods, so the client needs no pydantic.
+It knows a model by its methods, so the client needs no pydantic. Further types are left to `library_types.py`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from enum import Enum
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
+
+from raftkv_client.library_types import convert_by_library
 
 __all__ = ["from_plain", "to_plain"]
 
@@ -72,7 +74,7 @@ def from_plain(plain: Any, kind: Any, place: str = "the value") -> Any:
         return _to_container(plain, origin, arguments, place)
     if origin is not Literal:
         with suppress(ValueError):
-            return _to_scalar(plain, kind)
+            return _to_leaf(plain, kind)
     raise _misfit(plain, kind, place)
 
 
@@ -161,12 +163,14 @@ def _to_key(name: str, kind: Any, place: str) -> Any:
     raise _misfit(name, kind, f"a key of {place}")
 
 
-def _to_scalar(plain: Any, kind: Any) -> Any:
+def _to_leaf(plain: Any, kind: Any) -> Any:
     if kind in (str, int, float, bool, NoneType):
         if type(plain) is kind or (kind is float and type(plain) is int):
             return plain
     elif not (isinstance(kind, type) and issubclass(kind, date | time | UUID | Enum)):
-        raise TypeError(f"JSON cannot be read into {kind!r}; use a model of pydantic for such types")
+        value = convert_by_library(plain, kind)
+        _refuse_skipped_fields(value, plain)
+        return value
     elif issubclass(kind, Enum):
         return kind(plain)
     elif isinstance(plain, str):  # Python 3.10 does not know the suffix Z
