@@ -9,11 +9,15 @@ from typing import Any, Literal, ParamSpec, TypeVar, overload
 
 from raftkv_client.async_handles import AsyncFlag, AsyncLease, AsyncLock, AsyncStream
 from raftkv_client.async_view import AsyncView
+from raftkv_client.background.abandoned import pending_releases
+from raftkv_client.background.async_renewal import renew_beside_loop, renew_on_loop
+from raftkv_client.background.renewal import THREAD_LIFE_MIN_S
 from raftkv_client.connections.async_pool import AsyncPool, in_own_thread
 from raftkv_client.connections.nodes import Nodes
+from raftkv_client.connections.sockets import BlockingPool
 from raftkv_client.steps import batches, bulk, history, quotas
 from raftkv_client.steps.history import RevertPlan, Time, Version
-from raftkv_client.steps.keepalive import Renewer, Renewers
+from raftkv_client.steps.keepalive import Renewers
 from raftkv_client.steps.leases import Claim, Hold
 from raftkv_client.steps.mirror import Follower
 from raftkv_client.steps.operations import Level, Operations
@@ -25,13 +29,6 @@ __all__ = ["AsyncClient", "AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream",
 
 P = ParamSpec("P")
 V = TypeVar("V")
-
-
-def _start(pool: AsyncPool, renewer: Renewer) -> Callable[[], object]:
-    """Start a task that keeps leases alive, and return the function that stops it."""
-    task = asyncio.ensure_future(pool.run(renewer.rounds()))
-    task.add_done_callback(lambda _task: renewer.end())
-    return task.cancel
 
 
 class AsyncClient:
@@ -63,7 +60,11 @@ class AsyncClient:
         self._renewing = AsyncPool(connections)
         """Renewals have their own connections: behind a queue of other calls, they would come too late."""
         self._waiting = AsyncPool()
-        self._renewers = Renewers(self._operations, partial(_start, self._renewing))
+        self._renewers = Renewers(self._operations, partial(renew_on_loop, self._renewing))
+        self._blocking = BlockingPool()
+        self._lock_renewers = Renewers(
+            self._operations, partial(renew_beside_loop, self._blocking), THREAD_LIFE_MIN_S
+        )
 
     def __repr__(self) -> str:
         return f"AsyncClient({str(self._operations.nodes)!r})"
@@ -80,7 +81,9 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Close the idle connections of this event loop. See `Client.close`."""
-        for pool in (self._pool, self._renewing, self._waiting):
+        for release in pending_releases(self._operations):
+            await release.done.wait_async(release.grace_s)
+        for pool in (self._pool, self._renewing, self._waiting, self._blocking):
             pool.close()
         await asyncio.sleep(0)  # the loop closes them in its next iteration
         if local := self._operations.nodes.local:
@@ -318,7 +321,7 @@ class AsyncClient:
     ) -> AsyncLock:
         """A lock for an `async with` block: only one program at a time is inside. See `Client.lock`."""
         hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder, shared=shared)
-        return AsyncLock(self._waiting, self._renewers, hold)
+        return AsyncLock(self._waiting, self._lock_renewers, hold)
 
     @overload
     def locked(
@@ -354,7 +357,7 @@ class AsyncClient:
     ) -> AsyncLease:
         """Make a semaphore: up to `holders` programs at a time are inside its block. See `Client.semaphore`."""
         hold = Claim(self._operations, "semaphores", name, ttl=ttl, wait=wait, holder=holder, holders=holders)
-        return AsyncLease(self._waiting, self._renewers, hold)
+        return AsyncLease(self._waiting, self._lock_renewers, hold)
 
     def lease(self, ttl: Seconds = 10.0) -> AsyncLease:
         """A lease for keys: those set with `put(key, value, lease=lease)` exist while the `async with` block runs.

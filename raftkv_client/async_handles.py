@@ -8,19 +8,26 @@ import sys
 from collections import deque
 from collections.abc import AsyncIterator
 from types import FrameType, TracebackType
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Final, Generic, Literal, TypeVar, overload
 
+from raftkv_client.background.abandoned import release_later
+from raftkv_client.base_handles import FencedHandle, Handle, Turn
 from raftkv_client.connections.async_pool import AsyncPool
+from raftkv_client.connections.local import background_work
 from raftkv_client.errors import Held
+from raftkv_client.latch import Latch
 from raftkv_client.steps.batches import Batches
-from raftkv_client.steps.keepalive import Renewer, Renewers
-from raftkv_client.steps.leases import INHERITED_POLL_S, FencedHandle, Handle, Hold, LostFlag
+from raftkv_client.steps.keepalive import Renewers
+from raftkv_client.steps.leases import INHERITED_POLL_S, Hold, LostFlag
+from raftkv_client.values import warn_of_truth
 
 __all__ = ["AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream"]
 
 T = TypeVar("T")
 L = TypeVar("L", bound="AsyncLease")
 S = TypeVar("S", bound="AsyncStream[Any]")
+CANCEL_GRACE_S: Final = 0.1
+"""How long a cancelled task waits for its release. With a healthy store, the lock is then free when the task ends."""
 
 
 class AsyncStream(Generic[T]):
@@ -43,65 +50,85 @@ class AsyncStream(Generic[T]):
             raise RuntimeError("the revision is not known yet; first await `begin()` or an entry")
         return self._source.revision
 
+    def __bool__(self) -> bool:
+        if self._source.is_range and not self._ready:
+            warn_of_truth("a range is true even if it has no keys; test `await anext(entries, None)`")
+        return True
+
     def __aiter__(self) -> AsyncIterator[T]:
         return self
 
     async def __anext__(self) -> T:
         while not self._ready:
-            batch = await self._pool.run(self._source.next_batch())
+            with background_work(self._source.has_reached_store):
+                batch = await self._pool.run(self._source.next_batch())
             if batch is None:
                 raise StopAsyncIteration
             self._ready.extend(batch)
         return self._ready.popleft()
 
 
-class AsyncFlag(LostFlag[asyncio.Event]):
+class _LoopLatch(Latch):
+    """Counts as set once the running event loop is closed, which ends the renewal of that loop's locks."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._loop = asyncio.get_running_loop()
+        self._process = os.getpid()
+
+    def is_set(self) -> bool:
+        if self._loop.is_closed() and self._process == os.getpid():
+            self.set()
+        return super().is_set()
+
+
+class AsyncFlag(LostFlag[Latch]):
     """A flag that becomes true once the lease or lock is no longer held."""
 
     async def wait(self) -> None:
         """Wait until the lease or lock is lost."""
-        if not self._hold.is_inherited:
-            await self._event.wait()
+        if not (self or self._hold.is_inherited):
+            await self._event.wait_async()
         while not self:  # noqa: ASYNC110 - no event reaches another process
             await asyncio.sleep(INHERITED_POLL_S)
 
 
-class AsyncLease(Handle):
-    """A lease that a task keeps alive while the `async with` block runs."""
+class AsyncLease(Handle[AsyncFlag]):
+    """A lease that is kept alive while the `async with` block runs. Tasks may share the object."""
 
     def __init__(self, pool: AsyncPool, renewers: Renewers, hold: Hold) -> None:
+        super().__init__(hold, AsyncFlag(hold, Latch()))
         self._pool = pool
         self._renewers = renewers
-        self._hold = hold
-        self._renewer: Renewer | None = None
-        self.lost = AsyncFlag(hold, asyncio.Event())
 
     async def __aenter__(self: L) -> L:
         """Take the lease or lock. Raises RequestError."""
-        await self._take(blocking=True, block=sys._getframe().f_back)
-        return self
+        return await self._take(blocking=True, block=sys._getframe().f_back)
 
-    async def _take(self, *, blocking: bool, block: FrameType | None = None) -> None:
-        self._begin(id(asyncio.current_task()), blocking=blocking, block=block)
+    async def _take(self: L, *, blocking: bool, block: FrameType | None = None) -> L:
+        task = asyncio.current_task()
+        hold = self._template.copy_for(id(task), block)
+        turn = Turn(hold, AsyncFlag(hold, _LoopLatch()))
+        self._begin(turn, task or hold, blocking=blocking)
         try:
-            await self._pool.run(self._hold.acquire(blocking=blocking))
-            self.lost = AsyncFlag(self._hold, asyncio.Event())
-            home = (os.getpid(), asyncio.get_running_loop())
-            self._renewer = self._renewers.keep(home, self._hold, self.lost)
-        except BaseException:
-            await self._release()
+            await self._pool.run(hold.acquire(blocking=blocking))
+            turn.renewer = self._renewers.keep((os.getpid(), asyncio.get_running_loop()), hold, turn.lost)
+        except BaseException as error:
+            await self._release(turn, type(error))
             raise
+        return self._admit(turn)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Release it. Raises Lost if it was lost meanwhile, unless the block itself raised an exception."""
-        if self._hold.is_inherited:
-            return
-        was_lost = bool(self.lost)
-        was_there = await self._release()
-        if kind is None and (was_lost or not was_there):
-            raise self._lost_error()
+        await self._leave(sys._getframe().f_back, kind)
+
+    async def _leave(self, block: FrameType | None, raised: type[BaseException] | None) -> None:
+        if turn := self._remove_turn(block):
+            was_kept = await self._release(turn, raised if block else sys.exc_info()[0])  # as in `finally`
+            if raised is None and not was_kept:
+                raise turn.lost_error()
 
     @overload
     async def acquire(self: L, blocking: Literal[True] = True) -> L: ...
@@ -115,8 +142,7 @@ class AsyncLease(Handle):
         blocking: if False, do not wait for another holder, and return True or False: whether it is now held.
         """
         if blocking:
-            await self._take(blocking=True)
-            return self
+            return await self._take(blocking=True)
         try:
             await self._take(blocking=False)
         except Held:
@@ -125,22 +151,25 @@ class AsyncLease(Handle):
 
     async def release(self) -> None:
         """Do what `async with` does on exit. Raises Lost if it was lost meanwhile."""
-        await self.__aexit__(None, None, None)
+        await self._leave(None, None)
 
-    async def _release(self) -> bool:
-        """Release it, even if the task is cancelled meanwhile."""
-        if self._renewer is not None:
-            self._renewer.leave(self._hold)
-        self.lost.set()
+    async def _release(self, turn: Turn[AsyncFlag], raised: type[BaseException] | None) -> bool:
+        """Return whether it was held until now. After a cancellation, earlier or now, a thread releases it."""
+        hold, was_lost = turn.hold, turn.end()
+        if raised and issubclass(raised, asyncio.CancelledError) and hold.needs_release:
+            await release_later(hold).wait_async(CANCEL_GRACE_S)
+            return not was_lost
         try:
-            return await asyncio.shield(self._pool.run(self._hold.release()))
+            with background_work():  # a new store has nothing to release
+                return await self._pool.run(hold.release()) and not was_lost
         finally:
-            self._hold.in_use.release()
+            if hold.needs_release:
+                release_later(hold)
 
 
-class AsyncLock(FencedHandle, AsyncLease):
+class AsyncLock(FencedHandle[AsyncFlag], AsyncLease):
     """A lock or the leadership of an election, with one holder at a time."""
 
     async def locked(self) -> bool:
         """Ask the store whether anybody holds it, this program included. Raises RequestError."""
-        return await self._pool.run(self._hold.is_locked())
+        return await self._pool.run(self._template.is_locked())

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from raftkv_client.base_view import BaseView
 from raftkv_client.connections.async_pool import AsyncPool
+from raftkv_client.connections.local import background_work
 from raftkv_client.snapshots import Snapshot
 from raftkv_client.steps.mirror import Follower
 
@@ -113,7 +114,8 @@ class AsyncView(BaseView[V]):
         try:
             await self._announce()
             while not self._is_closed:
-                await pool.run(self._follower.advance())
+                with background_work():
+                    await pool.run(self._follower.advance())
                 await self._announce()
         finally:
             pool.close()

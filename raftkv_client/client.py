@@ -5,17 +5,19 @@ Its methods are written out, here and in `aio.py`, because editors cannot show t
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
+from raftkv_client.background.abandoned import wait_for_releases
+from raftkv_client.background.renewal import THREAD_LIFE_MIN_S, renew_on_thread
 from raftkv_client.connections.nodes import Nodes
+from raftkv_client.connections.request_log import is_logging_requests
 from raftkv_client.connections.sockets import BlockingPool
 from raftkv_client.handles import Flag, Lease, Lock, Stream, Watch
 from raftkv_client.steps import batches, bulk, history, quotas
 from raftkv_client.steps.history import RevertPlan, Time, Version
-from raftkv_client.steps.keepalive import Renewer, Renewers
+from raftkv_client.steps.keepalive import Renewers
 from raftkv_client.steps.leases import Claim, Hold
 from raftkv_client.steps.operations import Level, Operations
 from raftkv_client.steps.quotas import Limit, Quota, Usage
@@ -29,36 +31,6 @@ __all__ = ["Client", "Flag", "Lease", "Lock", "Stream", "Watch"]
 
 P = ParamSpec("P")
 V = TypeVar("V")
-
-_THREAD_LIFE_MIN_S = 0.05
-"""Brief locks in a row share a renewing thread: one for each would take two fifths of the client's time."""
-
-
-class _Stop(Exception):
-    """Ends the keep-alive thread after the last `with` block."""
-
-
-def _start(pool: BlockingPool, renewer: Renewer) -> Callable[[], object]:
-    """Start a thread that keeps leases alive, and return the function that stops it.
-
-    Not a method, because Client would then be part of a reference cycle and outlive its last use.
-    """
-    left = threading.Event()
-
-    def pause(seconds: float) -> None:
-        if left.wait(seconds):
-            raise _Stop
-
-    def keep() -> None:
-        try:
-            pool.run(renewer.rounds(), pause)
-        except _Stop:
-            pass
-        finally:
-            renewer.end()
-
-    threading.Thread(target=keep, daemon=True).start()
-    return left.set
 
 
 class Client:
@@ -89,7 +61,7 @@ class Client:
         )
         self._operations = Operations(nodes, timeout)
         self._pool = BlockingPool()
-        self._renewers = Renewers(self._operations, partial(_start, self._pool), _THREAD_LIFE_MIN_S)
+        self._renewers = Renewers(self._operations, partial(renew_on_thread, self._pool), THREAD_LIFE_MIN_S)
 
     def __repr__(self) -> str:
         return f"Client({str(self._operations.nodes)!r})"
@@ -106,6 +78,7 @@ class Client:
 
     def close(self) -> None:
         """Close idle connections, and a `file:` store that no other client uses. The client remains usable."""
+        wait_for_releases(self._operations)
         self._pool.close()
         if local := self._operations.nodes.local:
             local.release()
@@ -127,7 +100,7 @@ class Client:
         """
         nodes = self._operations.nodes
         if nodes.local and not nodes.has_token and level is None and revision is None and min_revision is None:
-            found = nodes.local.get(bytes(octets(key)))
+            found = None if is_logging_requests() else nodes.local.get(bytes(octets(key)))
             if found is not None:
                 return found[0]
         return self._pool.run(
@@ -399,7 +372,7 @@ class Client:
         holder: str | None = None,
         shared: bool = False,
     ) -> Lock:
-        """A lock for a `with` block: only one program at a time is inside.
+        """A lock for a `with` block: only one program at a time is inside. Threads that share it take turns.
 
         ttl: seconds after which others can take the lock if its holder stops renewing it.
         wait: seconds to wait for the lock, without limit by default; 0: not at all. When they are over, `with` raises

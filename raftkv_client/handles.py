@@ -12,12 +12,17 @@ from collections.abc import Iterator
 from types import FrameType, TracebackType
 from typing import Generic, Literal, TypeVar, overload
 
+from raftkv_client.background.abandoned import release_later
+from raftkv_client.base_handles import FencedHandle, Handle, Turn
 from raftkv_client.connections.attempts import clock
+from raftkv_client.connections.local import background_work
 from raftkv_client.connections.sockets import BlockingPool, Stopped
 from raftkv_client.errors import Held
+from raftkv_client.latch import Latch
 from raftkv_client.steps.batches import Batches
-from raftkv_client.steps.keepalive import Renewer, Renewers
-from raftkv_client.steps.leases import INHERITED_POLL_S, FencedHandle, Handle, Hold, LostFlag
+from raftkv_client.steps.keepalive import Renewers
+from raftkv_client.steps.leases import INHERITED_POLL_S, Hold, LostFlag
+from raftkv_client.values import warn_of_truth
 
 __all__ = ["Flag", "Lease", "Lock", "Stream", "Watch"]
 
@@ -44,16 +49,25 @@ class Stream(Generic[T]):
         self.begin()
         return self._source.revision
 
+    def __bool__(self) -> bool:
+        if self._source.is_range and not self._ready:
+            warn_of_truth("a range is true even if it has no keys; test `next(entries, None)`")
+        return True
+
     def __iter__(self) -> Iterator[T]:
         return self
 
     def __next__(self) -> T:
         while not self._ready:
-            batch = self._pool.run(self._source.next_batch())
+            batch = self._fetch()
             if batch is None:
                 raise StopIteration
             self._ready.extend(batch)
         return self._ready.popleft()
+
+    def _fetch(self, wait: float = math.inf) -> list[T] | None:
+        with background_work(self._source.has_reached_store):
+            return self._pool.run(self._source.next_batch(wait))
 
 
 class Watch(Stream[T]):
@@ -85,7 +99,7 @@ class Watch(Stream[T]):
             if left <= 0:
                 return None
             try:
-                batch = self._pool.run(self._source.next_batch(left))
+                batch = self._fetch(left)
             except Stopped:
                 return None
             self._ready.extend(batch or [])
@@ -96,7 +110,7 @@ class Watch(Stream[T]):
         self._pool.stop()
 
 
-class Flag(LostFlag[threading.Event]):
+class Flag(LostFlag[Latch]):
     """A flag that becomes true once the lease or lock is no longer held."""
 
     def wait(self, timeout: float | None = None) -> bool:
@@ -109,41 +123,45 @@ class Flag(LostFlag[threading.Event]):
         return bool(self)
 
 
-class Lease(Handle):
-    """A lease that a thread keeps alive while the `with` block runs."""
+class Lease(Handle[Flag]):
+    """A lease that a thread keeps alive while the `with` block runs. Threads may share the object."""
 
     def __init__(self, pool: BlockingPool, renewers: Renewers, hold: Hold) -> None:
+        super().__init__(hold, Flag(hold, Latch()))
         self._pool = pool
         self._renewers = renewers
-        self._hold = hold
-        self._renewer: Renewer | None = None
-        self.lost = Flag(hold, threading.Event())
 
     def __enter__(self: L) -> L:
         """Take the lease or lock. Raises RequestError."""
-        self._take(blocking=True, block=sys._getframe().f_back)
-        return self
+        return self._take(blocking=True, block=sys._getframe().f_back)
 
-    def _take(self, *, blocking: bool, block: FrameType | None = None) -> None:
-        self._begin(threading.get_ident(), blocking=blocking, block=block)
+    def _take(self: L, *, blocking: bool, block: FrameType | None = None) -> L:
+        hold = self._template.copy_for(threading.get_ident(), block)
+        turn = Turn(hold, Flag(hold, Latch()))
+        self._begin(turn, threading.current_thread(), blocking=blocking)
         try:
-            self._pool.run(self._hold.acquire(blocking=blocking))
-            self.lost = Flag(self._hold, threading.Event())
-            self._renewer = self._renewers.keep(os.getpid(), self._hold, self.lost)
+            self._pool.run(hold.acquire(blocking=blocking))
+            turn.renewer = self._renewers.keep(os.getpid(), hold, turn.lost)
+            return self._admit(turn)
         except BaseException:
-            self._release()
+            if turn in self._turns:
+                self._turns.remove(turn)
+            self._release(turn)
             raise
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Release it. Raises Lost if it was lost meanwhile, unless the block itself raised an exception."""
-        if self._hold.is_inherited or self._renewer is None:  # this process has never held it
+        self._leave(sys._getframe().f_back, kind)
+
+    def _leave(self, block: FrameType | None, raised: type[BaseException] | None) -> None:
+        if self._last.hold is self._template:  # it was never held
             return
-        was_lost = bool(self.lost)
-        was_there = self._release()
-        if kind is None and (was_lost or not was_there):
-            raise self._lost_error()
+        if turn := self._remove_turn(block):
+            was_kept = self._release(turn)
+            if raised is None and not was_kept:
+                raise turn.lost_error()
 
     @overload
     def acquire(self: L, blocking: Literal[True] = True) -> L: ...
@@ -157,8 +175,7 @@ class Lease(Handle):
         blocking: if False, do not wait for another holder, and return True or False: whether it is now held.
         """
         if blocking:
-            self._take(blocking=True)
-            return self
+            return self._take(blocking=True)
         try:
             self._take(blocking=False)
         except Held:
@@ -167,21 +184,23 @@ class Lease(Handle):
 
     def release(self) -> None:
         """Do what `with` does on exit. Raises Lost if it was lost meanwhile."""
-        self.__exit__(None, None, None)
+        self._leave(None, None)
 
-    def _release(self) -> bool:
-        if self._renewer is not None:
-            self._renewer.leave(self._hold)
-        self.lost.set()
+    def _release(self, turn: Turn[Flag]) -> bool:
+        """Return whether it was held until now."""
         try:
-            return self._pool.run(self._hold.release())
+            was_lost = turn.end()
+            with background_work():  # a new store has nothing to release
+                return self._pool.run(turn.hold.release()) and not was_lost
         finally:
-            self._hold.in_use.release()
+            turn.hold.end()  # an interrupt may have come first
+            if turn.hold.needs_release:
+                release_later(turn.hold)
 
 
-class Lock(FencedHandle, Lease):
+class Lock(FencedHandle[Flag], Lease):
     """A lock or the leadership of an election, with one holder at a time."""
 
     def locked(self) -> bool:
         """Ask the store whether anybody holds it, this program included. Raises RequestError."""
-        return self._pool.run(self._hold.is_locked())
+        return self._pool.run(self._template.is_locked())

@@ -8,6 +8,7 @@ name the same key when passed back.
 from __future__ import annotations
 
 import json
+import warnings
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from contextlib import suppress
@@ -29,6 +30,7 @@ __all__ = [
     "put_octets",
     "seconds",
     "value_of",
+    "warn_of_truth",
 ]
 
 Data = str | bytes
@@ -125,6 +127,11 @@ class Line(NamedTuple):
     holders: list[str]
     waiting: list[str]
 
+    def __bool__(self) -> bool:
+        if not self.holders:
+            warn_of_truth("a line is true even though nobody holds the lock; test its `.holders`")
+        return True
+
 
 class Transacted(NamedTuple):
     """The result of a transaction."""
@@ -134,6 +141,16 @@ class Transacted(NamedTuple):
     revision: int
     results: list[Any]
     """One per operation: the entries of a get, the sum of an add, the number of keys a delete removed, else None."""
+
+    def __bool__(self) -> bool:
+        if not self.succeeded:
+            warn_of_truth("the result of a transaction is true even though a condition failed; test its `.succeeded`")
+        return True
+
+
+def warn_of_truth(message: str) -> None:
+    """Warn from a `__bool__` whose True misleads. False would send existing programs down another branch."""
+    warnings.warn(message, RuntimeWarning, stacklevel=3)
 
 
 def lease_id(lease: str | Leased | None) -> str | None:
@@ -161,6 +178,10 @@ def value_of(value: Data | None, document: Any) -> bytes:
     if (value is None) == (document is ...):
         raise TypeError("pass either a value as text or bytes, or json=")
     if value is not None:
+        if not isinstance(value, (str, bytes, bytearray, memoryview)):
+            raise TypeError(
+                f"a value must be text or bytes, not {type(value).__name__}: use str(), or put(key, json=value)"
+            )
         return octets(value)
     with suppress(TypeError):  # it has the program's own types
         return _dump_json(document)

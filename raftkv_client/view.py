@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 
 from raftkv_client.base_view import BaseView, F
 from raftkv_client.connections.attempts import clock
+from raftkv_client.connections.local import background_work
 from raftkv_client.connections.sockets import BlockingPool, Stopped
 from raftkv_client.forks import is_uwsgi_master
 from raftkv_client.steps.mirror import Follower
@@ -49,7 +50,7 @@ class View(BaseView[V]):
         self._is_closed = True
         self._notice_fork()
         self._pool.stop()
-        with self._progress:
+        with self._mutex:
             self._progress.notify_all()
 
     def on_change(self, callback: F) -> F:
@@ -67,13 +68,15 @@ class View(BaseView[V]):
         is_reached = self._goal(revision, is_in_callback=threading.current_thread() is self._thread)
         if is_uwsgi_master():
             self._follow_here(is_reached, timeout)
-        with self._progress:
+        with self._mutex:
             if not self._progress.wait_for(is_reached, min(timeout, threading.TIMEOUT_MAX)):
                 raise self._timeout_error(timeout)
 
     def _start(self, pool: BlockingPool) -> None:
         self._pool = pool
-        self._progress = threading.Condition()
+        self._mutex = threading.RLock()
+        """Taken directly: Ctrl-C in the `with` of a Condition can leave its mutex taken."""
+        self._progress = threading.Condition(self._mutex)
         self._thread = threading.Thread(target=self._follow, name=f"view of {self._follower.prefix!r}", daemon=True)
         if not (self._is_closed or is_uwsgi_master()):
             self._thread.start()
@@ -87,7 +90,7 @@ class View(BaseView[V]):
         self._notice_fork()
         if self._catch_up_until and threading.current_thread() is not self._thread:
             follower = self._follower
-            with self._progress:
+            with self._mutex:
                 self._progress.wait_for(
                     lambda: self._is_closed or follower.error or follower.age <= follower.interval + CATCH_UP_S,
                     self._catch_up_until - clock(),
@@ -100,7 +103,8 @@ class View(BaseView[V]):
             with suppress(Stopped):
                 while not self._is_closed:
                     self._announce()
-                    pool.run(self._follower.advance(), self._pause)
+                    with background_work():
+                        pool.run(self._follower.advance(), self._pause)
         finally:
             pool.close()
 
@@ -125,11 +129,11 @@ class View(BaseView[V]):
                 self._log_failure(callback, error)
             if threading.current_thread() is not self._thread:  # it has forked, and the child has a new thread
                 raise Stopped
-        with self._progress:
+        with self._mutex:
             self._announced = state
             self._progress.notify_all()
 
     def _pause(self, seconds: float) -> None:
-        with self._progress:
+        with self._mutex:
             if self._progress.wait_for(lambda: self._is_closed, seconds):
                 raise Stopped

@@ -22,6 +22,7 @@ import typer
 from raftkv_client import errors as client
 from raftkv_client import system
 from raftkv_client.cli.failures import reported
+from raftkv_client.cli.missing_store import IfMissing, choose_store
 from raftkv_client.cli.printing import printable
 from raftkv_client.client import Client
 from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
@@ -153,15 +154,18 @@ class CliClient(Client):
         ca_file: Path | None,
         timeout: float = TIMEOUT_S,
         example: str = "raftkv ls --url http://127.0.0.1:8180",
+        *,
+        if_missing: IfMissing = IfMissing.CREATE_AND_WARN,
     ) -> None:
         """`example`: a command with --url, for the error if no node is reachable. Raises InvalidRequest."""
         tokens, authorities = (str(file) if file else None for file in (token_file, ca_file))
         timeout = min(ATTEMPT_MAX_S, timeout)
         try:
-            super().__init__(url, token_file=tokens, ca_file=authorities, timeout=timeout)
+            chosen = choose_store(url, if_missing)
+            super().__init__(chosen, token_file=tokens, ca_file=authorities, timeout=timeout)
         except (OSError, ValueError) as error:
             raise client.InvalidRequest(str(error)) from error
-        if (local := self._operations.nodes.local) and local.is_memory:
+        if (local := self._operations.nodes.local) and local.is_memory and chosen == url:
             raise client.InvalidRequest(f"{url} would be private to this command; use file:FOLDER, or {SERVE_IT}")
         self._operations.nodes.is_patient = timeout == TIMEOUT_S
         self._example, self._token_file = example, tokens
@@ -177,6 +181,11 @@ class CliClient(Client):
     @property
     def urls(self) -> list[str]:
         return [node.url for node in self._operations.nodes.all]
+
+    @property
+    def is_local(self) -> bool:
+        """Whether this is a `file:` store, which listens on no port."""
+        return self._operations.nodes.local is not None
 
     def __enter__(self) -> CliClient:
         """Connect to a node. Raises InvalidRequest or Unavailable if none accepts."""
@@ -306,7 +315,7 @@ class CliClient(Client):
 
 
 Connect = Callable[..., CliClient]
-"""A function that makes the client. It takes `timeout` and `example`."""
+"""A function that makes the client. It takes `timeout`, `example` and `if_missing`."""
 
 
 def _with_remedy(error: client.RequestError, url: str, token_file: str | None) -> client.ClientError | None:

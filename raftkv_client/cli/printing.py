@@ -82,12 +82,15 @@ def shell_line(words: Sequence[str]) -> str:
 
 
 def shown(data: bytes, otherwise: str) -> str:
-    """Decode bytes for a terminal, or return `otherwise` if they are not printable text."""
+    """Decode bytes for a terminal, or return `otherwise` if they are not text. Letters that cannot be seen, such as
+    a no-break space, are escaped."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
         return otherwise
-    return text if all(letter.isprintable() or letter in "\n\t" for letter in text) else otherwise
+    if _CONTROL.search(data.replace(b"\r\n", b"").translate(None, b"\n\t")):
+        return otherwise
+    return re.sub(r"[^\n\t]+", lambda found: printable(found[0]), text)
 
 
 def one_line(data: bytes, otherwise: str) -> str:

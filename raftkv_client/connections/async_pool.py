@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
+from contextvars import copy_context
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakValueDictionary
 
@@ -202,7 +203,7 @@ def _start_thread(function: Callable[..., T], *arguments: object) -> Future[T]:
         except BaseException as error:  # noqa: BLE001 - handed to the tasks that wait
             result.set_exception(error)
 
-    threading.Thread(target=call).start()
+    threading.Thread(target=copy_context().run, args=(call,)).start()
     return result
 
 

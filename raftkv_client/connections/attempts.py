@@ -9,6 +9,7 @@ an OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So 
 - So is one that may have been applied: it is idempotent, by nature or by its sequence number (`idempotency.py`).
 - A caller over its rate stays with its node, and waits as long as that says.
 - The call's timeout ends all of that, and the last failure is raised.
+- A refused write is not sent again if the time left is too short to hear the answer (`deadlines.py`).
 
 An abandoned write may still arrive, from the buffers of a hung node, and would undo the next write. So the next write
 first *settles* the abandoned ones: see `settle`.
@@ -21,9 +22,11 @@ import sys
 from collections.abc import Callable, Generator, Mapping
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
+from raftkv_client.connections.deadlines import NODE_TIMEOUT_S, PATIENCE, REFUSAL_S, retry_needs_s, with_deadline
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.local import CannotOpen
 from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
+from raftkv_client.connections.request_log import is_logging_requests, log_attempt
 from raftkv_client.connections.wire import NotSent, Request, Response, document
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
 from raftkv_client.system import clock
@@ -35,7 +38,7 @@ Exchange = tuple[Node, bytes, float, Rivals]
 """A node, the request to send to it, the seconds to wait for the answer, a `Response`, and the node's rivals."""
 Steps = Generator["Exchange | Pause", Any, T]
 
-ATTEMPT_S: Final = 5.0
+ATTEMPT_S: Final = NODE_TIMEOUT_S
 """How long to wait for a node if there are others to ask."""
 ATTEMPT_MAX_S: Final = 1_000_000.0
 """Sockets accept timeouts of at most some weeks, but callers may pass more."""
@@ -65,6 +68,7 @@ class Call(Generic[T]):
         "absent",
         "is_patient",
         "is_sequenced",
+        "needs_outcome",
         "only_reads",
         "read",
         "request",
@@ -87,6 +91,7 @@ class Call(Generic[T]):
         with_wait: Callable[[float], Request] | None = None,
         only_reads: bool = False,
         is_patient: bool = False,
+        needs_outcome: bool = True,
     ) -> None:
         """`timeout`: seconds; None: the client's.
 
@@ -97,6 +102,7 @@ class Call(Generic[T]):
         only_reads: the request changes nothing, although it is no GET.
         is_patient: waiting for the caller's rate does not count towards the timeout. That suits a part of something
             larger, whose earlier parts may have left a debt of any length.
+        needs_outcome: False if a last chance of success is worth more than knowing that a write was not applied.
         """
         self.request = request
         self.read = read
@@ -107,6 +113,7 @@ class Call(Generic[T]):
         self.with_wait = with_wait
         self.only_reads = only_reads or request.method == "GET"
         self.is_patient = is_patient
+        self.needs_outcome = needs_outcome and not self.only_reads
         self.tried = 0
         self.sent = 0.0
         """When the last attempt began, by the clock passed to `attempts`."""
@@ -129,6 +136,9 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
     sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
     rivals = nodes.rivals
     refusals = 0
+    patience = PATIENCE if call.needs_outcome else 1.0
+    needed_s = 0.0
+    """The least time for a further attempt, once a node has refused the write."""
     try:
         while True:
             node = nodes.current
@@ -136,15 +146,23 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
             call.sent = clock()
             left = min(ATTEMPT_MAX_S, max(until - call.sent, 0.001))
             is_last = len(nodes.all) == 1 or left <= 1
-            attempt_timeout = left if is_last else min(left, call.waits + min(ATTEMPT_S, left / 2))
+            attempt_timeout = left
+            if not is_last:
+                attempt_timeout = min(left, call.waits + max(needed_s, min(ATTEMPT_S, left / 2) * patience))
+            request = call.request
+            if attempt_timeout < REFUSAL_S and call.needs_outcome:
+                request = with_deadline(request, attempt_timeout)
             head, refused_epochs = node.head, nodes.refused_epochs
-            request = call.request.encode(head + sequence.head if sequence else head)
+            exchange = node, request.encode(head + sequence.head if sequence else head), attempt_timeout, rivals
             try:
-                answer: Response = yield node, request, attempt_timeout, rivals
+                if is_logging_requests():
+                    answer = yield from _exchange_and_log(exchange, request, call.tried + refusals)
+                else:
+                    answer = yield exchange
                 if nodes.refused_epochs is not refused_epochs:
                     _drop_superseded(nodes, answer, refused_epochs)
             except Overtaken as raised:
-                nodes.leave(node, raised.winner)
+                nodes.leave(node, raised.winner, "slow to connect")
                 rivals = Rivals(rivals.nodes, rivals.after_s * 2)  # a distant node may be the only one that can serve
                 continue
             except OSError as raised:
@@ -174,6 +192,8 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
                 if error.code == "turn_passed" and (not is_unknown or clock() - began < _dedupe_s(answer)):
                     sequence, is_unknown = SequenceNumber(), False
                     continue
+                if call.needs_outcome:
+                    needed_s = max(needed_s, retry_needs_s(request, clock() - call.sent))
             if error.outcome == "unknown" and call.only_reads:  # a proxy's page; a read changes nothing
                 error = Unavailable(str(error), code=error.code, retryable=error.retryable)
             is_unknown = is_unknown or error.outcome == "unknown"
@@ -185,9 +205,9 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
                     until += clock() - call.sent + pause
             else:
                 if error.retryable:
-                    nodes.leave(node)
+                    nodes.leave(node, reason=error.code)
                 pause = _pause(*divmod(call.tried, len(nodes.all)), error)
-            last = until
+            last = until if is_unknown else until - needed_s
             if sequence and sequence.number == 1 and is_unknown:
                 last = min(until, began + FIRST_WRITE_RETRY_S)
             elif error.code == "unreachable" and call.timeout is None and not nodes.have_answered:
@@ -210,6 +230,17 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
         error = None  # break the reference cycle with its traceback
 
 
+def _exchange_and_log(exchange: Exchange, request: Request, attempt: int) -> Steps[Response]:
+    url, began = exchange[0].url, clock()
+    try:
+        answer: Response = yield exchange
+    except (OSError, GeneratorExit) as error:
+        log_attempt(url, request, error, attempt, clock() - began)
+        raise
+    log_attempt(url, request, answer, attempt, clock() - began)
+    return answer
+
+
 def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> Steps[None]:
     """Make sure that no abandoned write is applied later. If this raises RequestError, the new write was not sent.
 
@@ -224,6 +255,7 @@ def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> 
             lambda _answer: None,
             timeout=until - clock(),
             absent={"idempotency_mismatch": None, "turn_passed": None},
+            needs_outcome=False,
         )
         try:
             yield from attempts(nodes, call, 0.0, clock)

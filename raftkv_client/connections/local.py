@@ -13,19 +13,32 @@ import socket
 import sys
 import threading
 import weakref
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import Final, Protocol
 
 from raftkv_client import system
 from raftkv_client.connections.wire import NotSent
 from raftkv_client.values import Entry
 
-__all__ = ["PROGRAM_ID", "SERVE_IT", "CannotOpen", "LocalStore", "is_local"]
+__all__ = [
+    "PROGRAM_ID",
+    "SERVE_IT",
+    "CannotOpen",
+    "LocalStore",
+    "background_work",
+    "folder_of",
+    "is_local",
+    "lacks_store",
+    "may_open",
+]
 
 ENTRY_POINTS: Final = "raftkv_client.schemes"
 SERVE_IT: Final = "run `raftkv up`, and use the URL that it prints"
 PROGRAM_ID: Final = os.urandom(16)
 """The same in all processes that are forked from this one."""
+_IS_BACKGROUND: Final = ContextVar("raftkv_is_background", default=False)
 
 
 class Store(Protocol):
@@ -105,6 +118,43 @@ def is_local(url: str) -> bool:
     return url.startswith(("file:", "memory:")) and not url.partition(":")[2].isdigit()
 
 
+@contextmanager
+def background_work(is_background: bool = True) -> Iterator[None]:
+    """Keep the calls in this block from creating a `file:` store, which would bring a removed folder back."""
+    token = _IS_BACKGROUND.set(is_background)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector closes a coroutine outside its context
+            _IS_BACKGROUND.reset(token)
+
+
+def may_open(folder: str) -> bool:
+    """Return False if the caller is background work, and opening the folder would create a store."""
+    return not (_IS_BACKGROUND.get() and lacks_store(folder))
+
+
+def lacks_store(folder: str) -> bool:
+    """Return whether opening a folder would create a store. False for one that cannot be opened at all."""
+    from pathlib import Path  # noqa: PLC0415 - slow to import
+
+    node = Path(folder, "node1")
+    data, config = node / "data", node / "raftkv.toml"
+    try:
+        if data.is_dir() and any(data.iterdir()):
+            return False
+        with suppress(FileNotFoundError):
+            if b'data_dir = "data"' not in config.read_bytes().splitlines():  # its data is elsewhere
+                return False
+        is_dead_link = any(path.is_symlink() and not path.exists() for path in (node, data))
+        is_data_directory = Path(folder, "identity.json").exists()
+        return not (is_dead_link or is_data_directory)
+    except FileNotFoundError:  # it is being removed
+        return True
+    except OSError:
+        return False
+
+
 class LocalStore:
     """One client's use of a store, from its first connection until `release` or its end."""
 
@@ -112,7 +162,7 @@ class LocalStore:
         """Raises ValueError for an invalid address, or if `raftkv` is not installed."""
         scheme, _, name = url.partition(":")
         self.is_memory = scheme == "memory"
-        name = name if self.is_memory else _folder_of(url)
+        name = name if self.is_memory else folder_of(url)
         self.address = f"{scheme}:{name}"
         """The same for all spellings of a path."""
         self._shared = _STORES.get(self.address) or _STORES.setdefault(self.address, _Shared(_load(scheme, name)))
@@ -122,10 +172,10 @@ class LocalStore:
     def connect(self, timeout_s: float) -> socket.socket:
         """Return a new connection. Blocks while the store opens. Raises CannotOpen."""
         shared, until = self._shared, system.clock() + timeout_s
-        if not shared.lock.acquire(timeout=max(0.0, timeout_s)):
-            late = shared.store.timeout_error()
-            raise CannotOpen(f"{self.address} cannot be opened: {late}") from late
-        try:
+        lock = shared.lock
+        try:  # Ctrl-C can strike after any call, so none comes between `acquire`, this block and `release`
+            if not lock.acquire(timeout=max(0.0, timeout_s)):
+                raise shared.store.timeout_error()
             shared.leave_to_parent()
             shared.users.add(self._user)
             return shared.store.connect(until - system.clock())
@@ -134,7 +184,10 @@ class LocalStore:
                 shared.users.discard(self._user)
             raise CannotOpen(f"{self.address} cannot be opened: {error}") from error
         finally:
-            shared.lock.release()
+            try:  # noqa: SIM105 - `suppress` would be a call
+                lock.release()
+            except RuntimeError:  # this thread did not get it
+                pass
 
     def is_removed(self) -> bool:
         """Return whether idle connections lead to a store whose files are gone."""
@@ -158,7 +211,8 @@ class LocalStore:
             self._shared.release(self._user)
 
 
-def _folder_of(url: str) -> str:
+def folder_of(url: str) -> str:
+    """Return the absolute path of a `file:` address. Raises ValueError."""
     from pathlib import Path  # noqa: PLC0415 - slow to import
 
     path = url.removeprefix("file:")

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from raftkv_client.connections.idempotency import SequenceNumbers
 from raftkv_client.connections.local import LocalStore, is_local
+from raftkv_client.connections.request_log import log_change_of_node
 from raftkv_client.connections.tls import CERTIFICATE_FILE, TlsFiles
 from raftkv_client.connections.wire import NotSent, Response
 
@@ -104,10 +105,12 @@ class Nodes:
         """Whether any node has ever answered. Until then the URL may be wrong, so calls limit their retries."""
         return any(node.has_answered for node in self.all)
 
-    def leave(self, node: Node, to: Node | None = None) -> None:
+    def leave(self, node: Node, to: Node | None = None, reason: str = "unreachable") -> None:
         """Switch to another node, by default the next, unless another thread has already done so."""
         if self.current is node:
             self.current = to or self.all[(self.all.index(node) + 1) % len(self.all)]
+            if self.current is not node:
+                log_change_of_node(node.url, self.current.url, reason)
 
     def has_new_token(self, node: Node, refused_head: str) -> bool:
         """Read the token file again, and return whether the token is now another than a refused request had. Another

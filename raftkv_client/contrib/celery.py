@@ -15,6 +15,7 @@ from celery import beat
 
 from raftkv_client import values
 from raftkv_client.client import Client, Lock
+from raftkv_client.connections.local import background_work
 from raftkv_client.contrib.job_records import read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
 from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, QuotaExceeded, Unauthorized
@@ -109,13 +110,14 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         """Send one task that is due, if this process leads. Returns the seconds until the next call."""
         self._is_ticking = True
         try:
-            term = self._leadership.poll(self._check_broker)
-            if term is None:
-                return POLL_INTERVAL_S
-            if term is not self._loaded_in:
-                self._load()
-                self._loaded_in = term
-            return float(super().tick(*arguments, **options))
+            with background_work(self._leadership.has_reached_store):
+                term = self._leadership.poll(self._check_broker)
+                if term is None:
+                    return POLL_INTERVAL_S
+                if term is not self._loaded_in:
+                    self._load()
+                    self._loaded_in = term
+                return float(super().tick(*arguments, **options))
         except ClientError as error:
             log.warning("beat sends nothing for now: %s", error)
             self._loaded_in = None

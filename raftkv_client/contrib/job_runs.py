@@ -14,6 +14,7 @@ from typing import Any, Final
 from apscheduler.job import Job
 
 from raftkv_client.client import Client
+from raftkv_client.connections.local import background_work
 from raftkv_client.contrib.job_records import read_next_run_s
 from raftkv_client.contrib.job_timetable import Timetable
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
@@ -62,6 +63,15 @@ class Runs:
 
     def take_due(self, now: datetime) -> Iterator[DueJob]:
         """Yield due jobs. Each is recorded only when it is asked for, so whatever ends the turn loses one at most."""
+        jobs = self._take_due(now)
+        while True:
+            with background_work(self._leadership.has_reached_store):  # not around `yield`: jobs would inherit it
+                job = next(jobs, None)
+            if job is None:
+                return
+            yield job
+
+    def _take_due(self, now: datetime) -> Iterator[DueJob]:
         self._has_more = True
         try:
             last = self._leadership.term

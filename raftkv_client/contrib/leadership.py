@@ -35,6 +35,8 @@ class Leadership:
         self._name = prefix.removesuffix("/")
         self._ttl = ttl
         self._leader: str | None = None
+        self.has_reached_store = False
+        """From then on, the scheduler's loop is background work, which creates no `file:` store."""
         self.term: Lock | None = None
         """The leadership that `poll` last found. Each term is a new object."""
 
@@ -57,6 +59,7 @@ class Leadership:
 
     def _is_vacant(self) -> bool:
         known, self._leader = self._leader, self._client.leader(self._name)
+        self.has_reached_store = True
         if self._leader not in (None, known):
             log.info("standing by: %r leads the election %r", self._leader, self._name)
         return self._leader is None

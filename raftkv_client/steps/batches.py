@@ -26,10 +26,15 @@ ANSWER_S: Final = 1.0
 class Batches(Protocol[T]):
     """The parts of a range or of a watch."""
 
+    is_range: bool
     revision: int
     """The revision of a range, once its first part has arrived. For a watch, the last one that was fully returned."""
     has_begun: bool
     """Whether `revision` is known."""
+
+    @property
+    def has_reached_store(self) -> bool:
+        """Whether the next part continues on a store that was there before, and so must not create one."""
 
     def begin(self) -> Steps[None]:
         """Learn `revision` now. Otherwise, the first `next_batch` does."""
@@ -41,6 +46,8 @@ class Batches(Protocol[T]):
 
 class Pages:
     """The entries of a range, all as of one revision."""
+
+    is_range = True
 
     def __init__(
         self,
@@ -63,6 +70,10 @@ class Pages:
         self.epoch = ""
         """The epoch of that revision; empty if the node did not say."""
         self._first: list[Entry] | None = None
+
+    @property
+    def has_reached_store(self) -> bool:
+        return self.has_begun
 
     def begin(self) -> Steps[None]:
         if not self.has_begun:
@@ -96,6 +107,8 @@ class WatchBatches:
     """The changes after a revision, each once. After a failure, it continues at another node, without a time
     limit."""
 
+    is_range = False
+
     def __init__(
         self, operations: Operations, bounds: dict[str, bytes], *, after: int | None, catch_up: bool
     ) -> None:
@@ -107,6 +120,10 @@ class WatchBatches:
         self.revision = after or 0
         self.has_begun = after is not None
         self._next = self.revision
+
+    @property
+    def has_reached_store(self) -> bool:
+        return self.has_begun and self._operations.nodes.have_answered
 
     def begin(self) -> Steps[None]:
         """Learn the current revision, unless one was given, so that the watch starts now and not at `next_batch`."""

@@ -14,7 +14,7 @@ from raftkv_client.errors import Compacted, RequestError
 from raftkv_client.steps.batches import PAGE
 from raftkv_client.steps.operations import Operations, query, quoted
 from raftkv_client.steps.quotas import Quota, known_quotas, require_room
-from raftkv_client.values import Data, field_of, octets
+from raftkv_client.values import Data, field_of, octets, warn_of_truth
 
 __all__ = [
     "KeyRevert",
@@ -67,6 +67,11 @@ class RevertPlan(NamedTuple):
     missing_history: dict[str, int]
     """By how much an admin must first raise `history_revisions` and `history_bytes`; empty if the history is long
     enough. Otherwise the first transactions would push `to` out of it, and the others could not follow."""
+
+    def __bool__(self) -> bool:
+        if not self.changes:
+            warn_of_truth("a plan is true even though it changes nothing; test its `.changes`")
+        return True
 
 
 def history(operations: Operations, key: Data, *, limit: int | None, timeout: float | None) -> Steps[list[Version]]:

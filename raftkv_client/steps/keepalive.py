@@ -34,35 +34,43 @@ class Renewer:
         self._operations = operations
         self._home = home
         self._holds = {hold: lost}
+        self.ttl = hold.ttl
         self._every = hold.ttl / RENEWALS
         self._next = clock() + self._every
         self._stay_s = min(life_min_s, self._every / 10)
         """While this is not 0, it goes on without holds."""
-        self._has_ended = False
+        self.has_ended = False
         self._lock = threading.Lock()
         self.stop: Callable[[], object] = lambda: None
+        self.check_home: Callable[[], None] = lambda: None
+        """Called before each round, and before a hold leaves, to notice a blocked event loop."""
+
+    @property
+    def holds(self) -> list[Hold]:
+        return list(self._holds.copy())
 
     def accept(self, home: object, hold: Hold, lost: LostFlag[Any]) -> bool:
         """Take over a hold, and return True, unless the next round might come too late for it."""
         if self._home != home:  # after a fork, the thread is gone and the lock may be stuck
             return False
         with self._lock:
-            if self._has_ended or hold.until < self._next + self._every:
+            if self.has_ended or hold.until < self._next + self._every:
                 return False
             self._holds[hold] = lost
             return True
 
     def leave(self, hold: Hold) -> None:
+        self.check_home()
         with self._lock:
             self._holds.pop(hold, None)
             if not self._holds and not self._stay_s:
-                self._has_ended = True
+                self.has_ended = True
                 self.stop()
 
     def end(self) -> None:
         """Report all holds as lost, because nothing renews them any more."""
         with self._lock:
-            self._has_ended = True
+            self.has_ended = True
             for lost in self._holds.values():
                 lost.set()
 
@@ -73,7 +81,7 @@ class Renewer:
             self._stay_s = 0.0
         while holds := self._held():
             first = min(hold.until for hold in holds)
-            due = first - holds[0].ttl + self._every
+            due = first - self.ttl + self._every
             self._next = min(first, max(due, clock() + self._every / 10))
             yield Pause(max(0.0, self._next - clock()))
             if holds := self._held():  # the machine may have been suspended
@@ -82,9 +90,10 @@ class Renewer:
 
     def _held(self) -> list[Hold]:
         """Drop the holds that were lost, and return the others."""
+        self.check_home()
         with self._lock:
             self._holds = {hold: lost for hold, lost in self._holds.items() if not lost}
-            self._has_ended = not self._holds
+            self.has_ended = not self._holds
             return list(self._holds)
 
 

@@ -16,7 +16,6 @@ import os
 import sys
 import threading
 from collections.abc import Iterable
-from contextlib import suppress
 from socket import gethostname
 from types import FrameType
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -24,19 +23,19 @@ from weakref import WeakValueDictionary
 
 from raftkv_client.connections.attempts import Call, Pause, Steps, attempts, clock
 from raftkv_client.connections.wire import Request, Response, document
-from raftkv_client.errors import Held, Lost, RequestError, Unauthorized, Unavailable
+from raftkv_client.errors import Held, RequestError, Unauthorized, Unavailable
 from raftkv_client.forks import shared_float
 from raftkv_client.steps.operations import Operations, query, quoted
 from raftkv_client.transactions import Compare, compare
 from raftkv_client.values import Seconds, seconds
 
-__all__ = ["INHERITED_POLL_S", "Claim", "FencedHandle", "Handle", "Hold", "LostFlag", "clock", "renew"]
+__all__ = ["GIVE_UP_S", "INHERITED_POLL_S", "Claim", "Hold", "LostFlag", "clock", "renew"]
 
 WAIT_MAX_S: Final = 3_600.0
 UNRENEWED_MIN: Final = 2 / 3
 """A claim is renewed before work starts if less than this part of its time to live is left."""
 GIVE_UP_S: Final = 1.0
-"""Seconds to spend on releasing a claim when the caller gives up."""
+"""Seconds that a caller who gives up, or a program that ends, waits for the release of a claim."""
 INHERITED_POLL_S: Final = 0.1
 """Seconds between the checks of a child process that waits for the loss of its parent's lease."""
 
@@ -47,14 +46,21 @@ _OWN_CLAIMS: Final[WeakValueDictionary[tuple[int, int, str, str], Claim]] = Weak
 class Hold:
     """A lease, from its grant until it is released or lost."""
 
+    places = 1
+    """More than one in a semaphore."""
+    shows_liveness = True
+    """Whether it tells others that the program works, and so must end when the program's event loop hangs."""
+
     def __init__(self, operations: Operations, ttl: Seconds) -> None:
-        self._operations = operations
+        self.operations = operations
         self.ttl = seconds(ttl)
         self._until: list[float] | memoryview[float] = [-math.inf]
         self._process = os.getpid()
         self.lease = ""
         self.what = "the lease"
-        self.in_use = threading.Lock()
+        self._unreleased = ""
+        """The lease, from `end` until `release` has removed it."""
+        self._unreleased_until = -math.inf
         self.is_taken = False
         self.owner = 0
         """Identifies the thread or task that asked for it."""
@@ -62,6 +68,8 @@ class Hold:
         """The frame whose `with` holds it."""
         self.refusal = ""
         """Why a node refused the token of the last renewal, to end a message with."""
+        self.stall_s = 0.0
+        """How long its event loop was blocked since the last renewal, if that was long."""
 
     @property
     def until(self) -> float:
@@ -77,9 +85,18 @@ class Hold:
         """Whether it belongs to a parent process."""
         return self._process != os.getpid()
 
-    def adopt(self) -> None:
-        """Make it this process's, before it is acquired."""
-        self._process, self._until = os.getpid(), shared_float(-math.inf)
+    @property
+    def needs_release(self) -> bool:
+        """Whether the store may still have it after `end`."""
+        return bool(self._unreleased)
+
+    def copy_for(self, owner: int, block: FrameType | None) -> Hold:
+        """Return a hold with the terms of this unused one, for a thread or task of this process to acquire."""
+        hold = object.__new__(type(self))
+        vars(hold).update(vars(self))
+        hold._process, hold._until = os.getpid(), shared_float(-math.inf)
+        hold.owner, hold.block = owner, block
+        return hold
 
     def has_ended(self) -> bool:
         return clock() >= self._until[0]
@@ -91,31 +108,39 @@ class Hold:
         self.is_taken = True
 
     def _claim(self, call: Call[None]) -> Steps[None]:
-        yield from attempts(self._operations.nodes, call, self._operations.timeout, clock)
+        yield from attempts(self.operations.nodes, call, self.operations.timeout, clock)
         self.until = call.sent + self.ttl
 
     def _read_grant(self, answer: Response) -> None:
         """Store the lease as soon as the answer arrives: a caller that gives up now must still release it."""
         self.lease = document(answer)["lease"]
 
-    def release(self) -> Steps[bool]:
-        """Release the lease. Returns False if it had already ended.
+    def end(self) -> None:
+        """Stop holding it, without a request. May be called twice."""
+        was_lost = self.is_taken and self.has_ended()  # nothing is left to release, and perhaps no node answers
+        if self.lease and not was_lost:
+            self._unreleased, self._unreleased_until = self.lease, self.until
+        self.lease, self.until, self.is_taken, self.block = "", -math.inf, False, None
 
-        If no node can be reached, the lease expires by itself, and the result is True.
+    def release(self, timeout: float | None = None) -> Steps[bool]:
+        """End the lease, and remove it from the store. Returns False if somebody else had removed it.
+
+        If no node can be reached, the lease expires by itself, and the result is True. After a cancellation or an
+        interrupt, another call continues.
         """
-        was_lost, self.block = self.is_taken and self.has_ended(), None
-        lease, self.lease, self.until, self.is_taken = self.lease, "", -math.inf, False
-        if not lease:
+        self.end()
+        if not self._unreleased:
             return True
-        if was_lost:  # nothing is left to release, and perhaps no node answers
-            return False
-        call = Call(self._removal(lease), lambda _answer: True, timeout=min(self.ttl, self._operations.timeout))
+        timeout = timeout or min(self.ttl, self.operations.timeout)
+        call = Call(self._removal(self._unreleased), lambda _answer: True, timeout=timeout, needs_outcome=False)
         call.absent = {"lease_not_found": False, "claim_not_found": False}
         try:
-            was_there = yield from attempts(self._operations.nodes, call, self._operations.timeout)
+            was_there = yield from attempts(self.operations.nodes, call, self.operations.timeout)
         except RequestError:
-            return True
-        return was_there or call.tried > 1  # an earlier attempt may have released it
+            was_there = True
+        self._unreleased = ""
+        # An earlier attempt may have released it, or it may have expired after the holder had finished.
+        return was_there or call.tried > 1 or clock() >= self._unreleased_until
 
     def _removal(self, lease: str) -> Request:
         return Request("DELETE", f"/v1/leases/{lease}")
@@ -128,7 +153,8 @@ def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
         return
     body = json.dumps({"leases": list(leases)}).encode()
     request = Request("POST", "/v1/leases/keepalive", {"content-type": "application/json"}, body)
-    call = Call(request, _renewed, timeout=min(hold.until for hold in leases.values()) - clock())
+    left = min(hold.until for hold in leases.values()) - clock()
+    call = Call(request, _renewed, timeout=left, needs_outcome=False)
     try:
         renewed = yield from attempts(operations.nodes, call, 0.0, clock)
     except Unauthorized as error:
@@ -139,6 +165,7 @@ def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
         hold.refusal = ""
         if hold.lease == lease and not hold.has_ended():  # once reported as lost, it stays lost
             hold.until = call.sent + hold.ttl if lease in renewed else -math.inf
+            hold.stall_s = 0.0
 
 
 def _renewed(answer: Response) -> set[str]:
@@ -196,6 +223,8 @@ class Claim(Hold):
         """`wait`: seconds; None: without limit; 0: not at all. `holders`: how many can hold a semaphore at a time."""
         super().__init__(operations, ttl)
         self.what = repr(name)
+        self.places = int(holders or 1)
+        self.shows_liveness = kind == "elections"
         self._path = f"/v1/{kind}/{quoted(name)}"
         self._prefix = f"{kind}/{name.replace('%', '%25').replace('/', '%2F')}/"
         self._holder = holder
@@ -216,12 +245,12 @@ class Claim(Hold):
     def is_locked(self) -> Steps[bool]:
         """Ask the store whether anybody holds it."""
         call = Call(Request("GET", self._path), lambda answer: bool(document(answer)["holders"]), timeout=None)
-        return attempts(self._operations.nodes, call, self._operations.timeout)
+        return attempts(self.operations.nodes, call, self.operations.timeout)
 
     def acquire(self, *, blocking: bool = True) -> Steps[None]:
         """Return once the claim is held. Raises Held after its time to wait, or without `blocking` at once."""
         wait = self._wait if blocking else 0.0
-        nodes = self._operations.nodes
+        nodes = self.operations.nodes
         store = nodes.local.address if nodes.local else str(nodes)
         key = self._own_key = os.getpid(), self.owner, store, self._path
         threads_key = os.getpid(), threading.get_ident(), store, self._path  # a task may run inside a thread's block
@@ -233,7 +262,7 @@ class Claim(Hold):
             except Held:
                 self._report_own_wait(earlier, wait)
                 yield from self._acquire(wait)
-        if self._terms["holders"] in (None, 1):  # in a larger semaphore, others free places too
+        if self.places == 1:  # in a larger semaphore, others free places too
             _OWN_CLAIMS.setdefault(key, self)
 
     def _report_own_wait(self, earlier: Claim, wait: float) -> None:
@@ -248,7 +277,7 @@ class Claim(Hold):
         logging.getLogger("raftkv_client").warning("%s; it now waits for itself", message)
 
     def _acquire(self, wait: float) -> Steps[None]:
-        nodes = self._operations.nodes
+        nodes = self.operations.nodes
         until = clock() + wait
         while True:
             # As long as no node has answered, the URL may be wrong.
@@ -257,7 +286,7 @@ class Claim(Hold):
                 yield from self._enqueue(min(left, WAIT_MAX_S))
                 if self.until - clock() < self.ttl * UNRENEWED_MIN:
                     self.until = clock() + self.ttl  # only to allow the renewal, which sets it exactly
-                    yield from renew(self._operations, [self])
+                    yield from renew(self.operations, [self])
                 if not self.has_ended():
                     self.is_taken = True
                     return
@@ -271,7 +300,7 @@ class Claim(Hold):
     def _enqueue(self, wait: float) -> Steps[None]:
         self._pending_key = os.urandom(12).hex()
         try:
-            yield from self._claim(self._call(wait, wait + self._operations.timeout if wait else None))
+            yield from self._claim(self._call(wait, wait + self.operations.timeout if wait else None))
         except RequestError:
             self._pending_key = ""
             raise
@@ -286,18 +315,27 @@ class Claim(Hold):
 
         return Call(request(wait), self._read_grant, timeout=timeout, waits=wait, with_wait=request if wait else None)
 
-    def release(self) -> Steps[bool]:
+    @property
+    def needs_release(self) -> bool:
+        return bool(self._pending_key) or super().needs_release
+
+    def end(self) -> None:
+        if _OWN_CLAIMS.get(self._own_key) is self:
+            del _OWN_CLAIMS[self._own_key]
+        super().end()
+
+    def release(self, timeout: float | None = None) -> Steps[bool]:
         """Release the claim, even one that may have been granted just as the caller gave up.
 
         Sending the same claim again either returns its lease, or removes it from the queue.
         """
-        if _OWN_CLAIMS.get(self._own_key) is self:
-            del _OWN_CLAIMS[self._own_key]
         if self._pending_key:
-            with suppress(RequestError):
-                yield from self._claim(self._call(0.001, GIVE_UP_S))
-            self._pending_key = ""
-        return (yield from super().release())
+            try:
+                yield from self._claim(self._call(0.001, timeout or GIVE_UP_S))
+            except RequestError as error:
+                if isinstance(error, Held) or not error.retryable:
+                    self._pending_key = ""
+        return (yield from super().release(timeout))
 
     def _read_grant(self, answer: Response) -> None:
         won: dict[str, Any] = document(answer)
@@ -314,56 +352,3 @@ def _is_running(block: FrameType | None) -> bool:
     while frame is not None and frame is not block:
         frame = frame.f_back
     return frame is not None
-
-
-class Handle:
-    """The part of a lease object that both clients share."""
-
-    _hold: Hold
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.lease or 'not held'}>"
-
-    @property
-    def lease(self) -> str:
-        """The lease id; empty outside the `with` block."""
-        return self._hold.lease
-
-    def _begin(self, owner: int, *, blocking: bool, block: FrameType | None) -> None:
-        """Refuse a second, concurrent use, which would release the first one's lease. Raises RuntimeError, or without
-        `blocking`, Held."""
-        if self._hold.in_use.acquire(blocking=False):
-            self._hold.adopt()
-            self._hold.owner, self._hold.block = owner, block
-            return
-        if blocking:
-            raise RuntimeError("already in use; create a new one from the client for each `with` block")
-        raise Held(f"{self._hold.what} is in use in this program", code="held")
-
-    def _lost_error(self) -> Lost:
-        """Return the error for a block that lost its lease or lock before the end."""
-        return Lost(
-            f"{self._hold.what} was lost while the block ran: others may have held it since{self._hold.refusal}"
-        )
-
-
-class FencedHandle(Handle):
-    """The part of a lock object that both clients share."""
-
-    _hold: Claim
-
-    @property
-    def token(self) -> int:
-        """The fencing token: the `create_revision` of the claim, higher than that of every earlier holder. The
-        protected resource should remember the highest token it has seen and refuse lower ones."""
-        return self._hold.token
-
-    @property
-    def fence(self) -> Compare:
-        """A condition for transactions: the lock is still held."""
-        return self._hold.fence
-
-    def keep_taken(self) -> None:
-        """Call this last in the `with` block to leave the lock taken until `ttl` is over, so that latecomers skip the
-        job."""
-        self._hold.lease = ""  # `release` then releases nothing

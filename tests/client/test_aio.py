@@ -246,12 +246,12 @@ def test_locks(store_url: str, run_loop: RunLoop) -> None:
 
 def test_who_keeps_a_lock_may_be_cancelled_too(store_url: str, run_loop: RunLoop) -> None:
     """If the renewing task is cancelled, for example with all tasks, the holder learns at once that it may lose the
-    lock."""
+    election."""
 
     async def program(db: AsyncClient) -> None:
         before = asyncio.all_tasks()
         with pytest.raises(Lost):  # noqa: PT012 - what is in the block matters
-            async with db.lock("a", ttl=600) as lock:
+            async with db.elect("a", "me", ttl=600) as lock:
                 (keeper,) = asyncio.all_tasks() - before
                 keeper.cancel()
                 await lock.lost.wait()

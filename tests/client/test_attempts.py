@@ -233,7 +233,7 @@ def test_a_lock_is_released_after_what_was_given_up_is_settled() -> None:
     nodes = Nodes("http://a:1", None, None, None)
     with pytest.raises(OutcomeUnknown):
         execute([SILENT], nodes=nodes, call=Call(Request("PUT", "/"), bool, timeout=1, is_sequenced=True))
-    steps = attempts(nodes, Call(Request("DELETE", "/v1/leases/1"), bool, timeout=1), 0.0)
+    steps = attempts(nodes, Call(Request("DELETE", "/v1/leases/1"), bool, timeout=30), 0.0)
     assert next(steps)[1].startswith(b"POST /v1/txn ")
     assert steps.send(DONE)[1].startswith(b"DELETE /v1/leases/1 ")
     steps.close()

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field
 from datetime import date, datetime, time, timezone
 from enum import Enum
 from itertools import count
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple, NewType, TypedDict
 from uuid import UUID
 
 import pytest
@@ -122,4 +123,51 @@ def test_an_unknown_type_is_refused_both_ways():
     with pytest.raises(TypeError, match="cannot store a set; convert it"):
         value_of(None, {"a": {1}})
     with pytest.raises(TypeError, match="use a model of pydantic"):
-        entry(b"1").json(complex)
+        entry(b"1").json(Exception)
+
+
+UserId = NewType("UserId", int)
+
+
+class Address(TypedDict):
+    since: date
+
+
+class Point(NamedTuple):
+    x: int
+
+
+@dataclass
+class User:
+    id: UserId | None
+    addresses: dict[UserId, Address]
+    points: list[Point]
+
+
+USER = User(UserId(7), {UserId(8): {"since": date(2026, 1, 2)}}, [Point(1)])
+
+
+@pytest.mark.parametrize("missing", [[], ["pydantic"]], ids=["all", "msgspec"])
+def test_a_library_reads_further_types(monkeypatch, missing):
+    """NewType, TypedDict and NamedTuple come back, and the error for a misfit does not quote the value."""
+    for name in missing:
+        monkeypatch.setitem(sys.modules, name, None)
+    found = entry(value_of(None, USER)).json(User)
+    assert (found, type(found.points[0])) == (USER, Point)
+    with pytest.raises(ValueError, match=r"^the value is a list that does not fit Point$") as raised:
+        entry(b'["7"]').json(Point)
+    assert raised.value.__context__ is None
+
+
+def test_without_a_library_the_error_names_both(monkeypatch):
+    """The client alone cannot read a NamedTuple."""
+    for name in ("pydantic", "msgspec"):
+        monkeypatch.setitem(sys.modules, name, None)
+    with pytest.raises(TypeError, match="install msgspec or pydantic"):
+        entry(b"[1]").json(Point)
+
+
+def test_a_dict_as_value_is_pointed_to_json():
+    """The error of `put("a", {...})` names `json=`."""
+    with pytest.raises(TypeError, match="json=value"):
+        put("a", {"b": 1})

@@ -100,7 +100,7 @@ def test_a_semaphore_has_places(db: Client, served: Any) -> None:
 
 
 def test_a_lock_is_for_one_block_at_a_time(db: Client, served: Any) -> None:
-    """A second concurrent `with` would release the first one's lock. One after the other, any number works."""
+    """A `with` inside its own block is refused. One after the other, any number works."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
     for _time in range(2):
         with lock:

@@ -6,6 +6,7 @@ import json
 import os
 import time
 from collections.abc import Callable
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -16,6 +17,7 @@ from raftkv_client.cli.asking import Config, Connect, Json, client_command
 from raftkv_client.cli.backups import find_backups
 from raftkv_client.cli.cluster.folder_remedies import use_folder
 from raftkv_client.cli.cluster.surveying import ask_every_url, ask_locally
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import printable
 from raftkv_client.health import Finding, Survey, report
 
@@ -42,6 +44,7 @@ def doctor(
     listeners, releases and each URL. Exits with 0 if nothing needs action, and with 1
     if something does or could not be checked. All checks need an admin's token.
     """
+    connect = partial(connect, if_missing=IfMissing.REFUSE)
 
     def ask() -> tuple[Survey, list[Finding]]:
         return (ask_locally(context, config), []) if config else ask_every_url(connect)

@@ -12,7 +12,8 @@ import typer
 
 from raftkv_client.cli.asking import MANAGEMENT_URL, MOVED_URL, Config, Connect, Json, document, management_command
 from raftkv_client.cli.cluster.newcomer import Newcomer
-from raftkv_client.cli.cluster.surveying import ask_locally, suggesting_config
+from raftkv_client.cli.cluster.surveying import ask_locally, suggesting_config, without_unused_ports
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_result, print_table, progress
 from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, Unavailable
@@ -44,8 +45,8 @@ AddTimeout = Annotated[
 
 
 def _read_members(connect: Connect) -> Members:
-    with connect() as db:
-        return list(db.ask("GET", "/v1/members", read=document)["members"])
+    with connect(if_missing=IfMissing.READ_EMPTY) as db:
+        return without_unused_ports(db, db.ask("GET", "/v1/members", read=document)["members"])
 
 
 def _change(connect: Connect, method: str, path: str, timeout_s: float, **parameters: str) -> None:

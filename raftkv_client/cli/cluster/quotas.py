@@ -12,6 +12,7 @@ import typer
 
 from raftkv_client.cli.asking import Connect, Json, client_command
 from raftkv_client.cli.cluster.rules import team_rules
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.cli.sizes import parse_size
 from raftkv_client.errors import ClientError, Conflict, InvalidRequest, RequestError
@@ -82,7 +83,7 @@ def set_quota(
 def list_quotas(connect: Connect, *, team: Team = None, as_json: Json = False) -> None:
     """Show quotas with their use. A name that is no admin sees those of its own keys."""
     prefixes = (b"",) if team is None else tuple(_prefixes(None, team))
-    with connect() as db:
+    with connect(if_missing=IfMissing.READ_EMPTY) as db:
         _show([each for each in db.quotas() if octets(each.prefix).startswith(prefixes)], as_json=as_json)
 
 

@@ -17,6 +17,7 @@ from raftkv_client.cli.asking import (
     document,
     management_command,
 )
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_table
 from raftkv_client.errors import InvalidRequest
 
@@ -43,7 +44,8 @@ def settings(
 ) -> None:
     """Show the replicated settings, or change them. Works with any node."""
     wanted = _parse(changes or [])
-    with connect(timeout=timeout, example=f"raftkv settings --url {MOVED_URL}") as db:
+    if_missing = IfMissing.CREATE_AND_WARN if wanted else IfMissing.READ_EMPTY
+    with connect(timeout=timeout, if_missing=if_missing, example=f"raftkv settings --url {MOVED_URL}") as db:
         if wanted:
             content = {"content-type": "application/json"}
             db.ask("PUT", _PATH, json.dumps(wanted).encode(), content, read=lambda _answer: None)

@@ -11,6 +11,7 @@ import typer
 
 from raftkv_client.cli.asking import Config, Connect, client_command
 from raftkv_client.cli.cluster.surveying import ask_locally, ask_node, suggesting_config
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_table, printable
 from raftkv_client.cli.progress_bar import copy_text, duration
 from raftkv_client.health import report, size
@@ -34,7 +35,7 @@ def status(
     if config:
         survey = ask_locally(context, config)
     else:
-        with suggesting_config("status"), connect() as db:
+        with suggesting_config("status"), connect(if_missing=IfMissing.REFUSE) as db:
             survey = ask_node(db)
     found = report(survey)
     if as_json:

@@ -17,7 +17,7 @@ from raftkv_client.connections.wire import NotSent, Response
 from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, RequestError, Unauthorized, Unavailable
 from raftkv_client.health import Finding, Survey
 
-__all__ = ["ask_every_url", "ask_locally", "ask_node", "suggesting_config"]
+__all__ = ["ask_every_url", "ask_locally", "ask_node", "suggesting_config", "without_unused_ports"]
 
 Local = Callable[..., tuple[str, dict[str, Any], list[Any]]]
 """Returns the first fields of a `Survey` from the node with this configuration. Only the server can do that, so it
@@ -57,7 +57,15 @@ def ask_node(db: CliClient, *, needs_right: bool = False) -> Survey:
             raise
         status, members = (db.ask("GET", path, read=document) for path in ("/v1/status", "/v1/members"))
         return Survey(status["node_id"], {status["node_id"]: status}, members["members"], has_asked_all=False)
-    return Survey(found["asked"], found["statuses"], found["members"])
+    for status in found["statuses"].values():
+        if "members" in status:
+            status["members"] = without_unused_ports(db, status["members"])
+    return Survey(found["asked"], found["statuses"], without_unused_ports(db, found["members"]))
+
+
+def without_unused_ports(db: CliClient, members: list[Any]) -> list[Any]:
+    """Replace the address of a `file:` store's member: its configuration has a port, but nothing listens there."""
+    return [{**member, "address": "-"} for member in members] if db.is_local else members
 
 
 def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:

@@ -21,6 +21,7 @@ import typer
 from raftkv_client.cli.asking import MOVED_URL, Config, Connect, Json, document, management_command
 from raftkv_client.cli.cluster.limits import describe_limits, parse_limits
 from raftkv_client.cli.cluster.rules import team_rules, warning_for
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.past import parse_duration
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown
@@ -283,7 +284,8 @@ def can(
 
 def _ask(connect: Connect, method: str, target: str, body: bytes = b"") -> Any:
     """Return a node's answer. Changes are sent only once: a repeated `add` would make a token that nobody sees."""
-    with connect(timeout=_TIMEOUT_S, example=f"raftkv token list --url {MOVED_URL}") as db:
+    if_missing = IfMissing.READ_EMPTY if method == "GET" else IfMissing.CREATE_AND_WARN
+    with connect(timeout=_TIMEOUT_S, if_missing=if_missing, example=f"raftkv token list --url {MOVED_URL}") as db:
         return (
             db.ask(method, target, read=document) if method == "GET" else document(db.ask_once(method, target, body))
         )

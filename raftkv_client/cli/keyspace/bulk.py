@@ -25,6 +25,7 @@ from raftkv_client.cli.formats.detection import format_of_lines, may_be_settings
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.keyspace.from_etcd import import_etcd, skip_revisions
 from raftkv_client.cli.keyspace.streaming import stream_export, stream_import
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, printable, progress, write
 from raftkv_client.errors import ClientError, InvalidRequest
@@ -66,7 +67,7 @@ def export_keys(
         raise InvalidRequest(f"{chosen.value} has no types; --typed needs --format json, yaml or toml")
     if as_json and chosen not in (Format.ndjson, Format.json):
         raise InvalidRequest(f"--json contradicts --format {chosen.value}; leave one out")
-    with connect() as db:
+    with connect(if_missing=IfMissing.REFUSE) as db:
         revision = resolve_revision(db, revision, at)
         if chosen is Format.ndjson:
             count = stream_export(db, os.fsencode(prefix), revision)
@@ -150,7 +151,7 @@ def import_keys(
                 size = os.fstat(source.fileno()).st_size
             except OSError as error:
                 raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
-        db = stack.enter_context(connect())
+        db = stack.enter_context(connect(if_missing=IfMissing.READ_EMPTY if dry_run else IfMissing.CREATE))
         parts = _parts(source)
         head = _first_line(parts)
         start = head.decode("utf-8-sig", "replace")

@@ -11,6 +11,7 @@ from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
 from raftkv_client.cli.difference import Difference, difference_row, print_differences
 from raftkv_client.cli.formats.contents import key_name
 from raftkv_client.cli.keyspace import syncing
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_result, progress
 from raftkv_client.errors import ClientError, InvalidRequest
 from raftkv_client.values import Entry, octets
@@ -47,7 +48,7 @@ def cp(
     More are written in parts; after a failure, run the command again.
     """
     names = _names(source, destination, prefix=prefix)
-    with connect() as db:
+    with connect(if_missing=IfMissing.READ_EMPTY) as db:
         _execute(db, names, moves=False, overwrite=overwrite, dry_run=dry_run, as_json=as_json)
 
 
@@ -70,7 +71,7 @@ def mv(
     again.
     """
     names = _names(source, destination, prefix=prefix)
-    with connect() as db:
+    with connect(if_missing=IfMissing.READ_EMPTY) as db:
         _execute(db, names, moves=True, overwrite=overwrite, dry_run=dry_run, as_json=as_json)
 
 

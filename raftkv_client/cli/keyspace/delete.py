@@ -14,6 +14,7 @@ from raftkv_client.cli.asking import CliClient, Connect, Json, client_command, d
 from raftkv_client.cli.difference import Difference, difference_row
 from raftkv_client.cli.keyspace.keys import IdempotencyKey, IfRevision, write_headers
 from raftkv_client.cli.keyspace.preview import ask_checks
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_result, printable, shell_line
 from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_client.connections.wire import Response
@@ -56,7 +57,7 @@ def delete(
         raise InvalidRequest("give either a key, --prefix or --all")
     if not key and (if_revision is not None or idempotency_key):
         raise InvalidRequest("--if-revision and --idempotency-key only work with a single key")
-    with connect() as db:
+    with connect(if_missing=IfMissing.READ_EMPTY) as db:
         if dry_run:
             _preview(db, key, prefix, if_revision, as_json=as_json)
             return

@@ -10,6 +10,7 @@ import typer
 
 from raftkv_client.cli.asking import Connect, Json, client_command
 from raftkv_client.cli.cluster.quotas import as_row, print_quotas
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_table, progress
 from raftkv_client.health.survey import size
 from raftkv_client.values import octets
@@ -30,7 +31,7 @@ def du(
     written meanwhile may or may not be counted.
     """
     start = os.fsencode(prefix)
-    with connect() as db, progress("counting", is_shown=not as_json):
+    with connect(if_missing=IfMissing.READ_EMPTY) as db, progress("counting", is_shown=not as_json):
         folders = sorted(db.usage(start), key=lambda each: -each.bytes)
         quotas = [
             each for each in db.quotas() if octets(each.prefix)[: len(start)] == start[: len(octets(each.prefix))]

@@ -11,6 +11,7 @@ import typer
 
 from raftkv_client.cli.asking import CliClient, Connect, JsonLines, client_command
 from raftkv_client.cli.keyspace.keys import Key
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.past import format_time
 from raftkv_client.cli.printing import one_line, print_table, printable
 from raftkv_client.connections.wire import document
@@ -44,7 +45,7 @@ def history(
     Long values are shortened: --json and `raftkv get --revision` show them whole.
     Exit code 1 if there is no version.
     """
-    with connect() as db:
+    with connect(if_missing=IfMissing.READ_EMPTY) as db:
         versions = [] if prefix else db.history(os.fsencode(key), limit=limit)
         if prefix or (key.endswith("/") and not versions):
             _print_folder(key, _folder_changes(db, os.fsencode(key), limit), as_json=as_json)

@@ -19,6 +19,7 @@ import typer
 from raftkv_client import transactions
 from raftkv_client.cli.asking import AlwaysJson, Connect, Json, client_command, document
 from raftkv_client.cli.keyspace.ls import print_keys
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, shown, write
 from raftkv_client.errors import ClientError, InvalidRequest
@@ -78,7 +79,7 @@ def get(
     Exit code 1 if it does not exist. On a terminal and with --json, a key that
     expires also shows its lease and the time left.
     """
-    with connect() as db:
+    with connect(if_missing=IfMissing.READ_EMPTY) as db:
         as_of = resolve_revision(db, revision, at)
         if prefix:
             options = query(prefix=os.fsencode(key), level=level, revision=as_of)
@@ -134,7 +135,7 @@ def put(
     if content_type:
         headers["content-type"] = _in_header("--content-type", content_type)
     body = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
-    with connect() as db:
+    with connect(if_missing=IfMissing.CREATE) as db:
         target = f"/v1/kv/{quoted(os.fsencode(key))}{query(ttl_s=ttl)}"
         revision = db.write("PUT", target, body, headers, read=lambda answer: int(answer.headers["raftkv-revision"]))
     print_result({"revision": revision}, f"revision {revision}", as_json=as_json)
@@ -152,7 +153,7 @@ def incr(
 
     A key that does not exist counts as 0. Concurrent additions are all counted.
     """
-    with connect() as db:
+    with connect(if_missing=IfMissing.CREATE) as db:
         total = db.add(os.fsencode(key), delta)
     print_result({"value": total}, str(total), as_json=as_json)
 
@@ -181,7 +182,7 @@ def txn(
         only_reads = not idempotency_key and transactions.only_reads(json.loads(body))
     except (ValueError, RecursionError):  # the node says what is wrong with it
         only_reads = False
-    with connect() as db:
+    with connect(if_missing=IfMissing.READ_EMPTY if only_reads else IfMissing.CREATE) as db:
         done = db.write("POST", "/v1/txn", body, headers, read=document, only_reads=only_reads)
     typer.echo(json.dumps(done))
     if not done.get("succeeded", True):

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftkv_client.cli.asking import CliClient, Connect, JsonLines, client_command, document
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import escaped, one_line, write
 from raftkv_client.errors import InvalidRequest
@@ -54,7 +55,7 @@ def ls(
         raise InvalidRequest("--json prints one line per key; it cannot be combined with --null")
     if values and null:
         raise InvalidRequest("values may contain NULs, so --values cannot be combined with --null; use --json")
-    with connect() as db:
+    with connect(if_missing=IfMissing.READ_EMPTY) as db:
         options = query(
             prefix=os.fsencode(prefix),
             delimiter=os.fsencode(delimiter) if delimiter else None,

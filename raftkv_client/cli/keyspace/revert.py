@@ -23,6 +23,7 @@ from raftkv_client.cli.difference import Difference, Yes, confirm, count_differe
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.keyspace.preview import ask_checks, operation_of
 from raftkv_client.cli.keyspace.spool import LongPlan
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.past import resolve_revision
 from raftkv_client.cli.printing import print_result, printable, progress
 from raftkv_client.errors import Compacted, InvalidRequest
@@ -75,7 +76,7 @@ def revert(
     if epoch and not from_backups:
         raise InvalidRequest("--epoch needs --from-backups")
     key, is_revision, revision = os.fsencode(prefix), to.isascii() and to.isdigit(), None
-    with connect() as db, ExitStack() as stack:
+    with connect(if_missing=IfMissing.READ_EMPTY) as db, ExitStack() as stack:
         if from_backups:
             if (backups := find_backups()) is None:
                 raise InvalidRequest(

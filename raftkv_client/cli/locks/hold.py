@@ -12,6 +12,7 @@ import typer
 from raftkv_client.cli.asking import CliClient, Connect, client_command, document
 from raftkv_client.cli.failures import HELD
 from raftkv_client.cli.locks.running import run
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import printable
 from raftkv_client.client import Lock
 from raftkv_client.errors import ClientError, Held, Lost
@@ -59,7 +60,7 @@ def lock(
     command and all processes it started have ended. If it cannot be renewed, they
     get SIGTERM and then SIGKILL before others can take the lock.
     """
-    with connect() as db:
+    with connect(if_missing=IfMissing.CREATE if command else IfMissing.READ_EMPTY) as db:
         if not command:
             _print_holders(db, "locks", name, as_json=as_json)
         else:
@@ -85,7 +86,7 @@ def elect(
 
     Otherwise this works like `raftkv lock`.
     """
-    with connect() as db:
+    with connect(if_missing=IfMissing.CREATE if command else IfMissing.READ_EMPTY) as db:
         if not command:
             _print_holders(db, "elections", name, as_json=as_json)
         else:

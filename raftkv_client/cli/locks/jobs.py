@@ -11,6 +11,7 @@ from typing import Annotated
 import typer
 
 from raftkv_client.cli.asking import Connect, Json, client_command
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_table, progress
 from raftkv_client.contrib.job_records import read_election, read_summary
 from raftkv_client.errors import Forbidden, InvalidRequest
@@ -38,7 +39,7 @@ def jobs(
         except (Forbidden, InvalidRequest):  # no election that the caller may see
             return None
 
-    with connect() as db, progress("reading", is_shown=not as_json):
+    with connect(if_missing=IfMissing.READ_EMPTY) as db, progress("reading", is_shown=not as_json):
         summaries = ((each, read_summary(each.value)) for each in db.range(os.fsencode(prefix)))
         found = [(each.key, job, leader_of(read_election(each.key, each.value))) for each, job in summaries if job]
     if as_json:

@@ -10,6 +10,8 @@ import typer
 
 from raftkv_client.cli.asking import CliClient, Connect, client_command
 from raftkv_client.cli.locks.running import run
+from raftkv_client.cli.missing_store import IfMissing
+from raftkv_client.connections.local import background_work
 from raftkv_client.errors import ClientError
 
 __all__ = ["lease"]
@@ -33,7 +35,7 @@ def lease(
     If the store becomes unreachable, the command keeps running, and the key is
     set again as soon as possible. The exit code is that of the command.
     """
-    with connect() as db:
+    with connect(if_missing=IfMissing.CREATE) as db:
         registration = _Registration(db, os.fsencode(key), os.fsencode(value), ttl)
         try:
             registration.begin()
@@ -66,7 +68,7 @@ class _Registration:
     def _keep_registered(self) -> None:
         while not self._is_over.is_set():
             try:
-                with self._db.lease(self._ttl) as held:
+                with background_work(self._has_begun.is_set()), self._db.lease(self._ttl) as held:
                     self._db.put(self._key, self._value, lease=held)
                     self._has_begun.set()
                     while not held.lost and not self._is_over.wait(_POLL_INTERVAL_S):

@@ -1,0 +1,78 @@
+"""Renews the leases of an event loop, and notices when that loop is blocked.
+
+A lock says "I am still inside", which stays true during a blocking call, so a thread renews it. An election or a
+plain lease says "this program works", so a task renews it, and it ends if the loop hangs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from raftkv_client.background.renewal import renew_on_thread
+from raftkv_client.connections.async_pool import AsyncPool
+from raftkv_client.connections.local import background_work
+from raftkv_client.connections.sockets import BlockingPool
+from raftkv_client.steps.keepalive import Renewer
+from raftkv_client.system import clock
+
+__all__ = ["renew_beside_loop", "renew_on_loop"]
+
+_BEATS_PER_TTL: Final = 20
+
+
+def renew_on_loop(pool: AsyncPool, renewer: Renewer) -> Callable[[], object]:
+    """Start a task that keeps leases alive, and return the function that stops it."""
+    heartbeat = _Heartbeat(renewer)
+    with background_work():
+        task = asyncio.ensure_future(pool.run(renewer.rounds()))
+    task.add_done_callback(lambda _task: renewer.end())
+    task.add_done_callback(lambda _task: heartbeat.timer.cancel())
+    renewer.check_home = heartbeat.check
+    return task.cancel
+
+
+def renew_beside_loop(pool: BlockingPool, renewer: Renewer) -> Callable[[], object]:
+    """Like `renew_on_loop`, with a thread."""
+    renewer.check_home = _Heartbeat(renewer).check
+    return renew_on_thread(pool, renewer)
+
+
+class _Heartbeat:
+    """A timer on the running loop, which repeats until the renewer has ended."""
+
+    def __init__(self, renewer: Renewer) -> None:
+        self._renewer = renewer
+        self._loop = asyncio.get_running_loop()
+        self._schedule()
+
+    def _schedule(self) -> None:
+        self._beat_at = clock()
+        self._has_warned = False
+        self.timer = self._loop.call_later(self._renewer.ttl / _BEATS_PER_TTL, self._beat)
+
+    def _beat(self) -> None:
+        self.check()
+        if not self._renewer.has_ended:
+            self._schedule()
+
+    def check(self) -> None:
+        """Note a stall of the loop in the holds, and warn once if it outlasts their time to live. Any thread may call
+        this."""
+        stall_s, ttl = clock() - self._beat_at, self._renewer.ttl
+        if stall_s < ttl / 2 or self._loop.is_closed():
+            return
+        holds = self._renewer.holds
+        for hold in holds:
+            hold.stall_s = stall_s
+        if holds and stall_s > ttl and not self._has_warned:
+            self._has_warned = True
+            logging.getLogger("raftkv_client").warning(
+                "the event loop that holds %s has been blocked for about %.1f s, longer than the ttl of %g s; move "
+                "blocking calls to `asyncio.to_thread`",
+                holds[0].what,
+                stall_s,
+                ttl,
+            )

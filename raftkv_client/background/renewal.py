@@ -1,0 +1,38 @@
+"""Renews leases on a thread: all those of `Client`, and the locks and semaphores of `AsyncClient`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Final
+
+from raftkv_client.connections.local import background_work
+from raftkv_client.connections.sockets import BlockingPool, Stopped
+from raftkv_client.latch import Latch
+from raftkv_client.steps.keepalive import Renewer
+
+__all__ = ["THREAD_LIFE_MIN_S", "renew_on_thread"]
+
+THREAD_LIFE_MIN_S: Final = 0.05
+"""Brief locks in a row share a renewing thread: one for each would take two fifths of the client's time."""
+
+
+def renew_on_thread(pool: BlockingPool, renewer: Renewer) -> Callable[[], object]:
+    """Start a thread that keeps leases alive, and return the function that stops it."""
+    left = Latch()
+
+    def pause(seconds: float) -> None:
+        if left.wait(seconds):
+            raise Stopped
+
+    def keep() -> None:
+        try:
+            with background_work():
+                pool.run(renewer.rounds(), pause)
+        except Stopped:
+            pass
+        finally:
+            renewer.end()
+
+    threading.Thread(target=keep, daemon=True).start()
+    return left.set

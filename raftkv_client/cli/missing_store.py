@@ -1,0 +1,49 @@
+"""What a command does if its `file:` folder has no store. The path may be mistyped, or relative under cron."""
+
+from __future__ import annotations
+
+import os
+from enum import Enum, auto
+from pathlib import Path
+
+import typer
+
+from raftkv_client.cli.printing import printable
+from raftkv_client.connections.local import folder_of, is_local, lacks_store
+from raftkv_client.errors import InvalidRequest
+
+__all__ = ["IfMissing", "choose_store"]
+
+
+class IfMissing(Enum):
+    CREATE = auto()
+    """For the writes that a store usually begins with."""
+    CREATE_AND_WARN = auto()
+    READ_EMPTY = auto()
+    """Warn, and answer as an empty store would. A new store would let the next backup of that folder succeed."""
+    REFUSE = auto()
+
+
+def choose_store(url: str, if_missing: IfMissing) -> str:
+    """Return the URL that the command should use. Raises InvalidRequest, or ValueError for an invalid URL."""
+    address = url.strip().rstrip("/")
+    if if_missing is IfMissing.CREATE or not (address.startswith("file:") and is_local(address)) or "," in url:
+        return url
+    folder = folder_of(address)
+    if not lacks_store(folder):
+        return url
+    problem = f"there is no store in {folder}"
+    if if_missing is IfMissing.REFUSE:
+        raise InvalidRequest(f"{problem}; check the path in --url or RAFTKV_URL, and make it absolute for cron")
+    if not _can_create(Path(folder)):  # opening it reports the reason
+        return url
+    if if_missing is IfMissing.READ_EMPTY:
+        typer.echo(printable(f"raftkv: {problem}, so it reads as empty; check the path"), err=True)
+        return "memory:missing-store"
+    typer.echo(printable(f"raftkv: {problem}; creating an empty one"), err=True)
+    return url
+
+
+def _can_create(folder: Path) -> bool:
+    nearest = next((path for path in (folder, *folder.parents) if path.exists()), folder)
+    return os.access(nearest, os.W_OK)

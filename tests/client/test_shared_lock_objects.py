@@ -1,0 +1,140 @@
+"""One lock object serves all threads or tasks of a program, as those of `threading` and `asyncio` do."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from contextvars import Context
+
+import pytest
+
+from raftkv_client import AsyncClient, Held, Lost
+from raftkv_testing.waiting import DEADLINE_S, wait_for
+
+pytestmark = pytest.mark.http
+TTL_S = 600
+
+
+def test_threads_take_turns(db, store_url):
+    """A counter under the lock stays exact, and each thread has a valid fence."""
+    lock = db.lock("a", ttl=TTL_S)
+    db.put("count", "0")
+
+    def count(_number):
+        with lock:
+            db.put("count", json=db.get("count").json() + 1)
+            return db.txn([lock.fence]).succeeded
+
+    with ThreadPoolExecutor(4) as threads:
+        assert all(threads.map(count, range(8)))
+    assert (db.get("count").text, lock.locked()) == ("8", False)
+
+
+def test_tasks_take_turns(store_url, run_loop):
+    """Each task has its own token, also in `to_thread`, and cannot enter twice."""
+
+    async def work(lock):
+        async with lock:
+            with pytest.raises(RuntimeError, match="not reentrant"):
+                await lock.acquire()
+            return await asyncio.to_thread(lambda: lock.token)
+
+    async def main():
+        async with AsyncClient(store_url, timeout=DEADLINE_S) as db:
+            lock = db.lock("a", ttl=TTL_S)
+            return await asyncio.gather(*(work(lock) for _ in range(4)))
+
+    assert len(set(run_loop(main()))) == 4
+
+
+@pytest.mark.parametrize("kind", ["semaphore", "shared"])
+def test_all_places_are_used(db, kind):
+    """Three threads are inside at once, and their helper threads see each one's own lease."""
+    lock = db.semaphore("a", 3, ttl=TTL_S) if kind == "semaphore" else db.lock("a", ttl=TTL_S, shared=True)
+    together = threading.Barrier(3, timeout=DEADLINE_S)
+
+    def work(_number):
+        with lock as held, ThreadPoolExecutor(1) as helper:
+            together.wait()
+            assert helper.submit(lambda: held.lease).result() == lock.lease
+            return lock.lease
+
+    with ThreadPoolExecutor(3) as threads:
+        assert len(set(threads.map(work, range(3)))) == 3
+    assert list(db.range()) == []
+
+
+def test_another_thread_can_check_and_release(db):
+    """A thread that waited in vain still sees the holder's fence, and can release the lock once."""
+    lock = db.lock("a", ttl=TTL_S, wait=0.01)
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(lock.acquire).result() is lock
+    with pytest.raises(Held):
+        lock.acquire()
+    assert not lock.lost
+    assert db.txn([lock.fence]).succeeded
+    lock.release()
+    assert not lock.locked()
+    with pytest.raises(RuntimeError, match="not held"):
+        lock.release()
+
+
+def test_a_producer_takes_places_that_workers_release(db):
+    """One thread may call a semaphore's `acquire` several times."""
+    places = db.semaphore("a", 2, ttl=TTL_S)
+    assert [places.acquire(blocking=False) for _ in range(3)] == [True, True, False]
+    with ThreadPoolExecutor(2) as workers:
+        list(workers.map(lambda _number: places.release(), range(2)))
+    assert list(db.range()) == []
+
+
+@pytest.mark.parametrize("error", [Lost, RuntimeError], ids=["broken", "released"])
+def test_a_former_holder_leaves_its_successor_alone(db, error):
+    """A block whose claim is gone neither gets the next thread's fence nor releases that thread's claim."""
+    lock = db.lock("a", ttl=TTL_S)
+    with ThreadPoolExecutor(1) as thread:
+        with pytest.raises(error), lock:  # noqa: PT012 - what is in the block matters
+            if error is Lost:
+                db.delete(f"locks/a/{lock.lease}")
+            else:
+                thread.submit(lock.release).result()
+            successor = thread.submit(lock.acquire).result()
+            was_fenced_off = not db.txn([lock.fence]).succeeded
+        assert was_fenced_off
+        assert db.txn([successor.fence]).succeeded
+        successor.release()
+
+
+def test_requests_on_one_pooled_thread_take_turns(db):
+    """FastAPI begins dependencies on any thread, each in its request's context, and ends them on another."""
+    lock = db.lock("a", ttl=TTL_S)
+
+    def dependency():
+        with lock:
+            yield "held"
+
+    with closing(dependency()) as second, ThreadPoolExecutor(1) as thread, closing(dependency()) as first:
+        thread.submit(Context().run, next, first).result()
+        waiter = thread.submit(Context().run, next, second)
+        wait_for(lambda: waiter.done() or db.line("a").waiting, "the second claim")
+        first.close()
+        assert waiter.result() == "held"
+    assert not lock.locked()
+
+
+def test_a_child_takes_and_releases_only_its_own_place(db):
+    """A surplus `release` in the child leaves the parent's claim too."""
+    with db.semaphore("a", 2, ttl=TTL_S) as places:
+        if not (child := os.fork()):
+            holders = 0
+            try:
+                with places:
+                    holders = len(list(db.range()))
+                places.release()
+            finally:
+                os._exit(holders)
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2
+        assert [entry.lease for entry in db.range()] == [places.lease]

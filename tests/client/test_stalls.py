@@ -1,0 +1,97 @@
+"""What becomes of the locks of `AsyncClient` when its event loop or the store stands still."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+
+from raftkv_client import AsyncClient, Lost
+from raftkv_client.background import abandoned, async_renewal
+from raftkv_client.connections.async_pool import AsyncPool
+from raftkv_client.connections.sockets import BlockingPool
+from raftkv_client.steps import keepalive, leases
+from raftkv_client.system import clock
+from raftkv_core import commands
+from raftkv_testing.waiting import DEADLINE_S, wait_for
+
+pytestmark = pytest.mark.http
+TTL_S = 600
+
+
+@pytest.mark.parametrize("kind", [("lock", "a"), ("semaphore", "a", 2)], ids=["lock", "semaphore"])
+def test_a_blocked_loop_keeps_its_lock(served, store_url, monkeypatch, caplog, kind):
+    """Renewals go on, and one warning comes while the loop is still blocked."""
+    monkeypatch.setattr(keepalive, "RENEWALS", 20_000)
+
+    async def main():
+        async with AsyncClient(store_url) as db, getattr(db, kind[0])(*kind[1:], ttl=TTL_S) as held:
+            monkeypatch.setattr(async_renewal, "clock", lambda: clock() + TTL_S)
+            renewal = commands.lease_keepalive([int(held.lease, 16)])
+            wait_for(lambda: served.store.commands.count(renewal) >= 2, "two renewals")
+            wait_for(lambda: "event loop" in caplog.text, "the warning")
+
+    asyncio.run(main())
+    assert caplog.text.count("the event loop that holds 'a' has been blocked") == 1
+
+
+@pytest.mark.parametrize("kind", [("elect", "a", "me"), ("lease",)], ids=["election", "lease"])
+def test_a_blocked_loop_loses_its_election_and_lease(served, store_url, monkeypatch, kind):
+    """The error names the loop."""
+
+    async def main():
+        async with AsyncClient(store_url) as db, getattr(db, kind[0])(*kind[1:], ttl=TTL_S):
+            for module in (async_renewal, leases):
+                monkeypatch.setattr(module, "clock", lambda: clock() + TTL_S)
+
+    with pytest.raises(Lost, match="event loop that renews it was blocked"):
+        asyncio.run(main())
+
+
+def test_renewal_ends_with_the_loop(served, store_url, run_loop, monkeypatch):
+    """A lock that was never released counts as lost once its loop is closed."""
+    monkeypatch.setattr(keepalive, "RENEWALS", 20_000)
+
+    async def main():
+        async with AsyncClient(store_url) as db:
+            return await db.lock("a", ttl=TTL_S).acquire()
+
+    lock = run_loop(main())
+    wait_for(lambda: lock._last.renewer.has_ended, "the end of the renewals")
+    assert lock.lost
+
+
+@pytest.mark.parametrize("moment", ["grant", "block", "release"])
+def test_a_task_that_is_cancelled_in_a_stall_leaves_no_claim(served, store_url, monkeypatch, moment):
+    """The task and its loop end during the stall, and the claim goes after it."""
+    store_answers, exchange, async_exchange = threading.Event(), BlockingPool.exchange, AsyncPool._exchange
+
+    def stalled(*arguments):
+        assert store_answers.wait(DEADLINE_S)
+        return exchange(*arguments)
+
+    async def cancel_at(now):
+        if now == moment:
+            asyncio.current_task().cancel()
+            await asyncio.Event().wait()
+
+    async def cancelled(pool, node, data, *rest):
+        if data.startswith(b"DELETE"):
+            await cancel_at("release")
+        answer = await async_exchange(pool, node, data, *rest)
+        await cancel_at("grant")
+        return answer
+
+    async def main():
+        async with AsyncClient(store_url) as db, db.lock("a", ttl=TTL_S):
+            await cancel_at("block")
+
+    monkeypatch.setattr(BlockingPool, "exchange", stalled)
+    monkeypatch.setattr(AsyncPool, "_exchange", cancelled)
+    monkeypatch.setattr(abandoned, "GIVE_UP_S", 0.0)
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(main())
+    assert served.get("/v1/locks/a").json()["holders"]
+    store_answers.set()
+    wait_for(lambda: not served.get("/v1/locks/a").json()["holders"], "the claim's removal")
