@@ -16,6 +16,7 @@ from pathlib import Path
 
 from raftkv_core import system
 from raftkv_core._util.files import make_folder
+from raftkv_ops.local.client_parts import may_open
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.owners import Owner, other_owner
 
@@ -35,8 +36,14 @@ class StoreFolder:
         self.socket_file = self.server.path / "socket"
         self._data = str(self.node / "data")
 
+    def check_may_open(self) -> None:
+        """Raise OSError if background work, such as a view's, is about to create a store."""
+        if not may_open(str(self.path)):
+            raise OSError("its folder was removed, and background work creates no store; put the folder back")
+
     def create(self) -> None:
         """Make the two private folders that a host or a server needs, unless they exist. Raises OSError."""
+        self.check_may_open()
         if os.path.islink(self.node) and not os.path.exists(self.node):  # noqa: PTH110, PTH114 - these never raise
             raise OSError(
                 f"the target of the link {self.node} is missing or closed to this user; mount or restore it"

@@ -24,8 +24,18 @@ from raftkv_ops.local.folder import StoreFolder
 from raftkv_server.process.datadir import DirectoryLock
 from raftkv_server.process.socketdir import PATH_BYTES_MAX
 
-__all__ = ["Listener", "Purpose", "dial", "is_served", "remove_dead_address"]
+__all__ = [
+    "OUTDATED",
+    "Listener",
+    "Purpose",
+    "dial",
+    "is_outdated",
+    "is_served",
+    "remove_dead_address",
+    "retire_server",
+]
 
+OUTDATED: Final = b"!"
 _PROTOCOL: Final = 1
 _LOOPBACK: Final = "127.0.0.1"
 _PROBE_TIMEOUT_S: Final = 2.0
@@ -38,6 +48,10 @@ class Purpose(Enum):
     """Keeps the server running. The server sends one line: an empty one once the store is open, or else why it cannot
     be opened. When the program ends its side, the server ends its own; for the last session, after the store."""
     HTTP = b"H"
+    CHECK_CODE = b"C"
+    """The server sends `OUTDATED` if its code was removed or changed. A server of 0.1.6 sends nothing."""
+    RETIRE = b"R"
+    """An outdated server ends, and this connection with it. Any other closes the connection and goes on."""
 
 
 _Secret = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
@@ -129,6 +143,24 @@ def is_served(folder: StoreFolder) -> bool:
     if sock := dial(folder, Purpose.PROBE, _PROBE_TIMEOUT_S):
         sock.close()
     return sock is not None
+
+
+def is_outdated(folder: StoreFolder, timeout_s: float = _PROBE_TIMEOUT_S) -> bool:
+    """Return whether a server says that it has outlived its environment. Raises like `dial`."""
+    return _ask(folder, Purpose.CHECK_CODE, timeout_s) == OUTDATED
+
+
+def retire_server(folder: StoreFolder, timeout_s: float) -> None:
+    """Have an outdated server end, and wait for that. Raises like `dial`."""
+    _ask(folder, Purpose.RETIRE, timeout_s)
+
+
+def _ask(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> bytes:
+    if sock := dial(folder, purpose, timeout_s):
+        with sock, suppress(OSError):  # the server has ended, or hangs
+            sock.settimeout(timeout_s)
+            return sock.recv(1)
+    return b""
 
 
 def remove_dead_address(folder: StoreFolder) -> None:

@@ -16,6 +16,7 @@ from typing import Final
 
 from raftkv_core.errors import DirectoryLocked
 from raftkv_core.registry import Registry
+from raftkv_ops.local.client_parts import Latch
 from raftkv_ops.local.folder import StoreFolder
 from raftkv_ops.local.node import NodeThread
 from raftkv_ops.up.layout import ClusterOptions, lay_out
@@ -35,7 +36,8 @@ class Host:
         """Raises DirectoryLocked if there is another host, and otherwise RaftkvError or OSError."""
         self._folder = folder
         self._is_wanted_elsewhere = is_wanted_elsewhere
-        self._closing, self._closed = threading.Event(), threading.Event()
+        self._closing, self._closed = Latch(), Latch()
+        folder.check_may_open()
         self._lock = DirectoryLock.acquire(folder.host)
         try:
             self.node: Final = _start_node(folder, registry)
@@ -47,7 +49,7 @@ class Host:
 
     @property
     def is_serving(self) -> bool:
-        return not (self._closing.is_set() or self.node.ended.done())
+        return not (self._closing.is_set() or self.node.has_ended.is_set())
 
     def close(self) -> None:
         """Wait until the folder is free. May be called twice."""

@@ -12,7 +12,7 @@ import logging
 import socket
 import threading
 from collections.abc import Callable
-from concurrent.futures import FIRST_COMPLETED, Future, wait
+from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partialmethod
@@ -27,6 +27,7 @@ from raftkv_core.config import Config, LimitSettings
 from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
+from raftkv_ops.local.client_parts import Latch
 from raftkv_ops.local.direct_reads import DirectReads
 from raftkv_server._util.threads import thread_pool
 from raftkv_server.frontend.write_checks import selected_checks
@@ -96,16 +97,21 @@ class NodeThread:
             )
         self.ended: Final[Future[None]] = Future()
         """Done when the data directory is free again; it has the exception if the node failed."""
-        self._started: Future[None] = Future()
+        self.has_ended: Final = Latch()
+        """For the program's threads: Ctrl-C in a method of a future can leave its mutex taken."""
+        self._started = Latch()
         self._stopping: Future[None] = Future()
         load_selected(config, registry)
-        threading.Thread(target=self._run, args=(config, registry, listens), name="raftkv-node", daemon=True).start()
+        thread = threading.Thread(target=self._run, args=(config, registry, listens), name="raftkv-node", daemon=True)
         try:
-            wait((self._started, self.ended), return_when=FIRST_COMPLETED)
+            thread.start()
+            self._started.wait()
         except BaseException:
-            self.stop()
+            self._stopping.cancel()
+            if thread.ident is not None:
+                self.has_ended.wait()
             raise
-        if self.ended.done():
+        if self.has_ended.is_set():
             self.ended.result()
 
     def connect(self) -> socket.socket:
@@ -126,7 +132,7 @@ class NodeThread:
     def stop(self) -> None:
         """Stop in order, and wait for that."""
         self._stopping.cancel()
-        wait((self.ended,))
+        self.has_ended.wait()
 
     def _call_soon(self, callback: Callable[[], None]) -> bool:
         """Return False if the loop is closed."""
@@ -151,13 +157,15 @@ class NodeThread:
             self.ended.set_exception(error)
         else:
             self.ended.set_result(None)
+        self.has_ended.set()
+        self._started.set()
 
     async def _serve(self) -> None:
         stop = asyncio.Event()
         self._stopping.add_done_callback(lambda _future: self._call_soon(stop.set))
         try:
             await self._runtime.start()
-            self._started.set_result(None)
+            self._started.set()
             await self._runtime.serve_until_stopped(stop)
         finally:
             left = asyncio.all_tasks() - {asyncio.current_task()}

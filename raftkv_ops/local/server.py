@@ -1,7 +1,8 @@
 """The background process that runs a `file:` store while several programs use it; `launch.py` starts it.
 
 It imports all that it needs before it listens. The program that hosts the store then notices it and closes the store,
-so the store is away only for one stop and one start. The server ends with its last session.
+so the store is away only for one stop and one start. The server ends with its last session, or when it has
+outlived its environment and a successor is ready.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import time
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from logging.handlers import RotatingFileHandler
 from typing import TYPE_CHECKING, Final
 
@@ -24,8 +26,9 @@ from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import DirectoryLocked, RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_ops.local.folder import StoreFolder
-from raftkv_ops.local.handshake import Listener, Purpose, is_served
+from raftkv_ops.local.handshake import OUTDATED, Listener, Purpose, is_outdated, is_served, retire_server
 from raftkv_ops.local.launch import STARTED
+from raftkv_ops.local.loaded_code import LoadedCode
 from raftkv_server.frontend.sockets import allow_files
 from raftkv_server.process.datadir import DirectoryLock
 
@@ -36,6 +39,7 @@ __all__ = ["main"]
 
 _FIRST_SESSION_S: Final = 10.0
 """How long a new server waits for its first session, and a surplus one for the other to listen."""
+_RETIRE_TIMEOUT_S: Final = 30.0
 _GREETING_TIMEOUT_S: Final = 10.0
 _RETRY_INTERVAL_S: Final = 0.02
 _POLL_INTERVAL_S: Final = 0.1
@@ -60,6 +64,7 @@ class _Server:
         """The last ones stay open until the process ends, which tells their programs that the folder is free."""
         self._has_had_session = False
         self._began = time.monotonic()
+        self._code = LoadedCode()
         self._listener = Listener(folder)
 
     def run(self) -> None:
@@ -117,8 +122,19 @@ class _Server:
             self._keep_session(sock)
         elif purpose is Purpose.HTTP and self._host.done() and not self._host.exception():
             self._host.result().node.adopt(sock)
+        elif purpose in (Purpose.CHECK_CODE, Purpose.RETIRE) and self._code.has_changed():
+            self._answer_as_outdated(sock, purpose)
         else:
             sock.close()
+
+    def _answer_as_outdated(self, sock: socket.socket, purpose: Purpose) -> None:
+        with sock, suppress(OSError):  # the other side has left
+            if purpose is Purpose.CHECK_CODE:
+                sock.sendall(OUTDATED)
+                return
+            _logger.info("making way for a new server, as the code of this one was removed or changed")
+            self._ending.set()
+            sock.recv(1)  # keeps the connection until this process ends
 
     def _keep_session(self, sock: socket.socket) -> None:
         def tell(host: Future[Host]) -> None:
@@ -160,10 +176,15 @@ def _prepare(folder: StoreFolder) -> _Server:
     log = RotatingFileHandler(folder.log_file, maxBytes=_LOG_BYTES_MAX, backupCount=1, encoding="utf-8")
     logging.basicConfig(handlers=[log], level="INFO", format="%(asctime)s %(process)d %(levelname)s %(message)s")
     logging.captureWarnings(True)
+    return _Server(folder, _load_code(folder))
+
+
+def _load_code(folder: StoreFolder) -> Registry:
+    import_module("raftkv_ops.local.host")
     registry = Registry.discover()
     if (file := folder.node / "raftkv.toml").exists():
         load_selected(load_config(file, environ={}, options={}, registry=registry).config, registry)
-    return _Server(folder, registry)
+    return registry
 
 
 def _report_start() -> None:
@@ -178,6 +199,9 @@ def _report_start() -> None:
 def main() -> None:
     folder = StoreFolder(sys.argv[1])
     try:
+        if is_outdated(folder):
+            _load_code(folder)  # first, so that the old server stays if this one cannot serve
+            retire_server(folder, _RETIRE_TIMEOUT_S)
         lock = _wait_for_turn(folder)
         server = lock and _prepare(folder)
     except (RaftkvError, OSError) as error:

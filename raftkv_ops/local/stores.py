@@ -19,7 +19,7 @@ from raftkv_core.errors import DirectoryLocked, RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_core.system import IS_LINUX, boottime
 from raftkv_ops.local.folder import FolderId, StoreFolder
-from raftkv_ops.local.handshake import Purpose, dial, is_served, remove_dead_address
+from raftkv_ops.local.handshake import Purpose, dial, is_outdated, is_served, remove_dead_address
 from raftkv_ops.local.host import Host, cannot_share
 from raftkv_ops.local.launch import find_python, is_closed_to_owner, launch_server
 from raftkv_ops.local.memory_lock import MemoryLock
@@ -30,6 +30,8 @@ from raftkv_server.process.datadir import Layout
 __all__ = ["FileStore", "MemoryStore", "memory_config"]
 
 _RETRY_INTERVAL_S: Final = 0.02
+_SUCCESSOR_TIMEOUT_S: Final = 5.0
+"""How long a program that cannot start a server waits for that of another program."""
 
 _logger = logging.getLogger("raftkv")
 _logger.addHandler(logging.NullHandler())  # or Python would print warnings by itself
@@ -52,6 +54,7 @@ class FileStore:
         """Whether it has had a session since its last release. Others may then depend on the server."""
 
     def connect(self, timeout_s: float) -> socket.socket:
+        self._folder.check_may_open()  # first, so that the program's own next call gets the error below
         if self.is_removed():
             self.release()
             raise OSError(
@@ -130,7 +133,10 @@ class FileStore:
                 "it is the data directory of a node; name the folder of `raftkv up --data-dir`, or a new one"
             )
         if sock := dial(folder, Purpose.SESSION, _left_s(until)):
+            is_newcomer = not self._is_shared
             self._session, self._launch, self._is_shared = Session(sock), None, True
+            if is_newcomer:
+                self._replace_outdated_server(until)
             return
         folder.create()
         python, owner = find_python(), folder.other_owner()
@@ -150,10 +156,44 @@ class FileStore:
             holder = folder.host.lock_holder()
             raise cannot_share(folder, f"it is in use by process {holder}; a frozen program cannot start a server")
         if boottime() < until:
-            launch = self._launch = self._launch or launch_server(python, folder)
-            if wait((launch,), _left_s(until)).done:
-                self._launch = None
-                launch.result()
+            try:
+                self._launch_server(python, _left_s(until))
+            except OSError:
+                if not (self._is_shared and self._wait_for_successor(until)):
+                    raise
+
+    def _launch_server(self, python: str, timeout_s: float) -> bool:
+        """Return whether a server listens within that time. Raises OSError if this environment cannot run one."""
+        launch = self._launch = self._launch or launch_server(python, self._folder)
+        try:
+            if not wait((launch,), timeout_s).done:
+                return False
+        except BaseException:  # an interrupt may have left the future's mutex taken
+            self._launch = None
+            raise
+        self._launch = None
+        launch.result()
+        return True
+
+    def _replace_outdated_server(self, until: float) -> None:
+        """Start a successor from this environment. If that fails or takes long, the call goes to the old server."""
+        python = find_python()
+        if python is None or not is_outdated(self._folder, _left_s(until) / 2):
+            return
+        try:
+            if self._launch_server(python, _left_s(until) / 2):
+                self._close()
+        except OSError as error:
+            _logger.warning("the server of %s has outlived its environment, but stays: %s", self._folder.path, error)
+
+    def _wait_for_successor(self, until: float) -> bool:
+        """Return whether another program's server answers soon. A deploy may have removed this one's environment."""
+        until = min(until, boottime() + _SUCCESSOR_TIMEOUT_S)
+        while not is_served(self._folder):
+            if boottime() >= until:
+                return False
+            time.sleep(_RETRY_INTERVAL_S)
+        return True
 
     def _is_server_waiting(self) -> bool:
         try:
@@ -198,7 +238,7 @@ class MemoryStore:
             self._folder = tempfile.mkdtemp(prefix="raftkv-memory-")
             if multiprocessing.parent_process() is not None:  # a forked one ends without the handlers of `atexit`
                 multiprocessing.util.Finalize(None, self.at_exit, exitpriority=-1)
-        if self._node is None or (self._node.ended.done() and self._restarts):
+        if self._node is None or (self._node.has_ended.is_set() and self._restarts):
             try:
                 registry = Registry.discover()
                 self._node = NodeThread(memory_config(self._folder, registry), registry)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import sys
 from contextlib import nullcontext
@@ -65,7 +66,8 @@ def backup(
         typer.Option(
             "--url",
             envvar="RAFTKV_MANAGEMENT_URL",
-            help="Without --config: the management address of a node, or of several.",
+            help="Without --config: the management address of a node, or of several; or file:FOLDER, which may also "
+            "be in RAFTKV_URL.",
             show_default=False,
         ),
     ] = "",
@@ -104,6 +106,8 @@ def backup(
     exists = ConfigError(f"{file} exists; choose another file, or pass --force")
     if file.exists() and not force and not to_output:
         raise exists
+    if not url and os.environ.get("RAFTKV_URL", "").startswith("file:"):  # a cluster has another port for backups
+        url = os.environ["RAFTKV_URL"]
     if not (config or url):
         raise ConfigError("Missing option '--config', or '--url' for a node on another machine")
     with exiting_on_sigterm(), scratch_folder() if to_output else nullcontext() as folder:

@@ -53,6 +53,15 @@ class _Receiver:
             raise Unavailable("the backup was cut short or damaged on its way, and was not saved; try again")
 
 
+def _make_client(url: str, token_file: Path | None, ca_file: Path | None) -> CliClient:
+    example = f"raftkv backup FILE --url {MOVED_URL}"
+    try:
+        from raftkv_client.cli.missing_store import IfMissing  # noqa: PLC0415
+    except ImportError:  # a separately installed `raftkv-client` is older than 0.1.7
+        return CliClient(url, token_file, ca_file, SILENCE_S, example)
+    return CliClient(url, token_file, ca_file, SILENCE_S, example, if_missing=IfMissing.REFUSE)
+
+
 def download(
     url: str,
     token_file: Path | None,
@@ -64,9 +73,8 @@ def download(
     replace: bool,
 ) -> Backup:
     """Save a backup to `to`, completely and synced, or not at all. Ends the command after an error."""
-    example = f"raftkv backup FILE --url {MOVED_URL}"
     with saving(to, replace=replace) as file:
-        with reported(), CliClient(url, token_file, ca_file, SILENCE_S, example) as db:
+        with reported(), _make_client(url, token_file, ca_file) as db:
             receiver = _Receiver(file, progress)
             target = f"/v1/backup{'?stale=true' * stale}"
             db.transfer(Transfer(sink=receiver.take), target, {}, lambda _answer: None)

@@ -483,3 +483,24 @@ def test_loopback_needs_the_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     folder.address_file.write_text(json.dumps(json.loads(folder.address_file.read_text()) | {"protocol": 2}))
     with pytest.raises(Unavailable, match="newer release"):
         client(tmp_path).get("count")
+
+
+@pytest.mark.parametrize("can_start", [True, False])
+def test_a_server_that_outlives_its_code_makes_way(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_start: bool
+) -> None:
+    """A newcomer replaces it, unless that cannot start a server. A program of the old release keeps its lock."""
+    folder, old_code = tmp_path / "store", tmp_path / "sitecustomize.py"
+    old_code.touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    with other_program(folder), client(folder) as db, db.lock("job", ttl=600) as lock, db.view():
+        old = server_pid(folder)
+        with other_program(folder):
+            assert server_pid(folder) == old
+        old_code.unlink()
+        monkeypatch.setattr(stores, "find_python", lambda: str(tmp_path / "python"))
+        breakage = "" if can_start else f"import sys; sys.executable = {str(tmp_path / 'python')!r}\n"
+        with started("-c", breakage + SESSION, f"file:{folder}") as newcomer:
+            assert newcomer.stdout.readline() == "3\n", newcomer.stderr.read()
+            assert db.txn([lock.fence]).succeeded
+            assert (server_pid(folder) != old) == can_start

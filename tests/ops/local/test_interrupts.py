@@ -1,0 +1,52 @@
+"""Ctrl-C on one thread keeps no other thread from the store."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+from itertools import count
+
+import pytest
+
+from raftkv_client import Client
+from raftkv_testing.waiting import DEADLINE_S
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.solo]
+
+
+def interrupt_after_mutex(number, function):
+    """Raise KeyboardInterrupt just after the function has taken so many mutexes. Returns False if it takes fewer."""
+    taken = count(1)
+
+    def profile(_frame, event, called):
+        if event == "c_return" and called.__name__ in ("acquire", "__enter__") and next(taken) == number:
+            raise KeyboardInterrupt
+
+    gc.disable()  # finalizers take mutexes too
+    sys.setprofile(profile)
+    try:
+        function()
+    except KeyboardInterrupt:
+        return True
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    return False
+
+
+def test_an_interrupted_connect_leaves_no_mutex_taken(tmp_path):
+    """Another thread can connect after each such interrupt."""
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        db.put("a", "1")
+        connected = threading.Semaphore(0)
+
+        def connect():
+            db._operations.nodes.local.connect(DEADLINE_S).close()
+
+        number = 1
+        while interrupt_after_mutex(number, connect):
+            threading.Thread(target=lambda: (connect(), connected.release()), daemon=True).start()
+            assert connected.acquire(timeout=DEADLINE_S)
+            number += 1
+        assert number > 1
