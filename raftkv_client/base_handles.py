@@ -137,7 +137,7 @@ class Handle(Generic[F]):
             return self._pinned
         caller = _CALLER.get(_NOBODY)
         turns = self._own_turns() or self._turns.copy()
-        for turn in reversed(turns):
+        for turn in turns[::-1]:
             if turn.caller is caller:
                 return turn
         if released := self._released_in_block.get(caller):
