@@ -186,8 +186,8 @@ def test_help_groups_commands_by_job(outside: Outside) -> None:
 @pytest.mark.parametrize("words", ["", "up", "put", "put key value", "token", "token add", "plugins new", "help"])
 def test_help_as_a_command_shows_what_the_option_shows(words: str) -> None:
     """`raftkv help COMMAND` prints the help, and does not run the command."""
-    done = run_here("help", *words.split())
-    assert (done.returncode, done.stdout) == (0, run_here(*words.split(), "--help").stdout)
+    done = run_here("help", *words.split(), environ={})
+    assert (done.returncode, done.stdout) == (0, run_here(*words.split(), "--help", environ={}).stdout)
 
 
 @pytest.mark.http
@@ -197,7 +197,7 @@ def test_help_as_a_command_shows_what_the_option_shows(words: str) -> None:
 )
 def test_unknown_command_is_refused_with_advice(words: str, said: str) -> None:
     """`start` leads to `up`, which needs no configuration."""
-    done = run_here(*words.split())
+    done = run_here(*words.split(), environ={})
     assert done.returncode == 2
     assert said in done.stderr.decode()
 
