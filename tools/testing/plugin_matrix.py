@@ -7,10 +7,9 @@ The name may have further parts, as in `py312-lmdb-sidecar`.
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import Final
-
-import pytest
 
 from tools.testing.needs import PLUGINS
 
@@ -35,4 +34,6 @@ def _find_plugin(kind: str, environment: str) -> str:
 
 
 if __name__ == "__main__":
-    sys.exit(pytest.main([*OPTIONS, *find_tests(sys.argv[1]), *sys.argv[2:]]))
+    # In this process pytest would fail, as it cannot rewrite the assertions of modules that are imported already.
+    command = [sys.executable, "-m", "pytest", *OPTIONS, *find_tests(sys.argv[1]), *sys.argv[2:]]
+    os.execv(sys.executable, command)  # noqa: S606 - our own command line
