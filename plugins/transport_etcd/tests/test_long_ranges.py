@@ -6,6 +6,7 @@ import tracemalloc
 from http.client import HTTPConnection
 
 import pytest
+from raftkv_transport_etcd.connections.exchange import CONGESTED_BYTES
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services import ranges, selection
 
@@ -16,6 +17,7 @@ from raftkv_testing.transport.kit import eventually
 
 ALL = {"key": b"k", "range_end": b"l"}
 MEMORY_BYTES = 4 << 20
+FIRST_WINDOW_BYTES = 1 << 16
 KEYS = [b"k%03d" % number for number in range(24)]
 
 
@@ -41,10 +43,11 @@ def unread_bytes(server):
 
 
 def stalled_range(server, **fields):
-    """Begin a range whose client reads nothing for now."""
+    """Begin a range whose client reads nothing for now, and wait until the server has stopped reading rows."""
     client = server.grpc(reads=False)
     call = client.stream("KV/Range").send(end=True, **ALL, **fields)
-    eventually(lambda: unread_bytes(server) > 1 << 20, "a congested answer")
+    # The client's first window may still drain an answer that is only just congested.
+    eventually(lambda: unread_bytes(server) > CONGESTED_BYTES + FIRST_WINDOW_BYTES, "a congested answer")
     return call
 
 
@@ -216,7 +219,7 @@ def test_only_two_sorts_get_much_memory(server, monkeypatch):
 def test_a_stream_waits_for_its_client(server):
     """It reads no further page meanwhile, and a compaction then ends it with an error."""
     call = server.grpc(reads=False).responses("KV/RangeStream", **ALL)
-    eventually(lambda: unread_bytes(server) > 1 << 20, "a congested stream")
+    eventually(lambda: unread_bytes(server) > CONGESTED_BYTES + FIRST_WINDOW_BYTES, "a congested stream")
     server.put(b"other")
     server.apply(commands.compact(25))
     assert reads(server) <= 3
