@@ -107,6 +107,12 @@ class Status(IntEnum):
     TOO_MANY_LEASES = 21
     MOVING = 22
     """The store follows another one, and takes no writes until that move has ended."""
+    USER_EXISTS = 23
+    ROLE_EXISTS = 24
+    NO_SUCH_ROLE = 25
+    ROLE_NOT_GRANTED = 26
+    LAST_ADMIN = 27
+    """No admin that can log in would be left."""
 
 
 class Outcome(NamedTuple):

@@ -39,6 +39,7 @@ _BY_GROUP: Final = {
         ("doctor", "cluster.doctor:doctor", "Check every member, and say what to do."),
         ("top", "cluster.top:top", "Show live what each caller uses."),
         ("token", "cluster.tokens:app", "Give callers names, rights and tokens."),
+        ("role", "cluster.roles:app", "Give the same rules to several users."),
         ("quota", "cluster.quotas:app", "Limit the keys and bytes below a prefix."),
         ("members", "cluster.members:app", "Show the members of a cluster, and change them."),
         ("settings", "cluster.settings:settings", "Show the replicated settings, or change them."),

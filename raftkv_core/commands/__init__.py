@@ -29,10 +29,10 @@ from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.commands.operations import NO_BASE, Base, Op, Operator, Target
 from raftkv_core.commands.plain_puts import are_plain, is_plain_put
 from raftkv_core.commands.records import decode_record
-from raftkv_core.commands.rules import RULES_MAX, Rules, rule_for
+from raftkv_core.commands.rules import ROOT_ROLE, RULES_MAX, Permission, Rules, rule_for
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.sequence_numbers import SEQUENCE_MARK, SEQUENCED_HEAD
-from raftkv_core.commands.typed import cluster, moves, users
+from raftkv_core.commands.typed import cluster, moves, roles, users
 from raftkv_core.commands.typed.base import TypedCompare, TypedOperation
 from raftkv_core.commands.typed.keys import (
     Add,
@@ -46,13 +46,14 @@ from raftkv_core.commands.typed.keys import (
     PutLeased,
 )
 from raftkv_core.commands.typed.leases import Expire, LeaseGrant, LeaseKeepalive, LeaseRevoke
-from raftkv_core.commands.typed.moves import MovedKey, MovedName
+from raftkv_core.commands.typed.moves import MovedKey, MovedName, MovedRole
 from raftkv_core.commands.typed.transactions import LeasedTxn, Txn, WideTxn, check_lists
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.values import Outcome, Status
 
 __all__ = [
     "NO_BASE",
+    "ROOT_ROLE",
     "RULES_MAX",
     "SETTINGS",
     "Base",
@@ -60,10 +61,12 @@ __all__ = [
     "LeaseIdGenerator",
     "MovedKey",
     "MovedName",
+    "MovedRole",
     "Op",
     "Operation",
     "Operator",
     "Outcome",
+    "Permission",
     "Rules",
     "Status",
     "Target",
@@ -80,6 +83,7 @@ __all__ = [
     "format_6",
     "format_7",
     "format_8",
+    "format_9",
     "lease_grant",
     "lease_keepalive",
     "lease_revoke",
@@ -101,14 +105,24 @@ __all__ = [
     "op_puts",
     "op_range",
     "op_txn",
+    "password_set",
+    "permission_set",
+    "permissions_remove",
     "put",
     "quota_remove",
     "quota_set",
+    "role_add",
+    "role_create",
+    "role_delete",
+    "role_grant",
+    "role_revoke",
     "rule_for",
     "settings",
     "skip_revisions",
     "tokens_revoke",
     "txn",
+    "user_create",
+    "user_delete",
 ]
 
 
@@ -377,8 +391,10 @@ def move_leases(source: str, ttls_ms: Mapping[int, int]) -> bytes:
     return _command(moves.MoveLeases(source, [*ttls_ms], [*ttls_ms.values()]))
 
 
-def move_names(source: str, names: Sequence[MovedName], now_s: int) -> bytes:
-    """Replace all users that the move has brought so far."""
+def move_names(source: str, names: Sequence[MovedName], now_s: int, roles: Sequence[MovedRole] = ()) -> bytes:
+    """Replace all users and roles that the move has brought so far. Roles need format 9."""
+    if roles:
+        return _command(moves.MoveRoles(source, names, now_s, roles))
     return _command(moves.MoveNames(source, names, now_s))
 
 
@@ -442,6 +458,57 @@ def name_remove(
 def name_limit(name: str, limits: Mapping[str, int | None]) -> bytes:
     """Change some limits of a user, by their kinds in `rules.LIMITS`. None lifts one."""
     return _command(users.NameLimit(name, dict(limits)))
+
+
+def user_create(name: str, password_hash: str, now_s: int) -> bytes:
+    """Create a user with the bcrypt hash of its password. With "", it can never have a password, and its name
+    becomes its certificate's subject unless another user has that subject."""
+    return _command(users.UserCreate(name, password_hash, now_s))
+
+
+def user_delete(name: str) -> bytes:
+    """Remove a user, unless it is the last admin."""
+    return _command(users.UserDelete(name))
+
+
+def password_set(name: str, password_hash: str, now_s: int) -> bytes:
+    """Replace a user's password by a bcrypt hash, or remove it with "". A new hash ends the user's logins."""
+    return _command(users.PasswordSet(name, password_hash, now_s))
+
+
+def role_create(role: str) -> bytes:
+    """Create a role without permissions. It is refused if the role exists."""
+    return _command(roles.RoleCreate(role))
+
+
+def role_add(role: str, permissions: Sequence[Permission]) -> bytes:
+    """Create a role, or add permissions to it."""
+    return _command(roles.RoleAdd(role, permissions))
+
+
+def role_delete(role: str) -> bytes:
+    """Remove a role, and take it from its holders."""
+    return _command(roles.RoleDelete(role))
+
+
+def role_grant(role: str, name: str) -> bytes:
+    """Give a role to a user. `ROOT_ROLE` makes it an admin."""
+    return _command(roles.RoleGrant(role, name))
+
+
+def role_revoke(role: str, name: str) -> bytes:
+    """Take a role from a user. The last admin keeps `ROOT_ROLE`."""
+    return _command(roles.RoleRevoke(role, name))
+
+
+def permission_set(role: str, permission: Permission) -> bytes:
+    """Give a permission to an existing role, in place of the one for the same range."""
+    return _command(roles.PermissionSet(role, [permission]))
+
+
+def permissions_remove(role: str, permissions: Sequence[Permission]) -> bytes:
+    """Take permissions from a role. It is refused if the role lacks one of them."""
+    return _command(roles.PermissionsRemove(role, permissions))
 
 
 def names_seen(node_id: str, number: int) -> bytes:
@@ -525,8 +592,13 @@ def format_7() -> bytes:
 
 
 def format_8() -> bytes:
-    """Raise the store to format 8, which finishes an upgrade. Releases before 0.1.6 cannot open it afterwards."""
+    """Raise the store to format 8. Releases before 0.1.6 cannot open it afterwards."""
     return _command(cluster.Format8())
+
+
+def format_9() -> bytes:
+    """Raise the store to format 9, which finishes an upgrade. Releases before 0.1.7 cannot open it afterwards."""
+    return _command(cluster.Format9())
 
 
 def raise_limits(sizes: int) -> bytes:

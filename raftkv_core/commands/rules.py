@@ -10,19 +10,31 @@ from __future__ import annotations
 import re
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
 
-__all__ = ["DIGEST_BYTES", "LIMITS", "RULES_MAX", "TOKEN_ID_BYTES", "Rules", "check_rules", "rule_for"]
+__all__ = [
+    "DIGEST_BYTES",
+    "LIMITS",
+    "ROOT_ROLE",
+    "RULES_MAX",
+    "TOKEN_ID_BYTES",
+    "Permission",
+    "Rules",
+    "check_rules",
+    "rule_for",
+]
 
 DIGEST_BYTES: Final = 32
 TOKEN_ID_BYTES: Final = 4
 """A token's id is the start of its SHA-256."""
 RULES_MAX: Final = 256
-"""Limit on the rules of a user, which apply may have to compare with the keys of a lease."""
+"""Limit on the rules of a user and its roles, which apply may have to compare with the keys of a lease."""
+ROOT_ROLE: Final = "root"
+"""As in etcd, this role stands for the right `admin`."""
 LIMITS: Final = {"writes": 1, "write_bytes": 1, "reads": 1, "watches": 0, "leases": 0}
 """The kinds of a user's limits, with the lowest number of each. The first three are per second."""
 
@@ -30,22 +42,69 @@ _LETTER: Final = r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff*]"
 _RULE: Final = re.compile(rf"{_LETTER}+\*?|\*")
 
 
+class Permission(NamedTuple):
+    """A role's right to a key or a range. It has etcd's form, so that etcd's clients read back what they granted."""
+
+    key: bytes
+    range_end: bytes = b""
+    """The first key after the range. b"" means only `key`, and one zero byte means all keys from `key` on."""
+    writes: bool = False
+    """Whether it allows writing as well as reading."""
+
+    @classmethod
+    def of_rule(cls, rule: str, *, writes: bool) -> Permission:
+        """Return the permission for the keys of a rule. Raises InvalidRequest."""
+        check_rules([rule])
+        start, end = _range_of(rule)
+        if rule.endswith("*"):
+            return cls(start or b"\x00", end or b"\x00", writes)
+        return cls(start, b"", writes)
+
+    def bounds(self) -> tuple[bytes, bytes | None]:
+        """Return the start and the end of its keys. None means no upper bound."""
+        if not self.range_end:
+            return self.key, self.key + b"\x00"
+        start = b"" if self.key == b"\x00" else self.key
+        return start, None if self.range_end == b"\x00" else self.range_end
+
+    def is_empty(self) -> bool:
+        """Return whether it covers no key. In etcd's permissions, the empty key is the largest."""
+        end = self.bounds()[1]
+        return not self.key or (end is not None and end <= self.key)
+
+    def as_rule(self) -> str:
+        """Return the rule from which `of_rule` makes this permission; "" if there is none."""
+        rule = rule_for(*self.bounds()) if len(self.key) <= KEY_BYTES_MAX else ""
+        return rule if rule and self.of_rule(rule, writes=self.writes) == self else ""
+
+    def describe(self) -> str:
+        """Name its keys for people: by a rule if one fits."""
+        if rule := self.as_rule():
+            return rule
+        start, end = repr(self.key)[1:], repr(self.range_end)[1:]
+        if not self.range_end:
+            return f"the key {start}"
+        return f"from {start} on" if self.range_end == b"\x00" else f"from {start} to {end}"
+
+
 class Rules:
-    """The keys that some rules allow."""
+    """The keys that some rules and permissions cover."""
 
     __slots__ = ("bounds",)
 
-    def __init__(self, rules: Iterable[str]) -> None:
+    def __init__(self, rules: Iterable[str], permissions: Iterable[Permission] = ()) -> None:
         self.bounds: list[bytes] = []
-        """Start and end of each allowed range in turn, ascending. Allowing all keys takes a start and no end."""
-        for start, end in sorted(map(_range_of, rules)):
-            if not end:
-                self.bounds = [b""]
-                break
+        """Start and end of each allowed range in turn, ascending. The last range may have no end."""
+        ranges = [_range_of(rule) for rule in rules]
+        ranges += [(start, end or b"") for start, end in map(Permission.bounds, permissions)]
+        for start, end in sorted(ranges):
             if self.bounds and start <= self.bounds[-1]:
                 self.bounds[-1] = max(self.bounds[-1], end)
             else:
                 self.bounds += start, end
+            if not end:
+                self.bounds.pop()
+                break
 
     def __contains__(self, key: bytes) -> bool:
         return bool(bisect_right(self.bounds, key) & 1)

@@ -13,6 +13,7 @@ from raftkv_server.auth.administration import Administration
 from raftkv_server.auth.callers import Forbidden, SignInPending, Unauthorized
 from raftkv_server.auth.limited import LimitedStore
 from raftkv_server.auth.token_files import TokenFile
+from raftkv_server.auth.user_cache import VisibleRoles
 from raftkv_server.rates.allowance import RateLimited
 from raftkv_server.rates.watch_count import OpenWatch
 
@@ -27,5 +28,6 @@ __all__ = [
     "SignInPending",
     "TokenFile",
     "Unauthorized",
+    "VisibleRoles",
     "subject_of",
 ]

@@ -199,11 +199,16 @@ class Authenticator:
             raise
 
     async def log_in(self, name: str, password: bytes, address: str = "") -> bytes | None:
-        """Return a token for the password of a user that came from a move; None if it is not that user's. Raises like
-        a write."""
+        """Return a token for a user's password; None if it is not that user's. Raises like a write."""
         if self._passwords is None or self.is_open or password.startswith(TOKEN_PREFIX):
             return None
         return await self._passwords.log_in(name, password, address)
+
+    async def hash_password(self, name: str, password: bytes) -> str:
+        """Return the hash for `commands.password_set`. It is the stored one if the user has this password already,
+        so that its logins stay valid. Call it only for an admin. Raises RequestError."""
+        assert self._passwords is not None, "only an authenticator from `Access.door` knows passwords"
+        return await self._passwords.hash_password(name, password)
 
     def _caller(self, token: bytes, subject: str) -> Caller:
         file = self._file

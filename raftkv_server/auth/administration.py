@@ -1,15 +1,15 @@
-"""Adds, lists, limits and removes users, for `raftkv token` and the transports' management requests."""
+"""Manages users and roles, for `raftkv token`, `raftkv role` and the transports' management requests."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from math import inf
 from typing import Any, Final, cast, get_args
 
 from raftkv_core import commands
-from raftkv_core.commands.rules import TOKEN_ID_BYTES
+from raftkv_core.commands.rules import ROOT_ROLE, TOKEN_ID_BYTES, Permission
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.transport import Store
@@ -17,7 +17,7 @@ from raftkv_core.values import Outcome, raise_for_status
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.callers import Caller, Right, Validity
 from raftkv_server.auth.tokens import digest_of, make_token
-from raftkv_server.fsm.users import Token, User, decode_users
+from raftkv_server.fsm.user_records import Role, Token, User, UserTable, decode_users
 
 __all__ = ["Administration", "await_reachable"]
 
@@ -63,7 +63,7 @@ class Administration:
         digest = digest_of(secret) if token else b""
         rights: dict[str, Any] = {"admin": admin, "metrics": metrics, "backup": backup, "subject": subject}
         command = commands.name_add(name, read, write, **rights, digest=digest, now_s=now_s, expires_s=expires_s)
-        unconfirmed = await self._change(command)
+        unconfirmed = await self.change(command)
         made = {"token": secret.decode(), "id": digest[:TOKEN_ID_BYTES].hex(), **_expiry(expires_s)}
         return {"name": name, **made, "unconfirmed": unconfirmed}
 
@@ -91,23 +91,61 @@ class Administration:
             subject=subject,
             token_id=_token_id(token_id),
         )
-        return {"name": name, "unconfirmed": await self._change(command, withdraws=True)}
+        return {"name": name, "unconfirmed": await self.change(command, withdraws=True)}
 
     async def revoke(self, *, issuer: str = "", person: str = "") -> dict[str, Any]:
         """Remove all exchanged tokens of an issuer, of a person, or of that issuer's person. Waits like `remove`."""
-        return {"unconfirmed": await self._change(commands.tokens_revoke(issuer, person), withdraws=True)}
+        return {"unconfirmed": await self.change(commands.tokens_revoke(issuer, person), withdraws=True)}
 
     async def limit(self, name: str, limits: Mapping[str, int | None]) -> dict[str, Any]:
         """Set some limits of a user, or lift them with None: `writes`, `write_bytes` and `reads` for each second,
         `watches` and `leases`. The result has all its limits, and whether it is an admin, to whom none applies."""
         command = commands.name_limit(name, limits)
-        known = (await self._users()).get(name) or User(0)  # first, as nothing may fail after the change
-        unconfirmed = await self._change(command)
+        known = (await self._read_table()).users.get(name) or User(0)  # first, as nothing may fail after the change
+        unconfirmed = await self.change(command)
         stored = {kind: most for kind, most in {**dict(known.limit_rows), **limits}.items() if most is not None}
         return {"name": name, "limits": stored, "admin": known.admin, "unconfirmed": unconfirmed}
 
-    async def _change(self, command: bytes, *, withdraws: bool = False) -> list[str]:
-        """A withdrawal also waits for members that are out of reach, because they may still serve reads."""
+    async def add_role(self, role: str, *, read: Sequence[str] = (), write: Sequence[str] = ()) -> dict[str, Any]:
+        """Create a role, or add rules to it."""
+        command = commands.role_add(role, _permissions_of(role, read, write))
+        return {"role": role, "unconfirmed": await self.change(command)}
+
+    async def remove_role(self, role: str, *, read: Sequence[str] = (), write: Sequence[str] = ()) -> dict[str, Any]:
+        """Remove a role, or only the given rules. Waits like `remove`."""
+        permissions = _permissions_of(role, read, write)
+        command = commands.permissions_remove(role, permissions) if permissions else commands.role_delete(role)
+        return {"role": role, "unconfirmed": await self.change(command, withdraws=True)}
+
+    async def grant_role(self, role: str, name: str) -> dict[str, Any]:
+        """Give a role to a user."""
+        return {"role": role, "unconfirmed": await self.change(commands.role_grant(role, name))}
+
+    async def revoke_role(self, role: str, name: str) -> dict[str, Any]:
+        """Take a role from a user. Waits like `remove`."""
+        return {"role": role, "unconfirmed": await self.change(commands.role_revoke(role, name), withdraws=True)}
+
+    async def list_roles(self) -> dict[str, Any]:
+        """Return all roles in order, with their rules and their holders."""
+        table = await self._read_table()
+        rows = {name: _describe_role(name, role) for name, role in table.roles.items()}
+        for name, known in table.users.items():
+            for role in rows.keys() & known.all_roles:
+                rows[role]["users"].append(name)
+        return {"roles": [*rows.values()]}
+
+    async def moved(self) -> tuple[Set[str], Set[str]]:
+        """Return the names of the users and of the roles that a move has brought."""
+        table = await self._read_table()
+        users = {name for name, known in table.users.items() if known.is_moved}
+        return users, {name for name, role in table.roles.items() if role.is_moved}
+
+    async def change(self, command: bytes, *, withdraws: bool = False) -> list[str]:
+        """Propose a change of users or roles, and wait up to 2 s for the members in reach to enforce it. Returns the
+        members that have not confirmed it.
+
+        With `withdraws`, wait up to 30 s, also for members out of reach, because they may still serve reads.
+        """
         number = raise_for_status(await self._propose(command)).payload
         try:
             if withdraws:
@@ -128,27 +166,28 @@ class Administration:
         return await self._store.propose(command)
 
     async def can(self, name: str, right: str, key: bytes = b"") -> dict[str, Any]:
-        """Say whether a user has a right, and by which rule. `read` and `write` need a key."""
+        """Say whether a user has a right, and by which rule and role. `read` and `write` need a key."""
         if right not in get_args(Right):
             raise InvalidRequest(
                 f"the right must be read, write, admin, metrics or backup, not {safe_repr(right)}", code="bad_right"
             )
-        known = (await self._users()).get(name)
+        table = await self._read_table()
+        known = table.users.get(name)
         if known is None:
             raise Refused(
                 f"there is no name {safe_repr(name)}; `raftkv token list` shows the names", code="no_such_name"
             )
-        caller = Caller(Validity(inf), name, known)
+        caller = Caller(Validity(inf), name, known, roles=table.roles)
         if right in (flags := caller.flags()):
             return {"allowed": flags[right], "rule": ""}
         commands.check_key(key)
-        rule = caller.rule_that_allows(cast(Right, right), key)
-        return {"allowed": bool(rule), "rule": rule}
+        rule, role = caller.rule_that_allows(cast(Right, right), key)
+        return {"allowed": bool(rule), "rule": rule, **({"role": role} if role else {})}
 
-    async def _users(self) -> dict[str, User]:
-        """Return the users, including every change acknowledged before this call."""
+    async def _read_table(self) -> UserTable:
+        """Return users and roles, including every change acknowledged before this call."""
         await self._store.get_many([])  # a read barrier
-        return decode_users((await self._store.names()).row)[1]
+        return decode_users((await self._store.names()).row)
 
     async def list(self) -> dict[str, Any]:
         """Return all users in order, with their rights and the ids of their tokens."""
@@ -163,8 +202,9 @@ class Administration:
                 "subject": known.subject,
                 "tokens": [*map(_describe, known.tokens)],
                 **({"limits": dict(known.limit_rows)} if known.limit_rows else {}),
+                **({"roles": [*known.roles]} if known.roles else {}),
             }
-            for name, known in (await self._users()).items()
+            for name, known in (await self._read_table()).users.items()
         ]
         return {"names": rows}
 
@@ -183,6 +223,31 @@ async def await_reachable(store: Store, number: int, timeout_s: float) -> list[s
             if boottime() >= deadline:
                 raise
             await asyncio.sleep(RETRY_INTERVAL_S)
+
+
+def _permissions_of(role: str, read: Sequence[str], write: Sequence[str]) -> list[Permission]:
+    if role == ROOT_ROLE and (read or write):
+        raise InvalidRequest("the role root allows everything, and takes no rules; use another role", code="bad_rule")
+    permissions = [Permission.of_rule(rule, writes=False) for rule in read]
+    return permissions + [Permission.of_rule(rule, writes=True) for rule in write]
+
+
+def _describe_role(name: str, role: Role) -> dict[str, Any]:
+    row: dict[str, Any] = {
+        "role": name,
+        "admin": name == ROOT_ROLE,
+        "read": [],
+        "write": [],
+        "ranges": [],
+        "users": [],
+    }
+    for permission in () if name == ROOT_ROLE else role.permissions:
+        right = "write" if permission.writes else "read"
+        if rule := permission.as_rule():
+            row[right].append(rule)
+        else:
+            row["ranges"].append(f"{right} {permission.describe()}")
+    return row
 
 
 def _describe(token: Token) -> dict[str, Any]:

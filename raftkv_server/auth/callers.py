@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from time import time
+from types import MappingProxyType
 from typing import Any, Final, Literal
 
 from raftkv_core.commands.principal import encode_principal, principal_head
-from raftkv_core.commands.rules import Rules, rule_for
+from raftkv_core.commands.rules import Permission, Rules, rule_for
 from raftkv_core.errors import InvalidRequest, Unavailable
-from raftkv_server.fsm.users import Token, User
+from raftkv_server.fsm.user_records import Role, Token, User
 
 __all__ = ["Caller", "Forbidden", "Right", "SignInPending", "Unauthorized", "Validity"]
 
@@ -72,6 +73,7 @@ class Caller:
     __slots__ = (
         "_expires_s",
         "_known",
+        "_roles",
         "_rules",
         "audit_name",
         "head",
@@ -97,6 +99,7 @@ class Caller:
         label: str = "",
         person: str = "",
         shown_rules: Sequence[str] = (),
+        roles: Mapping[str, Role] = MappingProxyType({}),
     ) -> None:
         """A caller whose credential expires is looked up again after `keep_s` at the latest. `label` stands
         in the audit log for an admin without a name. `shown_rules` are the folders of `WriteCheck.shows_rules`."""
@@ -112,8 +115,11 @@ class Caller:
         self.may_back_up = known.admin or known.backup
         write = ("*",) if known.admin else known.write
         self._rules = {"read": sorted({*known.read, *write}), "write": sorted(write)}
-        shown = [folder + each for folder in shown_rules for rule in self._rules["read"] for each in _governing(rule)]
-        self.readable, self.writable = Rules([*self._rules["read"], *shown]), Rules(write)
+        self._roles = {role: roles[role] for role in known.roles}
+        rules = [*self._rules["read"], *self._rules_of_roles("read")] if shown_rules else []
+        shown = [folder + each for folder in shown_rules for rule in rules for each in _governing(rule)]
+        self.readable = Rules([*self._rules["read"], *shown], self._permissions("read"))
+        self.writable = Rules(write, self._permissions("write"))
         self.head = principal_head(encode_principal(sender, known.rights_version), person) if sender else b""
         """The bytes that precede each of this caller's commands."""
 
@@ -135,13 +141,39 @@ class Caller:
 
     def describe(self) -> dict[str, Any]:
         """Implement `LimitedStore.whoami`."""
-        rules = {"read": [*self._known.read], "write": [*self._known.write]}
-        limits = {"limits": self.limits} if self.limits else {}
-        return {"name": self.name, **self.flags(), **rules, "expires": self._expires_s or None, **limits}
+        write_by_role = self._rules_of_roles("write")
+        read = sorted({*self._known.read, *(self._rules_of_roles("read") - write_by_role)})
+        write = sorted({*self._known.write, *write_by_role})
+        facts: dict[str, Any] = {"name": self.name, **self.flags(), "read": read, "write": write}
+        facts["expires"] = self._expires_s or None
+        if self.limits:
+            facts["limits"] = self.limits
+        if self._roles:
+            facts["roles"] = [*self._roles]
+        return facts
 
-    def rule_that_allows(self, right: Right, key: bytes) -> str:
-        """Return a rule that lets the caller read or write the key; "" if there is none."""
-        return next((rule for rule in self._rules[right] if key in Rules([rule])), "")
+    def _permissions(self, right: Right) -> dict[Permission, str]:
+        """Return the permissions of its roles that allow reading, or writing, each with a role that has it."""
+        found = {}
+        for name, role in self._roles.items():
+            for permission in role.permissions:
+                if permission.writes or right == "read":
+                    found[permission] = name
+        return found
+
+    def _rules_of_roles(self, right: Right) -> set[str]:
+        """Return those permissions as rules. Ranges that no rule can name are left out."""
+        return {each.as_rule() for each in self._permissions(right)} - {""}
+
+    def rule_that_allows(self, right: Right, key: bytes) -> tuple[str, str]:
+        """Return a rule that lets the caller read or write the key, and the role that has it; "" for none."""
+        for rule in self._rules[right]:
+            if key in Rules([rule]):
+                return rule, ""
+        for permission, role in self._permissions(right).items():
+            if key in Rules([], [permission]):
+                return permission.describe(), role
+        return "", ""
 
     def lacks(self, right: str, message: str = "", rule: str = "") -> Forbidden:
         error = Forbidden(message or f"{self.name} lacks the right {right}")
@@ -154,7 +186,7 @@ class Caller:
         message = f"{self.name} may not {right} "
         if end == start + b"\x00":
             return self.lacks(right, f"{message}{_quoted(start)}{place}", rule)
-        mine = self._rules[right]
+        mine = [*self._rules[right], *(each.describe() for each in self._permissions(right))]
         allowed = ", ".join(map(repr, mine[:_RULES_SHOWN])) + (" and more" if len(mine) > _RULES_SHOWN else "")
         keys = f"all of {rule!r}"
         if Rules([rule]).bounds != ([start] if end is None else [start, end]):

@@ -18,7 +18,7 @@ from raftkv_server.auth.limited import await_new_rights
 from raftkv_server.auth.sign_ins import EXPIRES_MAX_S, require_unexpired
 from raftkv_server.auth.tokens import derive_token, derive_tokens, digest_of
 from raftkv_server.auth.user_cache import UserCache
-from raftkv_server.fsm.users import Token
+from raftkv_server.fsm.user_records import Token
 
 __all__ = ["Exchanged", "exchange"]
 

@@ -34,7 +34,7 @@ from raftkv_server._util.renamed import renamed_arguments
 from raftkv_server.auth.callers import Caller, Forbidden, Right, SignInPending
 from raftkv_server.auth.checks import checks_of
 from raftkv_server.auth.required_rights import check_command, key_of_put
-from raftkv_server.auth.user_cache import UserCache
+from raftkv_server.auth.user_cache import UserCache, VisibleRoles
 from raftkv_server.fsm.keys.query import only_reads
 from raftkv_server.fsm.parts import Command
 from raftkv_server.locks import Claims
@@ -158,6 +158,13 @@ class LimitedStore:
         """Return the caller's `name`, its rights `admin`, `metrics` and `backup`, its `read` and `write` rules,
         and when its token `expires` (seconds since 1970, or None). It needs no right."""
         return self._current().describe()
+
+    async def roles(self) -> VisibleRoles:
+        """Return who has which role, and what each role allows, including every change acknowledged before this call.
+        A caller that is no admin sees only itself and its own roles."""
+        self._current()
+        await self._metered.read_keys(b"", STATUS_READS, self._users.catch_up)
+        return self._users.roles_visible_to(self._current())
 
     def require(self, right: Right, key: bytes = b"") -> None:
         """Raise Forbidden unless the caller has the right; for `read` and `write`, on this key."""

@@ -1,4 +1,4 @@
-"""Exchanges the password of a user that came from another store for a token. DESIGN.md has the reasons."""
+"""Hashes new passwords, and exchanges a user's password for a token. DESIGN.md has the reasons."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Final
 
+from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth.callers import Caller
 from raftkv_server.auth.logins import find_login, store_login
+from raftkv_server.auth.tokens import TOKEN_PREFIX
 from raftkv_server.auth.user_cache import UserCache
 
 __all__ = ["Passwords"]
@@ -24,6 +26,8 @@ WRONG_PASSWORDS_MAX: Final = 4_096
 _HASHED_BYTES: Final = 72
 """bcrypt ignores the rest of a password."""
 _LINES_MAX: Final = 4_096
+BCRYPT_COST: Final = 10
+"""The default of etcd."""
 
 
 @dataclass
@@ -41,6 +45,8 @@ class Passwords:
         self._store, self._users = store, users
         self._key = secrets.token_bytes(32)
         self._thread = ThreadPoolExecutor(1, "passwords")
+        self._hashing_thread = ThreadPoolExecutor(1, "new passwords")
+        """Apart from that for logins, so that neither kind of work waits for the other."""
         self._lines: dict[tuple[str, str], _Line] = {}
         self._right: dict[str, tuple[bytes, bytes]] = {}
         """A keyed hash of each name's last right password with its stored hash, and that password's secret."""
@@ -57,7 +63,20 @@ class Passwords:
                 return token
         return None
 
+    async def hash_password(self, name: str, password: bytes) -> str:
+        """Return the hash to store for a user's password: the stored one if it fits. Raises RequestError."""
+        if len(password) > _HASHED_BYTES:
+            raise InvalidRequest(f"a password has at most {_HASHED_BYTES} bytes", code="password_too_long")
+        if password.startswith(TOKEN_PREFIX):
+            message = f"only tokens begin with {TOKEN_PREFIX.decode()}; choose another password"
+            raise InvalidRequest(message, code="bad_token")
+        await self._users.catch_up()
+        caller = self._users.with_password(name)
+        stored = caller.password_hash if caller else ""
+        return await asyncio.get_running_loop().run_in_executor(self._hashing_thread, _hash, password, stored)
+
     def close(self) -> None:
+        self._hashing_thread.shutdown(wait=False, cancel_futures=True)
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def _find_token(self, name: str, password_hash: str, secret: bytes) -> bytes | None:
@@ -113,6 +132,14 @@ class Passwords:
         self._wrong[mark] = None
         if len(self._wrong) > WRONG_PASSWORDS_MAX:
             del self._wrong[next(iter(self._wrong))]
+
+
+def _hash(password: bytes, stored: str) -> str:
+    from bcrypt import checkpw, gensalt, hashpw  # noqa: PLC0415 - most stores have no passwords
+
+    if stored and checkpw(password, stored.encode()):
+        return stored
+    return hashpw(password, gensalt(BCRYPT_COST)).decode()
 
 
 def _derive_secret(password: bytes, stored: bytes) -> bytes | None:

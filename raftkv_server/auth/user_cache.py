@@ -7,11 +7,11 @@ import logging
 import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
-from functools import partial
 from math import inf
 from time import time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from raftkv_core.commands.rules import Permission
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.extensions import SignedIn
@@ -20,9 +20,9 @@ from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.callers import Caller, Unauthorized, Validity
 from raftkv_server.auth.tokens import digest_of, person_in, refusal_of
-from raftkv_server.fsm.users import Token, User, decode_users
+from raftkv_server.fsm.user_records import Role, Token, User, decode_users
 
-__all__ = ["UserCache"]
+__all__ = ["UserCache", "VisibleRoles"]
 
 RETRY_INTERVAL_S: Final = 0.1
 """Delay before retrying a node that did not answer."""
@@ -38,12 +38,21 @@ nothing else. The next line that is written counts the omitted ones.
 _logger = logging.getLogger("raftkv.transport")
 
 
+class VisibleRoles(NamedTuple):
+    """The users and roles that a caller may see, each in the order of their names."""
+
+    of_users: Mapping[str, Sequence[str]]
+    """The roles of each user. An admin has the role `root`."""
+    permissions: Mapping[str, Sequence[Permission]]
+    """The permissions of each role."""
+
+
 def _only_monitors(known: User) -> bool:
     """Whether a user has only the right `metrics`.
 
     Such a user needs no confirmation: it gets no data, and metrics matter most when there is no leader.
     """
-    return known.metrics and not (known.admin or known.backup or known.read or known.write)
+    return known.metrics and not (known.admin or known.backup or known.read or known.write or known.roles)
 
 
 class UserCache:
@@ -61,13 +70,14 @@ class UserCache:
         """`on_issuers` gets the issuers of the stored tokens when they change, and after the node was down."""
         self._on_issuers = on_issuers
         self._issuers: Set[str] = set()
-        self._make_caller = partial(Caller, shown_rules=shown_rules)
+        self._shown_rules = shown_rules
         self._store = store
         self._id = secrets.randbits(63)
         self.number = 0
         """The number of the newest change of users that this process knows."""
         self._trust = Validity(-inf)
         self._users: dict[str, User] = {}
+        self._roles: dict[str, Role] = {}
         self._credentials: dict[bytes | str, tuple[str, int]] = {}
         """Maps each token's digest, and each subject, to its user and the date of its end, or 0."""
         self._used: set[bytes | str] = set()
@@ -99,7 +109,7 @@ class UserCache:
         if not name:
             raise Unauthorized(f"no name has the certificate's subject {subject!r}")
         self._used.add(credential)
-        return self._make_caller(self._trust, name, self._users[name], expires_s, person=person_in(token))
+        return self._make_caller(name, expires_s, person=person_in(token))
 
     def signed_in(self, identity: SignedIn) -> Caller:
         """Look up the user that a sign-in has named. Raises like `caller`."""
@@ -110,16 +120,35 @@ class UserCache:
                 f"the token stands for the name {safe_repr(name)}, which does not exist; an admin adds it with "
                 "`raftkv token add NAME --no-token`"
             )
-        return self._make_caller(
-            self._trust, name, self._users[name], identity.expires_s, keep_s=SIGN_IN_KEEP_S, person=identity.person
-        )
+        return self._make_caller(name, identity.expires_s, keep_s=SIGN_IN_KEEP_S, person=identity.person)
 
     def with_password(self, name: str) -> Caller | None:
         """Return the user if it has a password. Raises Unavailable like `caller`."""
         if not (name in self._users and self._users[name].password_hash):
             return None
         self._require_confirmed(name)
-        return self._make_caller(self._trust, name, self._users[name])
+        return self._make_caller(name)
+
+    def _make_caller(self, name: str, expires_s: float = 0, *, keep_s: float = inf, person: str = "") -> Caller:
+        return Caller(
+            self._trust,
+            name,
+            self._users[name],
+            expires_s,
+            keep_s=keep_s,
+            person=person,
+            shown_rules=self._shown_rules,
+            roles=self._roles,
+        )
+
+    def roles_visible_to(self, caller: Caller) -> VisibleRoles:
+        """Return all users and roles for an admin, and for any other caller only itself and its roles."""
+        names = self._users if caller.is_admin else [caller.name]
+        roles = self._roles if caller.is_admin else self._users[caller.name].roles
+        return VisibleRoles(
+            {name: self._users[name].all_roles for name in names},
+            {role: self._roles[role].permissions for role in roles},
+        )
 
     def unused_logins(self) -> dict[str, list[Token]]:
         """Return each user's tokens from logins that no client has shown to this process, oldest first."""
@@ -174,7 +203,7 @@ class UserCache:
         """Apply the node's answer. A node that has just started may be behind this process, and confirms nothing."""
         until = self._trust.until if news.trusted_until == -inf else news.trusted_until
         if news.number > self.number:
-            self.number, self._users = decode_users(news.row)
+            self.number, self._users, self._roles = decode_users(news.row)
             names = self._users.items()
             self._credentials = {
                 each.digest: (name, each.expires_s)

@@ -32,7 +32,7 @@ from raftkv_server.auth.checks import MakeChecks, NoChecks, Propose
 from raftkv_server.auth.required_rights import key_of_put
 from raftkv_server.frontend.check_rules import CheckRules
 from raftkv_server.fsm.parts import Command, leaves_nothing
-from raftkv_server.fsm.users import decode_users
+from raftkv_server.fsm.user_records import decode_users
 from raftkv_server.locks.layout import end_of, is_bare_claim
 
 __all__ = ["WriteChecks", "selected_checks"]
@@ -164,7 +164,7 @@ class WriteChecks:
 
     async def _refuse_user(self, name: str, user: str) -> RequestError | None:
         """Only admins change rules. If the user has lost that right since, apply refuses the command."""
-        known = decode_users((await self._store.names()).row)[1].get(user)
+        known = decode_users((await self._store.names()).row).users.get(user)
         if known is not None and known.admin:
             return None
         error = Forbidden(

@@ -3,9 +3,10 @@
 Read it in this order:
 
     state                          applies log entries and commits their rows to storage
-    apply                          executes one command; no other code changes data
+    apply                          executes one command
+    operations/                    a function for each operation, which works on a `context`
     storage/                       the write buffer, metadata, reads at any revision, compaction
-    keys/                          wide transactions, and the fast paths for puts
+    keys/                          the writer of keys, wide transactions, and the fast paths for puts
     leases, idempotency, users     the data beside the keys
     quotas                         limits on the keys and bytes below a prefix
     snapshots/                     the whole store as bytes, and new epochs after a restore or a migration

@@ -41,7 +41,8 @@ from raftkv_core.errors import MachineFault, RaftkvError
 from raftkv_core.interfaces.storage import Storage, WriteTransaction
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Change, Entry, EntryKind, Position, new
-from raftkv_server.fsm.apply import Applier, Check, FormatRaise
+from raftkv_server.fsm.apply import Applier
+from raftkv_server.fsm.context import Check, FormatRaise
 from raftkv_server.fsm.keys.wide import Steps
 from raftkv_server.fsm.sizes import held_by
 from raftkv_server.fsm.storage.buffer import Layer, WriteBuffer
@@ -98,7 +99,7 @@ class StateMachine(Applier):
         """Whether `on_executed` needs an entry with these commands. It gets each that raises the format."""
         self.on_format_raised: Callable[[FormatRaise, str], None] = lambda _raised, _via: None
         """Called with each raise of the store's format, and the id of the node that proposed it, if that is known."""
-        self._buffer = WriteBuffer(storage)
+        self.buffer = WriteBuffer(storage)
         self._load()
         self.durable = Position(0, 0)
         if settled:
@@ -109,12 +110,12 @@ class StateMachine(Applier):
         sync."""
         if self._storage_durable:
             self._storage.sync()
-            self._buffer.renew()  # the sync may have been a commit, after which older views need not last
+            self.buffer.renew()  # the sync may have been a commit, after which older views need not last
             self.durable = self.visible
 
     def _load(self) -> None:
-        meta = read_meta(self._buffer.txn)
-        super().__init__(self._buffer, meta, held_by(self._storage))
+        meta = read_meta(self.buffer.txn)
+        super().__init__(self.buffer, meta, held_by(self._storage))
         self._engine_state = meta.engine_state
         self.steps: Steps[AppliedEntry] | None = None
         """The rest of an entry that is paused, for `resume`; otherwise None."""
@@ -162,7 +163,7 @@ class StateMachine(Applier):
     @property
     def pending_bytes(self) -> int:
         """Memory used by both layers of the write buffer."""
-        return self._buffer.pending_bytes
+        return self.buffer.pending_bytes
 
     @property
     def commit_pending(self) -> bool:
@@ -183,21 +184,21 @@ class StateMachine(Applier):
     def history_bytes(self) -> int:
         """Snapshot bytes of the changes above the compacted revision."""
         state = self.state
-        return state.history_total - total_before(self._buffer.get, state, state.compacted + 1)
+        return state.history_total - total_before(self.buffer.get, state, state.compacted + 1)
 
     def has_folder(self, prefix: bytes) -> bool:
         """Whether a committed key begins with `prefix`, which ends with a slash."""
-        return bool(range_rows(self._buffer.txn, prefix, prefix[:-1] + b"0", limit=1, keys_only=True)[0])
+        return bool(range_rows(self.buffer.txn, prefix, prefix[:-1] + b"0", limit=1, keys_only=True)[0])
 
     def scan_sizes(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes, int]]:
         """Iterate over the committed rows of a range of keys, like `ReadTransaction.scan_sizes`."""
-        return self._buffer.txn.scan_sizes("kv", KEY_PREFIX + start, KEYS_END if end is None else KEY_PREFIX + end, 0)
+        return self.buffer.txn.scan_sizes("kv", KEY_PREFIX + start, KEYS_END if end is None else KEY_PREFIX + end, 0)
 
     def changed_since(self, revision: int) -> list[tuple[int, bytes]]:
         """Return revision and key of each change above `revision`, in order. Call this before a commit begins,
         because that takes the changes."""
         changes = []
-        for at, row in self._buffer.newest("changes"):
+        for at, row in self.buffer.newest("changes"):
             changed_at, _sub = CHANGE_KEY.unpack(at)
             if changed_at <= revision:
                 break
@@ -208,16 +209,16 @@ class StateMachine(Applier):
     def changes_at(self, revision: int) -> Iterator[tuple[bytes, bool]]:
         """Iterate over the keys that a revision of the current entry changed, with True for a put."""
         for sub in count():
-            if (row := self._buffer.get("changes", change_key(revision, sub))) is None:
+            if (row := self.buffer.get("changes", change_key(revision, sub))) is None:
                 return
             change = decode_change(row)
             yield change.key, change.op == CHANGE_PUT
 
     def change(self, revision: int, sub: int) -> Change:
         """Return one of the changes of `changed_since`, with its records."""
-        row = self._buffer.get("changes", change_key(revision, sub))
+        row = self.buffer.get("changes", change_key(revision, sub))
         assert row is not None
-        return change_of(self._buffer.get, revision, sub, decode_change(row))
+        return change_of(self.buffer.get, revision, sub, decode_change(row))
 
     def digests(self) -> Mapping[int, tuple[int, int]]:
         """Return both digests after each of the last 64 multiples of 1,024 indexes that this process applied."""
@@ -267,7 +268,7 @@ class StateMachine(Applier):
         and pass the remaining entries again.
         """
         assert self.steps is None, "an entry is paused"
-        self._work = self._wide.work = 0
+        self.work = self.wide.work = 0
         done = self.applied.index
         if prev_index > done:
             raise MachineFault(f"entries after {prev_index} were handed over, but only {done} is applied: a gap")
@@ -374,7 +375,7 @@ class StateMachine(Applier):
         state.index, state.term = self.applied = at
         while self._engine_pending and self._engine_pending[0][1].index <= index:
             self._engine_state, _at = self._engine_pending.popleft()
-            self._buffer.put("meta", ENGINE_KEY, bytes((FORMAT, 0)) + self._engine_state)
+            self.buffer.put("meta", ENGINE_KEY, bytes((FORMAT, 0)) + self._engine_state)
         if crossed and index % DIGEST_EVERY_INDEXES == 0:
             self.quotas.write_usage()
             meta = self._meta()
@@ -400,16 +401,11 @@ class StateMachine(Applier):
     def begin_commit(self) -> Layer | None:
         """Take everything applied since the last commit. Returns None if there is nothing to commit, a commit is
         running, or an entry is paused or was interrupted by a fault."""
-        if (
-            self._buffer.committing
-            or self._is_aborted
-            or self.steps
-            or not (self.commit_pending or self.trim_pending)
-        ):
+        if self.buffer.committing or self._is_aborted or self.steps or not (self.commit_pending or self.trim_pending):
             return None
         self.idempotency.write_sequences()
         self.quotas.write_usage()
-        layer = self._buffer.begin_commit(self.state.copy())
+        layer = self.buffer.begin_commit(self.state.copy())
         self._taken = self.applied
         self._commits.append(self._taken)
         return layer
@@ -440,7 +436,7 @@ class StateMachine(Applier):
     def end_commit(self, layer: Layer, *, synced: bool) -> None:
         """Mark a written layer as visible, and as durable as far as the storage guarantees it."""
         assert layer.state is not None
-        self._buffer.end_commit()
+        self.buffer.end_commit()
         self.visible = layer.state.position
         self.visible_revision = layer.state.revision
         self.visible_compacted = layer.state.compacted
@@ -469,9 +465,9 @@ class StateMachine(Applier):
 
         No commit may be running. Pending changes belonged to the old store and are dropped.
         """
-        assert not self._buffer.committing
+        assert not self.buffer.committing
         old, had_data = self.state.form, bool(self.history_id)
-        self._buffer.reload()
+        self.buffer.reload()
         self._engine_pending.clear()
         self._load()
         self.durable = self.visible if self._storage_durable else Position(0, 0)
@@ -480,7 +476,7 @@ class StateMachine(Applier):
 
     def close(self) -> None:
         """Close apply's read transaction. The caller closes the storage."""
-        self._buffer.close()
+        self.buffer.close()
 
 
 def _write_rows(txn: WriteTransaction, table: str, rows: Mapping[bytes, bytes | None]) -> None:

@@ -26,7 +26,7 @@ from raftkv_core.config import SecuritySettings
 from raftkv_core.errors import ConfigError
 from raftkv_core.values import Finding, Outcome
 from raftkv_server.auth.required_rights import key_of_put
-from raftkv_server.fsm.apply import FormatRaise
+from raftkv_server.fsm.context import FormatRaise
 from raftkv_server.fsm.keys.wide import Steps
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.process.log_format import timestamp

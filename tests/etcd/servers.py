@@ -91,8 +91,8 @@ class Gateway:
         self._address = url.removeprefix("http://")
         self._connection = HTTPConnection(self._address, timeout=DEADLINE_S)
 
-    def post(self, path: str, body: Any) -> tuple[int, Any]:
-        self._connection.request("POST", path, json.dumps(body))
+    def post(self, path: str, body: Any, token: str = "") -> tuple[int, Any]:
+        self._connection.request("POST", path, json.dumps(body), {"authorization": token} if token else {})
         answer = self._connection.getresponse()
         return answer.status, json.load(answer)
 

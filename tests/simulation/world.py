@@ -17,7 +17,8 @@ from raftkv_consensus_pysyncobj import replication
 from raftkv_client.connections import attempts, idempotency
 from raftkv_core.commands import lease_ids
 from raftkv_core.interfaces.consensus import Member
-from raftkv_server.fsm import apply, quotas, state
+from raftkv_server.fsm import context as apply_context
+from raftkv_server.fsm import quotas, state
 from raftkv_server.fsm.keys import wide
 from raftkv_server.locks import claims
 from raftkv_server.node import runtime
@@ -117,7 +118,7 @@ class Plan:
         """Settings that limit the history."""
         self.step_rows = wide.STEP_ROWS
         """Rows after which a wide transaction pauses."""
-        self.pause_rows = apply.PAUSE_ROWS
+        self.pause_rows = apply_context.PAUSE_ROWS
         """Rows after which apply pauses between two commands."""
 
     def draw_for_watchers(self) -> None:
@@ -125,7 +126,7 @@ class Plan:
         tiny = [{"history_revisions": count} for count in (0, 1, 3)]
         self.history = self.choice.choice([{}, {}, {}, {"history_bytes": 500}, *tiny])
         self.step_rows = self.choice.choice((2, wide.STEP_ROWS))
-        self.pause_rows = self.choice.choice((5, apply.PAUSE_ROWS, apply.PAUSE_ROWS))
+        self.pause_rows = self.choice.choice((5, apply_context.PAUSE_ROWS, apply_context.PAUSE_ROWS))
 
 
 @dataclass(frozen=True)
@@ -338,7 +339,7 @@ def small(world: World) -> Iterator[None]:
         (runtime, "POLL_INTERVAL_S", plan.poll_s),
         (state, "DIGEST_EVERY_INDEXES", plan.digest_every),
         (wide, "STEP_ROWS", plan.step_rows),
-        (apply, "PAUSE_ROWS", plan.pause_rows),
+        (apply_context, "PAUSE_ROWS", plan.pause_rows),
         (quotas, "STEP_KEYS", STEP_KEYS),
         (watch_registry, "_logger", world.watchers),
         (claims, "secrets", SimpleNamespace(randbits=plan.choice.getrandbits)),

@@ -44,6 +44,9 @@ _BY_NAME = {
     "digests": [1, 2],
     "interval_ms": 1_000,
     "ttls_ms": [60_000],
+    "password_hash": "",
+    "permission_rows": [[b"a", b"c", True]],
+    "roles": [["readers", [[b"a", b"c", False]], ["bob"]]],
     "names": [["bob", ["a*"], [], False, "", ""]],
 }
 _BY_TYPE = {bytes: SECOND_KEY, int: 1, bool: False, str: "ann", bytes | None: SECOND_KEY, int | None: 1}

@@ -20,6 +20,16 @@ from raftkv_testing.transport_client import ANSWER_S
 
 PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb", "Health": "grpc.health.v1", "Move": "raftkv.etcd"}
 MESSAGES = {"Compact": "Compaction", "Observe": "Leader", "Propose": "Move"}
+AUTH_MESSAGES = {
+    "AuthEnable": ("Empty", "Change"),
+    "UserGet": ("Name", "Roles"),
+    "UserList": ("Empty", "UserList"),
+    "UserDelete": ("Name", "Change"),
+    "RoleAdd": ("Name", "Change"),
+    "RoleGet": ("Role", "RoleGet"),
+    "RoleList": ("Empty", "Roles"),
+    "RoleDelete": ("Role", "Change"),
+}
 ONE_REQUEST = {"KV/RangeStream", "Maintenance/Snapshot", "Health/Watch"}
 """Streams that begin when the client has closed its side."""
 
@@ -32,6 +42,9 @@ def path_of(method):
 def kinds_of(method):
     """Return the classes of a method's request and response."""
     name = "HealthCheck" if method.startswith("Health/") else method.partition("/")[2]
+    if name.startswith(("User", "Role", "AuthEnable")):
+        request, response = AUTH_MESSAGES.get(name, (name, "Change"))
+        return getattr(pb, f"Auth{request}Request"), getattr(pb, f"Auth{response}Response")
     request, response = (MESSAGES.get(name, name) + end for end in ("Request", "Response"))
     return getattr(pb, request.replace("RangeStream", "Range")), getattr(pb, response)
 

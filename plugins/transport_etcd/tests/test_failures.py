@@ -10,7 +10,7 @@ from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_core.errors import StorageDamaged, Unavailable
 from raftkv_server.frontend.shared_metrics import SharedMetrics
-from raftkv_server.fsm import apply
+from raftkv_server.fsm.keys import writer
 
 
 def test_failing_metrics_and_logging_stop_no_request(etcd, monkeypatch, capsys):
@@ -37,7 +37,7 @@ def test_damage_is_not_logged_as_a_defect(monkeypatch, kind, lines):
 
 def test_a_delete_of_too_many_keys_names_the_remedy(server, etcd, monkeypatch):
     """The remedy is in the text that clients show."""
-    monkeypatch.setattr(apply, "WIDE_KEYS_MAX", 1)
+    monkeypatch.setattr(writer, "WIDE_KEYS_MAX", 1)
     server.put(b"a", b"b")
     with pytest.raises(Failed, match="raftkv delete --prefix"):
         etcd("KV/DeleteRange", key=b"a", range_end=b"c")

@@ -16,7 +16,7 @@ from raftkv_transport_etcd.moving import archives
 from raftkv_transport_etcd.moving.bolt import Bolt, Row, find_database
 from raftkv_transport_etcd.moving.convert import convert
 from raftkv_transport_etcd.moving.snapshot import open_snapshot
-from raftkv_transport_etcd.moving.users import plan_names
+from raftkv_transport_etcd.moving.users import plan_users
 
 from raftkv_core.errors import ConfigError, StreamInvalid
 from raftkv_server.backups import read_records, verify_backup
@@ -41,7 +41,11 @@ def unpack(folder, release="3.7", end=None):
 
 def read_all(path):
     with open_snapshot(path) as snapshot:
-        return [*snapshot.keys()], [*snapshot.leases()], plan_names(snapshot, bool, with_subjects=False)
+        return (
+            [*snapshot.keys()],
+            [*snapshot.leases()],
+            plan_users(snapshot, bool, with_subjects=False, with_roles=True),
+        )
 
 
 @pytest.mark.lmdb
@@ -64,7 +68,9 @@ def test_a_right_is_widened_only_with_consent(tmp_path, release, widens):
     """Each difference is listed. A range of whole prefixes is none."""
     said = []
     with open_snapshot(unpack(tmp_path, release)) as snapshot:
-        names = plan_names(snapshot, lambda line: said.append(line) or widens, with_subjects=False)
+        names = plan_users(
+            snapshot, lambda line: said.append(line) or widens, with_subjects=False, with_roles=False
+        ).names
         assert sorted(each.TTL for each in snapshot.leases()) == [1800, 3600]
     odd = (["logs/*"], ["drop/*"]) if widens else ([], [])
     assert [each[:4] for each in names] == [
@@ -79,9 +85,27 @@ def test_a_right_is_widened_only_with_consent(tmp_path, release, widens):
         assert part in line
 
 
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("widens", [True, False])
+def test_roles_come_along_with_their_exact_ranges(tmp_path, release, widens):
+    """Only a right to write without a right to read needs consent."""
+    said = []
+    with open_snapshot(unpack(tmp_path, release)) as snapshot:
+        names, roles = plan_users(
+            snapshot, lambda line: said.append(line) or widens, with_subjects=True, with_roles=True
+        )
+        granted = [each for role in snapshot.roles() for each in role.keyPermission]
+    expected = [(each.key, each.range_end) for each in granted if widens or each.permType != pb.Permission.WRITE]
+    assert [each[:2] for role in roles for each in role.permissions] == expected
+    assert {holder for role in roles for holder in role.holders} >= {"ann", "svc"}
+    assert not any(each.read or each.write for each in names)
+    for line, part in zip(said, ("may only write 'drop/*'", "'no name' is left out"), strict=True):
+        assert part in line
+
+
 def plan_name(user, *roles):
     snapshot = SimpleNamespace(has_auth=True, users=lambda: [user], roles=lambda: roles)
-    (name,) = plan_names(snapshot, bool, with_subjects=False)
+    (name,) = plan_users(snapshot, bool, with_subjects=False, with_roles=False).names
     return name
 
 

@@ -19,7 +19,7 @@ except ImportError:  # a node must start whichever client is installed beside it
     )
     cli = None  # type: ignore[assignment]
 
-_LOCAL = ("doctor", "members", "settings", "status", "token")
+_LOCAL = ("doctor", "members", "role", "settings", "status", "token")
 
 COMMANDS = tuple(
     (name, f"{__package__}.local_commands:{name}" if name in _LOCAL else load, summary)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import typer
 import typer.main
@@ -18,8 +18,6 @@ from raftkv_client.cli import COMMANDS
 if TYPE_CHECKING:
     from raftkv_core.interfaces.transport import Store
     from raftkv_server.auth import Administration
-
-__all__ = ["doctor", "members", "settings", "status", "token"]
 
 T = TypeVar("T")
 
@@ -81,6 +79,18 @@ def _with_object(name: str, given: Callable[..., Any]) -> Any:
     return app
 
 
-token = _with_object("token", _administer)
-settings = _with_object("settings", _descriptions)
-doctor, members, status = (_with_object(name, _survey) for name in ("doctor", "members", "status"))
+_OBJECTS: Final[dict[str, Callable[..., Any]]] = {
+    "doctor": _survey,
+    "members": _survey,
+    "role": _administer,
+    "settings": _descriptions,
+    "status": _survey,
+    "token": _administer,
+}
+
+
+def __getattr__(name: str) -> Any:
+    """Return the command with this name. Only that one is loaded, as an older client may lack others."""
+    if name not in _OBJECTS:
+        raise AttributeError(name)
+    return _with_object(name, _OBJECTS[name])

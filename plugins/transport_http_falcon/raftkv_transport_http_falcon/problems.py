@@ -106,6 +106,7 @@ _STATUS_OF_CODE: Final = {
     "lease_not_found": 404,
     "no_such_name": 404,
     "no_such_quota": 404,
+    "no_such_role": 404,
     "rights_changed": 503,
     "turn_passed": 409,
 }

@@ -68,6 +68,11 @@ REFUSED = {
     Status.TOO_MANY_LEASES: 429,
     Status.RIGHTS_CHANGED: 503,
     Status.MOVING: 409,
+    Status.USER_EXISTS: 409,
+    Status.ROLE_EXISTS: 409,
+    Status.NO_SUCH_ROLE: 404,
+    Status.ROLE_NOT_GRANTED: 409,
+    Status.LAST_ADMIN: 409,
 }
 
 

@@ -1,9 +1,4 @@
-"""`raftkv token`: names, their rights, limits and tokens.
-
-Each command asks the management listener of any node. With --config it uses the socket of a node on this machine
-instead, which needs no token; that is how the first admin gets one. Only the server can do that, so it passes
-a `Local` function as the object of the command's context.
-"""
+"""`raftkv token`: names, their rights, limits and tokens."""
 
 from __future__ import annotations
 
@@ -11,50 +6,34 @@ import json
 import os
 import shlex
 import time
-from collections.abc import Awaitable, Callable
-from pathlib import Path
-from typing import Annotated, Any, Final, cast
+from typing import Annotated, Any
 from urllib.parse import urlencode
 
 import typer
 
-from raftkv_client.cli.asking import MOVED_URL, Config, Connect, Json, document, management_command
+from raftkv_client.cli.asking import Config, Connect, Json, management_command
+from raftkv_client.cli.cluster.administration import (
+    Name,
+    Read,
+    Team,
+    Write,
+    ask_node,
+    local_runner,
+    note_unconfirmed,
+    require_confirmed,
+    warn_of_rules,
+)
 from raftkv_client.cli.cluster.limits import describe_limits, parse_limits
-from raftkv_client.cli.cluster.rules import team_rules, warning_for
+from raftkv_client.cli.cluster.rules import team_rules
 from raftkv_client.cli.durations import parse_duration
-from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_result, print_table, printable
-from raftkv_client.errors import InvalidRequest, OutcomeUnknown
+from raftkv_client.errors import InvalidRequest
 from raftkv_client.steps.operations import quoted
 
 __all__ = ["app"]
 
-_TIMEOUT_S: Final = 45.0
-"""A node waits up to 30 s for the other members to confirm a removal."""
-
 app = typer.Typer(name="token", help="Give callers names, rights and tokens.", no_args_is_help=True)
 
-Local = Callable[[Path, Callable[[Any], Awaitable[dict[str, Any]]]], Any]
-"""Runs a call on the `Administration` of the node with this configuration, and returns its answer."""
-
-Name = Annotated[str, typer.Argument(help="The caller's name.", show_default=False)]
-Read = Annotated[
-    list[str] | None,
-    typer.Option("--read", help="The right to read a key, or a prefix with *; repeatable.", show_default=False),
-]
-Write = Annotated[
-    list[str] | None,
-    typer.Option("--write", help="Like --read, plus the right to write; repeatable.", show_default=False),
-]
-Team = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--team",
-        help="The right to write the keys, locks, elections and semaphores whose names begin with TEAM/; repeatable.",
-        metavar="TEAM",
-        show_default=False,
-    ),
-]
 Admin = Annotated[bool, typer.Option("--admin", help="The right to do everything.")]
 Metrics = Annotated[bool, typer.Option("--metrics", help="The right to read /metrics and the cluster's health.")]
 Backup = Annotated[bool, typer.Option("--backup", help="The right to take a backup, which holds all data.")]
@@ -97,24 +76,24 @@ def add(
     if expires is not None:
         given["ttl_s"] = parse_duration(expires)
     if config:
-        done = _local(context)(config, lambda users: users.add(name, **given))
+        done = local_runner(context)(config, lambda users: users.add(name, **given))
     else:
-        done = _ask(connect, "POST", f"/v1/names/{quoted(name)}", json.dumps(given).encode())
-    for warning in filter(None, map(warning_for, dict.fromkeys([*(read or []), *(write or [])]))):
-        typer.echo(f"warning: {printable(warning)}", err=True)
+        done = ask_node(connect, "POST", f"/v1/names/{quoted(name)}", json.dumps(given).encode())
+    warn_of_rules([*(read or []), *(write or [])])
     if not (no_token or as_json):
         until = f", valid until {_moment(done['expires'])}" if "expires" in done else ""
         typer.echo(f"{name} has a new token with the id {done['id']}{until}; it is shown only once", err=True)
     print_result(done, done["token"] or f"{name} is updated", as_json=as_json)
-    if late := done["unconfirmed"]:
-        typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it works there once they catch up", err=True)
+    note_unconfirmed(done)
 
 
 @app.command("list")
 @management_command
 def list_names(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
     """Show all names with their rights, and the ids of their tokens."""
-    found = _local(context)(config, lambda users: users.list()) if config else _ask(connect, "GET", "/v1/names")
+    found = (
+        local_runner(context)(config, lambda users: users.list()) if config else ask_node(connect, "GET", "/v1/names")
+    )
     if as_json:
         typer.echo(json.dumps(found["names"], indent=2))
     elif found["names"]:
@@ -126,6 +105,7 @@ def list_names(connect: Connect, context: typer.Context, *, config: Config = Non
 def _row(known: dict[str, Any]) -> tuple[str, str, str]:
     rights = [right for right in ("admin", "metrics", "backup") if known.get(right)]
     rights += [f"{right} {shlex.quote(rule)}" for right in ("write", "read") for rule in known[right]]
+    rights += [f"role {shlex.quote(role)}" for role in known.get("roles", ())]
     if limits := known.get("limits"):
         rights.append(f"at most {describe_limits(limits)}")
     tokens = [*map(_describe_token, known["tokens"])]
@@ -136,7 +116,7 @@ def _row(known: dict[str, Any]) -> tuple[str, str, str]:
 
 def _describe_token(token: dict[str, Any]) -> str:
     if "password" in token:
-        return f"{token['id']} ({'its password' if token['password'] else 'no password'} from etcd)"
+        return f"{token['id']} ({'its password' if token['password'] else 'no password'})"
     until = f", until {_moment(token['expires'])}" if "expires" in token else ""
     origin = "".join(f", {part} {shlex.quote(token[part])}" for part in ("issuer", "person") if token.get(part))
     return f"{token['id']} ({time.strftime('%Y-%m-%d', time.gmtime(token['created']))}{until}{origin})"
@@ -175,15 +155,15 @@ def remove(
     given: dict[str, Any] = {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
     given |= {"admin": admin, "metrics": metrics, "subject": subject} | ({"backup": True} if backup else {})
     if config:
-        done = _local(context)(config, lambda users: users.remove(name, token_id=token_id or "", **given))
+        done = local_runner(context)(config, lambda users: users.remove(name, token_id=token_id or "", **given))
     else:
         parts = {key: "true" if part is True else part for key, part in {"id": token_id, **given}.items() if part}
         options = urlencode(parts, doseq=True, errors="surrogateescape")
-        done = _ask(connect, "DELETE", f"/v1/names/{quoted(name)}?{options}".removesuffix("?"))
+        done = ask_node(connect, "DELETE", f"/v1/names/{quoted(name)}?{options}".removesuffix("?"))
     print_result(
         done, f"removed from {name}" if token_id or any(given.values()) else f"{name} is removed", as_json=as_json
     )
-    _require_confirmed(done)
+    require_confirmed(done)
 
 
 @app.command()
@@ -207,19 +187,11 @@ def revoke(
     if not given or not all(given.values()):  # an unset shell variable must not widen the choice
         raise InvalidRequest("give --issuer, --person or both, and leave neither empty")
     if config:
-        done = _local(context)(config, lambda users: users.revoke(**given))
+        done = local_runner(context)(config, lambda users: users.revoke(**given))
     else:
-        done = _ask(connect, "DELETE", f"/v1/tokens?{urlencode(given, errors='surrogateescape')}")
+        done = ask_node(connect, "DELETE", f"/v1/tokens?{urlencode(given, errors='surrogateescape')}")
     print_result(done, "the tokens are removed", as_json=as_json)
-    _require_confirmed(done)
-
-
-def _require_confirmed(done: dict[str, Any]) -> None:
-    if late := done["unconfirmed"]:
-        raise OutcomeUnknown(
-            f"the change is stored, but not confirmed by {', '.join(late)}; they may allow the old access until they "
-            "catch up. Check them with `raftkv members`"
-        )
+    require_confirmed(done)
 
 
 def _limit(flag: str, text: str, example: str) -> Any:
@@ -247,9 +219,9 @@ def limit(
     """
     changes = parse_limits(writes=writes, write_bytes=write_bytes, reads=reads, watches=watches, leases=leases)
     if config:
-        done = _local(context)(config, lambda users: users.limit(name, changes))
+        done = local_runner(context)(config, lambda users: users.limit(name, changes))
     else:
-        done = _ask(connect, "PATCH", f"/v1/limits/{quoted(name)}", json.dumps(changes).encode())
+        done = ask_node(connect, "PATCH", f"/v1/limits/{quoted(name)}", json.dumps(changes).encode())
     limits = describe_limits(done["limits"])
     print_result(done, f"{name} may use {limits}" if limits else f"{name} has no limits", as_json=as_json)
     if done["admin"] and limits:
@@ -272,26 +244,12 @@ def can(
 ) -> None:
     """Say whether a name has a right, and by which rule. Exit code 1 if it does not."""
     if config:
-        found = _local(context)(config, lambda users: users.can(name, right, os.fsencode(key)))
+        found = local_runner(context)(config, lambda users: users.can(name, right, os.fsencode(key)))
     else:
         asked = {"name": name, "right": right, **({"key": key} if key else {})}
-        found = _ask(connect, "GET", f"/v1/can?{urlencode(asked, errors='surrogateescape')}")
+        found = ask_node(connect, "GET", f"/v1/can?{urlencode(asked, errors='surrogateescape')}")
     rule = f", by the rule {printable(shlex.quote(found['rule']))}" if found["rule"] else ""
-    print_result(found, f"yes{rule}" if found["allowed"] else "no", as_json=as_json)
+    role = f" of the role {printable(shlex.quote(found['role']))}" if "role" in found else ""
+    print_result(found, f"yes{rule}{role}" if found["allowed"] else "no", as_json=as_json)
     if not found["allowed"]:
         raise typer.Exit(1)
-
-
-def _ask(connect: Connect, method: str, target: str, body: bytes = b"") -> Any:
-    """Return a node's answer. Changes are sent only once: a repeated `add` would make a token that nobody sees."""
-    if_missing = IfMissing.READ_EMPTY if method == "GET" else IfMissing.CREATE_AND_WARN
-    with connect(timeout=_TIMEOUT_S, if_missing=if_missing, example=f"raftkv token list --url {MOVED_URL}") as db:
-        return (
-            db.ask(method, target, read=document) if method == "GET" else document(db.ask_once(method, target, body))
-        )
-
-
-def _local(context: typer.Context) -> Local:
-    if context.obj is None:
-        raise InvalidRequest("--config needs the server, 0.1.3 or newer, on the node's machine; use --url here")
-    return cast(Local, context.obj)

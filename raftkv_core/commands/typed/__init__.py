@@ -12,7 +12,15 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv_core.commands.operations import Op
-from raftkv_core.commands.typed import cluster, keys, leases, moves, transactions, users  # noqa: F401 - fill `TYPES`
+from raftkv_core.commands.typed import (  # noqa: F401 - fill `TYPES`
+    cluster,
+    keys,
+    leases,
+    moves,
+    roles,
+    transactions,
+    users,
+)
 from raftkv_core.commands.typed.base import TYPES, Sender
 
 __all__ = ["COMMANDS", "TYPES"]

@@ -31,6 +31,7 @@ __all__ = [
     "Format6",
     "Format7",
     "Format8",
+    "Format9",
     "Genesis",
     "NodeOperation",
     "QuotaCount",
@@ -198,6 +199,11 @@ class Format7(FinishUpgrade, frozen=True):
 
 @describes(Op.FORMAT_8)
 class Format8(FinishUpgrade, frozen=True):
+    pass
+
+
+@describes(Op.FORMAT_9)
+class Format9(FinishUpgrade, frozen=True):
     pass
 
 

@@ -23,13 +23,20 @@ __all__ = [
     "NameRemove",
     "NameRemoveBackup",
     "NamesSeen",
+    "PasswordSet",
     "TokensRevoke",
     "UserChange",
+    "UserCreate",
+    "UserDelete",
+    "check_password_hash",
+    "check_reference",
 ]
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
-_ORIGIN: Final = re.compile(r"[^\ud800-\udfff]{0,1024}")
+_TEXT: Final = re.compile(r"[^\ud800-\udfff]{0,1024}")
 _SUBJECT: Final = re.compile(r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff]{0,128}")
+_BCRYPT: Final = re.compile(r"(\$2[aby]\$(0[4-9]|1[0-6])\$[./A-Za-z0-9]{53})?")
+"""Beyond the cost 16, one check takes over five seconds."""
 
 
 class UserChange(AdminOperation, frozen=True):
@@ -188,6 +195,50 @@ class NameLimit(UserChange, frozen=True):
         return {"target": self.name, "limits": self.limits}
 
 
+@describes(Op.PASSWORD_SET)
+class PasswordSet(UserChange, frozen=True):
+    """Replaces a user's password, and ends the logins with the old one."""
+
+    name: str
+    password_hash: str
+    """By bcrypt; "" for no password."""
+    created_s: int
+    audit_name = "password_set"
+
+    def check(self) -> None:
+        check_reference(self.name)
+        check_password_hash(self.name, self.password_hash)
+        _check_date(self.created_s)
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"target": self.name, "has_password": bool(self.password_hash)}
+
+
+@describes(Op.USER_CREATE)
+class UserCreate(PasswordSet, frozen=True):
+    """Creates a user without rights. Unlike `NameAdd`, it is refused if the user exists."""
+
+    audit_name = "user_create"
+
+    def check(self) -> None:
+        _check_name(self.name)
+        super().check()
+
+
+@describes(Op.USER_DELETE)
+class UserDelete(UserChange, frozen=True):
+    """Removes a user. Unlike `NameRemove`, it is refused for the last admin."""
+
+    name: str
+    audit_name = "user_delete"
+
+    def check(self) -> None:
+        check_reference(self.name)
+
+    def audit_facts(self) -> Mapping[str, Any]:
+        return {"target": self.name}
+
+
 @describes(Op.NAMES_SEEN)
 class NamesSeen(NodeOperation, frozen=True):
     """Says that all workers of a member enforce the changes of users up to `number`."""
@@ -198,6 +249,17 @@ class NamesSeen(NodeOperation, frozen=True):
     def check(self) -> None:
         check_node_id(self.node_id)
         check_number("the number of a change of names", self.number, "bad_index")
+
+
+def check_reference(name: str) -> None:
+    """Check a name by which apply looks up a user or a role. An invalid name passes, and is then not found."""
+    if type(name) is not str or not _TEXT.fullmatch(name):
+        raise InvalidRequest(f"expected the name of a user or a role, not {safe_repr(name)}", code="bad_name")
+
+
+def check_password_hash(name: str, password_hash: str) -> None:
+    if type(password_hash) is not str or not _BCRYPT.fullmatch(password_hash):
+        raise InvalidRequest(f"the password of {name} is no hash of bcrypt with a cost up to 16", code="bad_token")
 
 
 def _check_name(name: str) -> None:
@@ -215,6 +277,6 @@ def _check_date(date_s: int) -> None:
 
 
 def _check_origin(issuer: str, person: str) -> None:
-    is_text = all(type(each) is str and _ORIGIN.fullmatch(each) for each in (issuer, person))
+    is_text = all(type(each) is str and _TEXT.fullmatch(each) for each in (issuer, person))
     if not (is_text and (issuer or person)):
         raise InvalidRequest("give an issuer or a person, of at most 1,024 characters", code="bad_token")

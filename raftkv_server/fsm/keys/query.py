@@ -82,7 +82,9 @@ class Query:
         wide = WideExecutor(WriteBuffer(_FixedView(txn)), state)
         wide.work = STEP_ROWS - first_rows
         try:
-            payload = yield from wide.execute(_Budget(is_wide=isinstance(self._txn, WideTxn)), self._txn)
+            payload = yield from wide.execute(
+                _Budget(is_wide=isinstance(self._txn, WideTxn)), self._txn, _refuse_write
+            )
         except CommandRefused as refusal:
             yield Outcome(refusal.status, state.revision, str(refusal))
         else:
@@ -97,6 +99,10 @@ class _FixedView:
 
     def read(self) -> ReadTransaction:
         return self._txn
+
+
+def _refuse_write(*_write: Any) -> NoReturn:
+    raise AssertionError("a query has no writes")
 
 
 class _Budget:
@@ -118,7 +124,4 @@ class _Budget:
                 f"the transaction reads more than {self._keys_max} keys or {self._bytes_max} bytes; take it in parts",
             )
 
-    def execute_operation(self, *_write: Any) -> NoReturn:
-        raise AssertionError("a query has no writes")
-
-    remove = execute_operation
+    remove = _refuse_write

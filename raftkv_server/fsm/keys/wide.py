@@ -79,11 +79,12 @@ def _bounds(key: bytes, end: bytes | None) -> tuple[bytes, bytes]:
     return at, at + b"\0" if end is None else table_key(end) if end else KEYS_END
 
 
-class Keys(Protocol):
-    """Changes keys within the current command. Each method may raise Refusal."""
+ExecuteWrite = Callable[[KeyOperation], Any]
+"""Executes a write of one key, and returns its payload."""
 
-    def execute_operation(self, operation: KeyOperation) -> Any:
-        """Execute an operation on one key and return its payload."""
+
+class Keys(Protocol):
+    """Counts and deletes keys within the current command. Each method may raise CommandRefused."""
 
     def touch(self, size: int) -> None:
         """Count a key and `size` bytes against the limits of the command."""
@@ -103,12 +104,12 @@ class WideExecutor:
         self._examined_rows = self._examined_bytes = 0
         self._is_strict = False
 
-    def execute(self, keys: Keys, txn: Transaction) -> Steps[Any]:
+    def execute(self, keys: Keys, txn: Transaction, execute_write: ExecuteWrite) -> Steps[Any]:
         """Execute compares, then-operations and else-operations. Returns the payload, or raises Refusal."""
         self._examined_rows = self._examined_bytes = 0
         self._is_strict = isinstance(txn, StrictTxn)
         plan = yield from self._decide(txn)
-        return (yield from self._follow(keys, plan))
+        return (yield from self._follow(keys, plan, execute_write))
 
     def roll_back(self) -> Steps[None]:
         """Undo the command's rows."""
@@ -177,11 +178,11 @@ class WideExecutor:
 
     # ---------------------------------------------------------------- operations
 
-    def _follow(self, keys: Keys, plan: _Plan) -> Steps[Any]:
+    def _follow(self, keys: Keys, plan: _Plan, execute_write: ExecuteWrite) -> Steps[Any]:
         payloads = []
         for step in plan.steps:
             if isinstance(step, _Plan):
-                payload = yield from self._follow(keys, step)
+                payload = yield from self._follow(keys, step, execute_write)
             elif isinstance(step, KeyDelete):
                 payload = yield from self._delete(keys, step)
             elif isinstance(step, GetRange):
@@ -190,7 +191,7 @@ class WideExecutor:
                 whole = GetRange(step.key, step.end, 0, step.limit or None, False, False)
                 payload, _more, _count = yield from self._range(keys, whole)
             else:
-                payload = keys.execute_operation(step)
+                payload = execute_write(step)
             payloads.append(payload)
             if self._is_due():
                 yield

@@ -31,7 +31,7 @@ SETTINGS_KEY: Final = b"settings"
 ENGINE_KEY: Final = b"engine"
 SEAL_KEY: Final = b"seal"
 USERS_KEY: Final = b"names"
-"""Exists once a user was made: see `fsm/users.py`."""
+"""Exists once a user was made: see `fsm/user_records.py`."""
 LABEL_KEY: Final = b"backup"
 """Exists only in backups: see `labels`."""
 TIMES_START: Final = b"time"
@@ -125,7 +125,7 @@ def _row(missing: set[str]) -> tuple[Struct, list[str]]:
     return Struct(">BB" + "Q" * len(names)), names
 
 
-_ROWS: Final = {2: _row({"form", "lease_grace_ms"}), **dict.fromkeys((3, 4, 5, 6, 7, 8), _row({"form"}))}
+_ROWS: Final = {2: _row({"form", "lease_grace_ms"}), **dict.fromkeys((3, 4, 5, 6, 7, 8, 9), _row({"form"}))}
 """The layout of the state row in each format."""
 
 _FORMAT_1_STATE, _FORMAT_1_FIELDS = _row({"form", "lease_grace_ms", "tick_max_ms", "dedupe_bytes"})

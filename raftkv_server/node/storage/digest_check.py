@@ -27,7 +27,7 @@ from raftkv_core.commands import Outcome
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Clock
 from raftkv_core.values import Finding, Position
-from raftkv_server.fsm.apply import Check
+from raftkv_server.fsm.context import Check
 from raftkv_server.fsm.state import StateMachine
 
 __all__ = ["DigestCheck", "Digests"]

@@ -22,7 +22,13 @@ __all__ = ["Timekeeper"]
 
 INTERVAL_S: Final = 1.0
 """Least time between two `time` commands."""
-_RAISING: Final = {5: commands.format_5, 6: commands.format_6, 7: commands.format_7, 8: commands.format_8}
+_RAISING: Final = {
+    5: commands.format_5,
+    6: commands.format_6,
+    7: commands.format_7,
+    8: commands.format_8,
+    9: commands.format_9,
+}
 """The formats that a new cluster may get. It gets 5 if a member runs 0.1.3, 6 with 0.1.4, and 7 with 0.1.5."""
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from raftkv_transport_etcd.moving.bolt import Bolt
 from raftkv_transport_etcd.moving.snapshot import Snapshot
-from raftkv_transport_etcd.moving.users import plan_names
+from raftkv_transport_etcd.moving.users import plan_users
 
 from raftkv_core.errors import StreamInvalid
 
@@ -38,7 +38,8 @@ def run(data: bytes) -> str:
         try:
             snapshot = Snapshot(Bolt(io.BytesIO(file), "the input"), index)
             assert all(0 < key.mod_revision <= snapshot.revision for key in snapshot.keys())  # noqa: SIM118
-            plan_names(snapshot, lambda _difference: True, with_subjects=True)
+            for with_roles in (False, True):
+                plan_users(snapshot, lambda _difference: True, with_subjects=True, with_roles=with_roles)
             [*snapshot.leases()]
         except StreamInvalid:
             return "refused"

@@ -70,6 +70,16 @@ async def test_a_change_without_a_revision_is_an_increment(node, store, tmp_path
     assert result == promised(node.stream()) != promised(full)
 
 
+async def test_roles_and_passwords_come_along(node, store, tmp_path):
+    """The restored store has those of the full backup, with the changes of the increment."""
+    do(node, c.format_9(), c.role_add("old", [c.Permission(b"a")]), c.user_create("ann", "$2a$04$" + "x" * 53, 1))
+    follower, full = await begin(store)
+    do(node, c.permission_set("old", c.Permission(b"b", b"d")), c.role_create("new"), c.role_grant("old", "ann"))
+    with restored(node, merged(tmp_path, full, await take_increment(follower))) as new:
+        assert new.machine.users.row == node.machine.users.row
+        assert [*new.machine.users.roles] == ["new", "old"]
+
+
 async def test_the_use_of_a_quota_comes_along(node, store, tmp_path):
     """The restored store refuses a key beyond the quota, also one that only increments filled."""
     do(node, c.format_6(), c.quota_set(b"a/", keys_max=2), c.quota_set(b"b/", keys_max=0), c.put(b"a/1", b""))

@@ -25,7 +25,7 @@ from raftkv_core.errors import OutcomeUnknown, PluginError, RequestError, Unavai
 from raftkv_server.auth import Administration
 from raftkv_server.frontend import check_rules
 from raftkv_server.frontend.write_checks import WriteChecks
-from raftkv_server.fsm.users import decode_users
+from raftkv_server.fsm.user_records import decode_users
 from raftkv_server.locks import Claims, HolderInfo
 from raftkv_testing.machine_store import MachineStore
 from raftkv_testing.registry import registry_of

@@ -10,6 +10,7 @@ import pytest
 import xxhash
 
 from raftkv_core.commands import Outcome, Status
+from raftkv_core.commands.records import decode_record, user_key
 from raftkv_core.errors import Compacted, InvalidRequest
 from raftkv_core.interfaces.storage import TABLES, ReadTransaction
 from raftkv_server.fsm.quotas import read_quotas
@@ -18,6 +19,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.meta import STATE_KEY, USERS_KEY, encode_settings, read_meta
+from raftkv_server.fsm.storage.recount import COUNTED_TABLES, Recount
 from tests.server.fsm.model import Model
 
 _MASK = (1 << 64) - 1
@@ -35,7 +37,7 @@ class Pending(ReadTransaction):
         self._machine.quotas.write_usage()
         if (table, key) == ("meta", STATE_KEY):
             return self._machine.state.encode()
-        return self._machine._buffer.get(table, key)
+        return self._machine.buffer.get(table, key)
 
     def scan(
         self,
@@ -48,7 +50,7 @@ class Pending(ReadTransaction):
     ) -> Iterator[tuple[bytes, bytes]]:
         self._machine.idempotency.write_sequences()
         self._machine.quotas.write_usage()
-        rows = dict(self._machine._buffer.scan(table, start, end))
+        rows = dict(self._machine.buffer.scan(table, start, end))
         assert list(rows) == sorted(rows)
         if table == "meta":
             rows = {key: self.get(table, key) or b"" for key in sorted({*rows, STATE_KEY}) if key >= start}
@@ -151,6 +153,17 @@ def check_numbers(txn: ReadTransaction, model: Model) -> None:
     assert (meta.digest, meta.digest_local) == digests_from_rows(txn)
     source = SnapshotSource(txn)
     assert source.length_bytes == sum(map(len, source.chunks()))
+
+
+def check_invariants(txn: ReadTransaction) -> None:
+    """Check what holds without a model: counters and digests fit the rows, and keys and leases name each other."""
+    recount = Recount()
+    for table in COUNTED_TABLES:
+        recount.add(table, [*txn.scan(table)])
+    assert not [*recount.differences(read_meta(txn).state)]
+    leased = {(decode_record(row).lease, user_key(key)) for key, row in txn.scan("kv") if decode_record(row).lease}
+    assert {(int.from_bytes(key[:8], "big"), key[8:]) for key, _row in txn.scan("lease_keys")} == leased
+    assert {lease for lease, _key in leased} <= {int.from_bytes(key, "big") for key, _row in txn.scan("lease")}
 
 
 def check_newest(txn: ReadTransaction, model: Model) -> None:

@@ -17,13 +17,14 @@ from raftkv_core.commands.entries import ProposalId
 from raftkv_core.commands.typed import transactions
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
 from raftkv_core.interfaces.storage import Storage
-from raftkv_server.fsm import apply as apply_module
+from raftkv_server.fsm import context, operations
 from raftkv_server.fsm import idempotency as remembered_module
 from raftkv_server.fsm import leases as leases_module
 from raftkv_server.fsm import quotas as quotas_module
 from raftkv_server.fsm import state as state_module
 from raftkv_server.fsm.keys import bulk_put as together_module
 from raftkv_server.fsm.keys import wide as wide_module
+from raftkv_server.fsm.keys import writer
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.fsm.state import AppliedEntry, StateMachine
 from raftkv_server.fsm.storage import buffer as buffer_module
@@ -81,15 +82,16 @@ class Storages:
 @contextlib.contextmanager
 def small_bounds(*, keys: int = 6, size: int = 700, tick_removes: int = 2, trim_rows: int = 2) -> Iterator[None]:
     """Shrink the format's limits so that random commands reach them."""
+    usual = {"COMMAND_KEYS_MAX": keys, "COMMAND_REPLACED_BYTES_MAX": size}
+    wide = {"WIDE_KEYS_MAX": 8, "WIDE_BYTES_MAX": 1_200}
     with (
-        mock.patch.object(apply_module, "COMMAND_KEYS_MAX", keys),
-        mock.patch.object(apply_module, "COMMAND_REPLACED_BYTES_MAX", size),
-        mock.patch.object(together_module, "COMMAND_KEYS_MAX", keys),
-        mock.patch.object(together_module, "COMMAND_REPLACED_BYTES_MAX", size),
-        mock.patch.object(apply_module, "WIDE_KEYS_MAX", 8),
-        mock.patch.object(apply_module, "WIDE_BYTES_MAX", 1_200),
+        mock.patch.multiple(writer, **usual, **wide),
+        mock.patch.multiple(operations.leases, **usual, **wide),
+        mock.patch.multiple(operations.keys, **usual),
+        mock.patch.multiple(together_module, **usual),
+        mock.patch.object(operations.transactions, "COMMAND_REPLACED_BYTES_MAX", size),
         mock.patch.object(wide_module, "WIDE_EXAMINED_ROWS_MAX", 14),
-        mock.patch.object(apply_module, "PAUSE_ROWS", 3),
+        mock.patch.object(context, "PAUSE_ROWS", 3),
         mock.patch.object(leases_module, "_PAGE_KEYS", 2),
         mock.patch.object(wide_module, "STEP_ROWS", 2),
         mock.patch.object(quotas_module, "STEP_KEYS", 2),

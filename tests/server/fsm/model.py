@@ -352,7 +352,7 @@ class Model:
             return self._report(*arguments)
         if op == Op.TICK:
             return self._tick(*arguments, term)
-        if op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8):
+        if op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8, Op.FORMAT_9):
             return None
         if op == Op.TIME:
             return self._time(*arguments)

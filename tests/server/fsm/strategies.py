@@ -226,7 +226,7 @@ actions: st.SearchStrategy[Action] = weighted(
     (1, st.tuples(st.just(Op.LEASE_KEEPALIVE), st.lists(_leases, min_size=1, max_size=3))),
     (1, st.tuples(st.just(Op.LEASE_REVOKE), _leases, _idempotency)),
     (4, st.tuples(st.just(Op.EXPIRE), st.integers(0, 9), st.sampled_from([0, 0, 0, 1]))),
-    (1, st.tuples(st.sampled_from([Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8]))),
+    (1, st.tuples(st.sampled_from([Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8, Op.FORMAT_9]))),
     (2, st.tuples(st.just(Op.TIME), st.integers(0, 3), st.integers(-1, 2), st.integers(0, 9))),
     (1, st.tuples(st.just(Op.SKIP_REVISIONS), st.integers(0, 20))),
     (1, st.tuples(st.just(Op.COMPACT), st.integers(-1, 6))),
@@ -442,7 +442,7 @@ class Sender:
         if op == Op.TIME:
             revision = max(0, model.revision - rest[1])
             return Command(commands.time(max(0, revision - rest[0]), revision, rest[2]))
-        if op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8):
+        if op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8, Op.FORMAT_9):
             return Command(getattr(commands, op.name.lower())())
         if op == Op.GENESIS:
             return Command(genesis())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from contextlib import contextmanager
 from functools import partial
 from itertools import cycle
 from typing import Any
@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from raftkv_core import commands
 from raftkv_core.commands import Outcome
 from raftkv_core.commands.records import decode_change
-from raftkv_server.fsm import apply
+from raftkv_server.fsm import apply, operations
 from tests.server.fsm.checks import Pending, dump, logical
 from tests.server.fsm.harness import Node, Storages, genesis, small_bounds
 from tests.server.fsm.strategies import (
@@ -58,9 +58,14 @@ schedules = st.lists(st.tuples(st.booleans(), interruptions), min_size=1, max_si
 """For each command: whether the next joins its entry, and what happens after it. Repeated as often as needed."""
 
 
-def one_by_one() -> AbstractContextManager[object]:
+@contextmanager
+def one_by_one():
     """Apply each put like any other command."""
-    return mock.patch.multiple(apply, apply_put_run=lambda *_: [], bulk_put=lambda *_: False)
+    with (
+        mock.patch.object(apply, "apply_put_run", return_value=[]),
+        mock.patch.object(operations.transactions, "bulk_put", return_value=False),
+    ):
+        yield
 
 
 def make(first: dict[str, int], plan: list[tuple[Any, int]]) -> list[tuple[Command, int]]:

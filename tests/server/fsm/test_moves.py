@@ -43,7 +43,7 @@ def statuses(node, *sent):
 
 
 def record(node, key):
-    row = node.machine._buffer.get("kv", b"k" + key)
+    row = node.machine.buffer.get("kv", b"k" + key)
     return row and c.decode_record(row)[:4]
 
 

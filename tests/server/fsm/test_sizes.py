@@ -21,7 +21,7 @@ from raftkv_core.limits import (
     TABLE_KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
-from raftkv_server.fsm import apply
+from raftkv_server.fsm import operations
 from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.sizes import ALL_SIZES, LARGE_VALUES, LONG_KEYS, StorageTooSmall, held_by
 from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
@@ -154,7 +154,7 @@ def test_every_row_with_a_key_survives_a_restart_and_a_snapshot(begun: Node, sto
 
 def test_the_end_of_a_lease_counts_long_keys(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise one command could put more than a gigabyte of keys into the write buffer."""
-    monkeypatch.setattr(apply, "WIDE_BYTES_MAX", 10_000)
+    monkeypatch.setattr(operations.leases, "WIDE_BYTES_MAX", 10_000)
     begun.do(c.raise_limits(LONG_KEYS), c.lease_grant(7, 60_000))
     begun.do(*(c.put(LONG[:-1] + last, b"", lease=7) for last in (b"1", b"2", b"3")))
     assert [each.payload for each in begun.do(c.lease_revoke(7), c.expire(7, 0))] == [2, 1]

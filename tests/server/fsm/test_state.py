@@ -14,7 +14,7 @@ from raftkv_core.commands import Status
 from raftkv_core.commands.records import table_key
 from raftkv_core.errors import Compacted, MachineFault, StorageError, StorageFull
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
-from raftkv_server.fsm.apply import Check
+from raftkv_server.fsm.context import Check
 from raftkv_server.fsm.state import DIGEST_EVERY_INDEXES, StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.meta import read_meta
@@ -615,7 +615,7 @@ def test_half_an_entry_never_reaches_storage(
     """
     begun.do(commands.put(b"a", b"1"))
     begun.commit()
-    get = begun.machine._buffer.get
+    get = begun.machine.buffer.get
 
     def broken(table: str, key: bytes) -> bytes | None:
         if key == b"kb":
@@ -625,7 +625,7 @@ def test_half_an_entry_never_reaches_storage(
     whole = begun.entry([commands.put(b"c", b"1")])
     half = begun.entry([commands.put(b"a", b"2"), commands.put(b"b", b"1")])._replace(index=whole.index + 1)
     with monkeypatch.context() as patched:
-        patched.setattr(begun.machine._buffer, "get", broken)
+        patched.setattr(begun.machine.buffer, "get", broken)
         with pytest.raises(raised):
             begun.machine.apply(whole.index - 1, [whole, half])
     begun.commit()

@@ -28,7 +28,7 @@ def trace(node: Node, *, may_trim: bool = False) -> Any:
     state.index = state.term = 0
     filling = {
         table: rows
-        for table, rows in machine._buffer._filling.tables.items()
+        for table, rows in machine.buffer._filling.tables.items()
         if table != "meta"  # the position moves
     }
     return (

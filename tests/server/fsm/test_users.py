@@ -44,7 +44,7 @@ def test_shortcuts_and_restarts_change_nothing(storages, sent):
             node.do(*TEAMS)
         outcomes = quick.do(*sent)
         patch.setattr("raftkv_server.fsm.apply.apply_put_run", lambda *_: [])
-        patch.setattr("raftkv_server.fsm.apply.bulk_put", lambda *_: False)
+        patch.setattr("raftkv_server.fsm.operations.transactions.bulk_put", lambda *_: False)
         for command, outcome in zip(sent, outcomes, strict=True):
             assert slow.do(command) == [outcome]
             slow.commit()

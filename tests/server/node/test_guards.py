@@ -27,14 +27,15 @@ from raftkv_server.auth.callers import Caller, Validity
 from raftkv_server.auth.required_rights import check_command, key_of_put
 from raftkv_server.frontend.worker import SocketStore
 from raftkv_server.frontend.write_checks import WriteChecks
-from raftkv_server.fsm import apply
+from raftkv_server.fsm import operations
 from raftkv_server.fsm.leases import lease_key
 from raftkv_server.fsm.parts import Command
 from raftkv_server.fsm.sizes import LONG_KEYS
 from raftkv_server.fsm.storage.buffer import WriteBuffer
-from raftkv_server.fsm.users import User
+from raftkv_server.fsm.user_records import User
 from raftkv_server.rates.costs import cost_of
 from raftkv_testing.machine_store import MachineStore
+from tests.server.fsm.checks import Pending, check_invariants
 from tests.support.operations import KEY, LEASE, SECOND_KEY, encode, example_of
 from tests.support.waiting import until
 
@@ -44,9 +45,9 @@ ON_KEYS = [kind for kind in OF_CLIENTS if example_of(kind).key_operations()]
 WRITING = [kind for kind in ON_KEYS if any(each.writes for each in example_of(kind).key_operations())]
 SETTING = [kind for kind in WRITING if any(isinstance(each, KeyWrite) for each in example_of(kind).key_operations())]
 KEYS = (commands.put(KEY, b"1"), commands.put(SECOND_KEY, b"22"))
-BEFORE = (commands.format_8(), *KEYS, commands.lease_grant(LEASE, 60_000))
+BEFORE = (commands.format_9(), *KEYS, commands.lease_grant(LEASE, 60_000))
 MOVED = [MovedKey(KEY, b"1", 0, 1, 1, 1), MovedKey(SECOND_KEY, b"22", 0, 2, 2, 1)]
-BEFORE_A_MOVE = (commands.format_8(), commands.move_copy("ann", 3, MOVED, is_last=True))
+BEFORE_A_MOVE = (commands.format_9(), commands.move_copy("ann", 3, MOVED, is_last=True))
 """The operations of a move need a store that follows another, and that refuses all others."""
 
 
@@ -119,6 +120,26 @@ def test_apply_does_what_the_description_says(run, kind):
             if change.record is not None:
                 assert write.new_value() in (None, change.record.value)
                 assert operation.growth() is Growth.DATA
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("leased", [(), (KEY,), (SECOND_KEY,), (KEY, SECOND_KEY)], ids=repr)
+@pytest.mark.parametrize("kind", TYPES.values())
+def test_an_operation_keeps_the_invariants_of_the_store(run, kind, leased):
+    """Whichever of its keys have a lease, none can outlive it, and counters and digests fit the rows."""
+
+    async def scenario():
+        store, lease = prepared_store(kind), LEASE + 2
+        if issubclass(kind, Move):
+            store = MachineStore()
+            keys = [each._replace(lease=lease if each.key in leased else 0) for each in MOVED]
+            setup = [commands.format_9(), commands.move_copy("ann", 3, keys, is_last=True)]
+        else:
+            setup = [commands.lease_grant(lease, 60_000), *(commands.put(key, b"1", lease=lease) for key in leased)]
+        assert not any(store.apply(each).status for each in setup)
+        store.apply(encode(example_of(kind)))
+        check_invariants(Pending(store._machine))
 
     run(scenario())
 
@@ -249,11 +270,11 @@ def test_quotas_count_every_write(run, kind):
 def test_no_operation_makes_a_value_larger_than_the_store_takes(run, monkeypatch):
     """That holds also for a value that only apply knows."""
 
-    def grow(applier, add):
-        applier._write(add.key, None, bytes(VALUE_BYTES_MAX + add.delta), 0, None)
+    def grow(context, add):
+        context.keys.set(add.key, bytes(VALUE_BYTES_MAX + add.delta), 0, None)
 
     async def scenario():
-        monkeypatch.setitem(apply._HANDLERS, Add.op, grow)
+        monkeypatch.setitem(operations.HANDLERS, Add.op, grow)
         store = MachineStore()
         assert [store.apply(commands.add(KEY, more)).status for more in (1, 0)] == [Status.TOO_LARGE, Status.OK]
 
@@ -263,8 +284,8 @@ def test_no_operation_makes_a_value_larger_than_the_store_takes(run, monkeypatch
 def test_an_operation_that_nothing_applies_fails_at_import(monkeypatch):
     """The error names the class."""
     monkeypatch.setitem(TYPES, 127, Add)
-    with pytest.raises(TypeError, match="nothing applies Add; mark a method of Applier"):
-        runpy.run_path(apply.__file__)
+    with pytest.raises(TypeError, match="nothing applies Add; mark a function"):
+        runpy.run_path(operations.__file__)
 
 
 def test_admission_refuses_what_only_nodes_send(run, prepared):

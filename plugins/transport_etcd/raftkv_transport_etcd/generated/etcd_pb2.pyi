@@ -726,6 +726,132 @@ class AuthStatusResponse(_message.Message):
     authRevision: int
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., enabled: bool = ..., authRevision: _Optional[int] = ...) -> None: ...
 
+class Permission(_message.Message):
+    __slots__ = ("permType", "key", "range_end")
+    class Type(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        READ: _ClassVar[Permission.Type]
+        WRITE: _ClassVar[Permission.Type]
+        READWRITE: _ClassVar[Permission.Type]
+    READ: Permission.Type
+    WRITE: Permission.Type
+    READWRITE: Permission.Type
+    PERMTYPE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    permType: Permission.Type
+    key: bytes
+    range_end: bytes
+    def __init__(self, permType: _Optional[_Union[Permission.Type, str]] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
+
+class UserAddOptions(_message.Message):
+    __slots__ = ("no_password",)
+    NO_PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    no_password: bool
+    def __init__(self, no_password: bool = ...) -> None: ...
+
+class AuthEmptyRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class AuthNameRequest(_message.Message):
+    __slots__ = ("name",)
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class AuthRoleRequest(_message.Message):
+    __slots__ = ("role",)
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    role: str
+    def __init__(self, role: _Optional[str] = ...) -> None: ...
+
+class AuthUserAddRequest(_message.Message):
+    __slots__ = ("name", "password", "options", "hashedPassword")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    HASHEDPASSWORD_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    password: str
+    options: UserAddOptions
+    hashedPassword: str
+    def __init__(self, name: _Optional[str] = ..., password: _Optional[str] = ..., options: _Optional[_Union[UserAddOptions, _Mapping]] = ..., hashedPassword: _Optional[str] = ...) -> None: ...
+
+class AuthUserChangePasswordRequest(_message.Message):
+    __slots__ = ("name", "password", "hashedPassword")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    HASHEDPASSWORD_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    password: str
+    hashedPassword: str
+    def __init__(self, name: _Optional[str] = ..., password: _Optional[str] = ..., hashedPassword: _Optional[str] = ...) -> None: ...
+
+class AuthUserGrantRoleRequest(_message.Message):
+    __slots__ = ("user", "role")
+    USER_FIELD_NUMBER: _ClassVar[int]
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    user: str
+    role: str
+    def __init__(self, user: _Optional[str] = ..., role: _Optional[str] = ...) -> None: ...
+
+class AuthUserRevokeRoleRequest(_message.Message):
+    __slots__ = ("name", "role")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    role: str
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ...) -> None: ...
+
+class AuthRoleGrantPermissionRequest(_message.Message):
+    __slots__ = ("name", "perm")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PERM_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    perm: Permission
+    def __init__(self, name: _Optional[str] = ..., perm: _Optional[_Union[Permission, _Mapping]] = ...) -> None: ...
+
+class AuthRoleRevokePermissionRequest(_message.Message):
+    __slots__ = ("role", "key", "range_end")
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    role: str
+    key: bytes
+    range_end: bytes
+    def __init__(self, role: _Optional[str] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
+
+class AuthChangeResponse(_message.Message):
+    __slots__ = ("header",)
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    header: ResponseHeader
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ...) -> None: ...
+
+class AuthRolesResponse(_message.Message):
+    __slots__ = ("header", "roles")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    header: ResponseHeader
+    roles: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., roles: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class AuthUserListResponse(_message.Message):
+    __slots__ = ("header", "users")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    header: ResponseHeader
+    users: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., users: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class AuthRoleGetResponse(_message.Message):
+    __slots__ = ("header", "perm")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    PERM_FIELD_NUMBER: _ClassVar[int]
+    header: ResponseHeader
+    perm: _containers.RepeatedCompositeFieldContainer[Permission]
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., perm: _Optional[_Iterable[_Union[Permission, _Mapping]]] = ...) -> None: ...
+
 class StoredLease(_message.Message):
     __slots__ = ("ID", "TTL")
     ID_FIELD_NUMBER: _ClassVar[int]
@@ -733,12 +859,6 @@ class StoredLease(_message.Message):
     ID: int
     TTL: int
     def __init__(self, ID: _Optional[int] = ..., TTL: _Optional[int] = ...) -> None: ...
-
-class UserAddOptions(_message.Message):
-    __slots__ = ("no_password",)
-    NO_PASSWORD_FIELD_NUMBER: _ClassVar[int]
-    no_password: bool
-    def __init__(self, no_password: bool = ...) -> None: ...
 
 class StoredUser(_message.Message):
     __slots__ = ("name", "password", "roles", "options")
@@ -754,28 +874,11 @@ class StoredUser(_message.Message):
 
 class StoredRole(_message.Message):
     __slots__ = ("name", "keyPermission")
-    class Permission(_message.Message):
-        __slots__ = ("permType", "key", "range_end")
-        class Type(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-            __slots__ = ()
-            READ: _ClassVar[StoredRole.Permission.Type]
-            WRITE: _ClassVar[StoredRole.Permission.Type]
-            READWRITE: _ClassVar[StoredRole.Permission.Type]
-        READ: StoredRole.Permission.Type
-        WRITE: StoredRole.Permission.Type
-        READWRITE: StoredRole.Permission.Type
-        PERMTYPE_FIELD_NUMBER: _ClassVar[int]
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        RANGE_END_FIELD_NUMBER: _ClassVar[int]
-        permType: StoredRole.Permission.Type
-        key: bytes
-        range_end: bytes
-        def __init__(self, permType: _Optional[_Union[StoredRole.Permission.Type, str]] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
     NAME_FIELD_NUMBER: _ClassVar[int]
     KEYPERMISSION_FIELD_NUMBER: _ClassVar[int]
     name: bytes
-    keyPermission: _containers.RepeatedCompositeFieldContainer[StoredRole.Permission]
-    def __init__(self, name: _Optional[bytes] = ..., keyPermission: _Optional[_Iterable[_Union[StoredRole.Permission, _Mapping]]] = ...) -> None: ...
+    keyPermission: _containers.RepeatedCompositeFieldContainer[Permission]
+    def __init__(self, name: _Optional[bytes] = ..., keyPermission: _Optional[_Iterable[_Union[Permission, _Mapping]]] = ...) -> None: ...
 
 class MoveRequest(_message.Message):
     __slots__ = ("commands", "is_preview")
@@ -786,7 +889,7 @@ class MoveRequest(_message.Message):
     def __init__(self, commands: _Optional[_Iterable[bytes]] = ..., is_preview: bool = ...) -> None: ...
 
 class MoveResponse(_message.Message):
-    __slots__ = ("header", "source", "phase", "revision", "own_names", "quotas", "has_write_checks", "value_bytes_max", "txn_operations_max")
+    __slots__ = ("header", "source", "phase", "revision", "own_names", "quotas", "has_write_checks", "value_bytes_max", "txn_operations_max", "takes_roles", "own_roles")
     class Quota(_message.Message):
         __slots__ = ("prefix", "keys_max", "bytes_max")
         PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -805,6 +908,8 @@ class MoveResponse(_message.Message):
     HAS_WRITE_CHECKS_FIELD_NUMBER: _ClassVar[int]
     VALUE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     TXN_OPERATIONS_MAX_FIELD_NUMBER: _ClassVar[int]
+    TAKES_ROLES_FIELD_NUMBER: _ClassVar[int]
+    OWN_ROLES_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     source: str
     phase: str
@@ -814,7 +919,9 @@ class MoveResponse(_message.Message):
     has_write_checks: bool
     value_bytes_max: int
     txn_operations_max: int
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., source: _Optional[str] = ..., phase: _Optional[str] = ..., revision: _Optional[int] = ..., own_names: _Optional[_Iterable[str]] = ..., quotas: _Optional[_Iterable[_Union[MoveResponse.Quota, _Mapping]]] = ..., has_write_checks: bool = ..., value_bytes_max: _Optional[int] = ..., txn_operations_max: _Optional[int] = ...) -> None: ...
+    takes_roles: bool
+    own_roles: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., source: _Optional[str] = ..., phase: _Optional[str] = ..., revision: _Optional[int] = ..., own_names: _Optional[_Iterable[str]] = ..., quotas: _Optional[_Iterable[_Union[MoveResponse.Quota, _Mapping]]] = ..., has_write_checks: bool = ..., value_bytes_max: _Optional[int] = ..., txn_operations_max: _Optional[int] = ..., takes_roles: bool = ..., own_roles: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class HealthCheckRequest(_message.Message):
     __slots__ = ("service",)

@@ -12,7 +12,7 @@ from typing import Final
 import typer
 
 from raftkv_client.cli.plugins import printable
-from raftkv_core.commands import MovedKey, MovedName
+from raftkv_core.commands import MovedKey
 from raftkv_core.errors import ConfigError
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
@@ -21,7 +21,7 @@ from raftkv_transport_etcd.moving.certificates import Port, check_subjects, comp
 from raftkv_transport_etcd.moving.parts import copy_commands
 from raftkv_transport_etcd.moving.server import CallFailed, Server
 from raftkv_transport_etcd.moving.snapshot import Snapshot
-from raftkv_transport_etcd.moving.users import plan_names, quoted
+from raftkv_transport_etcd.moving.users import MovedUsers, plan_users, quoted
 
 __all__ = ["Findings", "ask_write_checks", "check_quotas", "check_snapshot", "check_tls", "find_obstacle", "say"]
 
@@ -44,7 +44,7 @@ def find_obstacle(key: MovedKey, value_bytes_max: int = LARGE_VALUE_BYTES_MAX) -
 
 @dataclass
 class Findings:
-    names: list[MovedName] = field(default_factory=list)
+    users: MovedUsers = field(default_factory=MovedUsers)
     obstacles: list[str] = field(default_factory=list)
     """The keys that cannot come along."""
     differences: list[str] = field(default_factory=list)
@@ -65,7 +65,7 @@ class Findings:
 
 
 def check_snapshot(
-    snapshot: Snapshot, *, with_subjects: bool, value_bytes_max: int = LARGE_VALUE_BYTES_MAX
+    snapshot: Snapshot, *, with_subjects: bool, with_roles: bool = True, value_bytes_max: int = LARGE_VALUE_BYTES_MAX
 ) -> Findings:
     """Read the whole snapshot, and say what it has."""
     findings, count, size_bytes = Findings(), 0, 0
@@ -84,11 +84,11 @@ def check_snapshot(
     findings.obstacles = [*islice(found := obstacles(), _KEYS_SHOWN)]
     if more := sum(1 for _ in found):
         findings.obstacles.append(f"{more:,} more keys")
-    findings.names = plan_names(snapshot, note, with_subjects=with_subjects)
+    findings.users = plan_users(snapshot, note, with_subjects=with_subjects, with_roles=with_roles)
     leases = [each.ID for each in snapshot.leases()]
     if negative := sum(each <= 0 for each in leases):
         note(f"{negative:,} leases have negative ids, and are left out")
-    about = f"{count:,} keys, {size_bytes / 1e6:,.1f} MB, {len(leases):,} leases, {len(findings.names):,} users"
+    about = f"{count:,} keys, {size_bytes / 1e6:,.1f} MB, {len(leases):,} leases, {len(findings.users.names):,} users"
     say(f"etcd at revision {snapshot.revision}: {about}")
     return findings
 

@@ -10,12 +10,12 @@ from typing import Final
 import typer
 
 from raftkv_core import commands, system
-from raftkv_core.commands import MovedName
 from raftkv_core.errors import ConfigError
 from raftkv_server.backups import build_backup
 from raftkv_transport_etcd.moving.check import check_snapshot, find_obstacle
 from raftkv_transport_etcd.moving.parts import copy_commands, lease_commands
 from raftkv_transport_etcd.moving.snapshot import Snapshot, open_snapshot
+from raftkv_transport_etcd.moving.users import MovedUsers
 
 __all__ = ["convert"]
 
@@ -46,15 +46,15 @@ def convert(path: Path, to: Path, *, remedy: str, accept: bool = False, with_sub
                     err=True,
                 )
             findings.confirm(accept=accept, remedy=remedy)
-            build_backup(_fill(snapshot, findings.names), to)
+            build_backup(_fill(snapshot, findings.users), to)
 
 
-def _fill(snapshot: Snapshot, names: list[MovedName]) -> Iterator[bytes]:
+def _fill(snapshot: Snapshot, users: MovedUsers) -> Iterator[bytes]:
     keys = ((key, False) for key in snapshot.keys() if not find_obstacle(key))  # noqa: SIM118 - no mapping
     revision = snapshot.revision + 1  # the keys of etcd's newest revision may be too many for the last part
     yield from copy_commands(_SOURCE, revision, keys, [])
     yield commands.move_copy(_SOURCE, revision, [], is_last=True)
     yield from lease_commands(_SOURCE, ((each.ID, each.TTL) for each in snapshot.leases()))
-    if names:
-        yield commands.move_names(_SOURCE, names, int(time.time()))
+    if users.names:
+        yield commands.move_names(_SOURCE, users.names, int(time.time()), users.roles)
     yield commands.move_end(_SOURCE, revision)

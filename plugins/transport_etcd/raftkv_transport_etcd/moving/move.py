@@ -17,7 +17,6 @@ from typing import Final
 import typer
 
 from raftkv_core import commands
-from raftkv_core.commands import MovedName
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving import MOVE
@@ -35,7 +34,7 @@ from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
 from raftkv_transport_etcd.moving.snapshot import Snapshot
 from raftkv_transport_etcd.moving.streams import Streams
 from raftkv_transport_etcd.moving.usage import check_transactions, check_v2_keys
-from raftkv_transport_etcd.moving.users import plan_names
+from raftkv_transport_etcd.moving.users import MovedUsers, plan_users
 from raftkv_transport_etcd.plugin import EtcdSettings
 
 __all__ = ["Move"]
@@ -86,8 +85,15 @@ class Move:
                 findings.confirm(accept=self.accept)
                 if not follower.revision:
                     follower.copy(snapshot)
-                self._send_names(follower, findings.names)
-                sync_users = partial(self._sync_users, follower, findings, snapshot.has_auth, snapshot.auth_revision)
+                self._send_users(follower, findings.users)
+                sync_users = partial(
+                    self._sync_users,
+                    follower,
+                    findings,
+                    snapshot.has_auth,
+                    snapshot.auth_revision,
+                    with_roles=state.takes_roles,
+                )
             self._follow(follower)
             began = time.monotonic()
             cut_over(self.etcd, self.raftkv, follower, sync_users, self.quiet_s, ignores_streams=self.ignores_streams)
@@ -119,7 +125,12 @@ class Move:
         return bool(state.header.revision and self.raftkv.range(**ALL_KEYS, limit=1, keys_only=True).kvs)
 
     def _check(self, snapshot: Snapshot, state: pb.MoveResponse) -> Findings:
-        findings = check_snapshot(snapshot, with_subjects=self.with_subjects, value_bytes_max=state.value_bytes_max)
+        findings = check_snapshot(
+            snapshot,
+            with_subjects=self.with_subjects,
+            with_roles=state.takes_roles,
+            value_bytes_max=state.value_bytes_max,
+        )
         if state.phase != "following":
             findings.obstacles += check_quotas(snapshot, state.quotas)
             findings.obstacles += ask_write_checks(snapshot, self.raftkv) if state.has_write_checks else ()
@@ -134,8 +145,14 @@ class Move:
         findings.differences += check_v2_keys(self.etcd.urls, self.etcd.credentials)
         operations_max = state.txn_operations_max or EtcdSettings().txn_operations_max
         findings.differences += check_transactions(snapshot, operations_max)
-        taken = sorted({*state.own_names} & {each.name for each in findings.names})
+        taken = sorted({*state.own_names} & {each.name for each in findings.users.names})
         findings.obstacles += [f"the user {name}: RaftKV has a name like that; remove it there" for name in taken]
+        taken = sorted({*state.own_roles} & {each.name for each in findings.users.roles})
+        findings.obstacles += [f"the role {name}: RaftKV has a role like that; remove it there" for name in taken]
+        if snapshot.has_auth and not state.takes_roles:
+            say(
+                "roles will become rules of their users. To keep them, upgrade RaftKV and run `raftkv finish-upgrade`"
+            )
         if not self.ignores_streams:
             self._announce_streams()
         findings.show()
@@ -155,11 +172,13 @@ class Move:
         for line in streams.warnings():
             say(line)
 
-    def _send_names(self, follower: Follower, names: list[MovedName]) -> None:
-        if names:
-            follower.propose([commands.move_names(follower.source, names, int(time.time()))])
+    def _send_users(self, follower: Follower, users: MovedUsers) -> None:
+        if users.names:
+            follower.propose([commands.move_names(follower.source, users.names, int(time.time()), users.roles)])
 
-    def _sync_users(self, follower: Follower, accepted: Findings, had_auth: bool, auth_revision: int) -> None:
+    def _sync_users(
+        self, follower: Follower, accepted: Findings, had_auth: bool, auth_revision: int, *, with_roles: bool
+    ) -> None:
         """Only a snapshot has the passwords. A right that nobody has agreed to widen is left out."""
         try:
             now = self.etcd.call("Auth/AuthStatus", pb.AuthStatusRequest(), pb.AuthStatusResponse)
@@ -177,7 +196,8 @@ class Move:
 
         if has_changed:
             with download(self.etcd) as snapshot:
-                self._send_names(follower, plan_names(snapshot, is_accepted, with_subjects=self.with_subjects))
+                users = plan_users(snapshot, is_accepted, with_subjects=self.with_subjects, with_roles=with_roles)
+            self._send_users(follower, users)
 
     def _follow(self, follower: Follower) -> None:
         """Return when etcd's clients are cut off."""

@@ -1,24 +1,31 @@
-"""Turns etcd's users and roles into names with rules, and says where their rights would differ."""
+"""Plans the users and roles that come along, and says where their rights would differ.
+
+A store before format 9 has no roles. There, each user gets the permissions of its roles as rules of its own.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv_core import commands
-from raftkv_core.commands import RULES_MAX, MovedName, Rules, rule_for
+from raftkv_core.commands import ROOT_ROLE, RULES_MAX, MovedName, MovedRole, Permission, Rules, rule_for
 from raftkv_core.errors import InvalidRequest
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving.snapshot import Snapshot
 
-__all__ = ["Accept", "plan_names", "quoted"]
+__all__ = ["Accept", "MovedUsers", "plan_users", "quoted"]
 
 Accept = Callable[[str], bool]
 """Hears of a difference, and returns whether a right may be widened in that way."""
 
-_Permission: Final = pb.StoredRole.Permission
-_ROOT: Final = b"root"
+_ROOT: Final = ROOT_ROLE.encode()
+
+
+class MovedUsers(NamedTuple):
+    names: Sequence[MovedName] = ()
+    roles: Sequence[MovedRole] = ()
 
 
 def quoted(text: bytes) -> str:
@@ -26,50 +33,93 @@ def quoted(text: bytes) -> str:
     return repr(text[:80].decode(errors="backslashreplace")) + "…" * (len(text) > 80)
 
 
-def plan_names(snapshot: Snapshot, accept: Accept, *, with_subjects: bool) -> list[MovedName]:
-    """Return the users that can come along; none if etcd does not ask for any. With `with_subjects`, a certificate
-    with a user's name counts as that user."""
-    roles = {role.name: role.keyPermission for role in snapshot.roles()}
+def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_roles: bool) -> MovedUsers:
+    """Return the users and roles that can come along; none if etcd asks for no login. With `with_subjects`, a
+    certificate with a user's name counts as that user."""
+    if not snapshot.has_auth:
+        return MovedUsers()
+    stored = {role.name: role.keyPermission for role in snapshot.roles()}
+    roles = _plan_roles(snapshot, accept) if with_roles else {}
+    holders: dict[bytes, list[str]] = {role: [] for role in roles}
     names = []
-    for user in snapshot.users() if snapshot.has_auth else ():
-        name = user.name.decode(errors="replace")
-        permissions = [] if _ROOT in user.roles else [each for role in user.roles for each in roles.get(role, ())]
-        read, write = _plan_rules(quoted(user.name), permissions, accept)
-        # etcd 3.4 stores a password for such a user, but never accepts it.
-        password_hash = "" if user.options.no_password else user.password.decode(errors="replace")
-        moved = MovedName(name, read, write, _ROOT in user.roles, name * with_subjects, password_hash)
-        if len(read) + len(write) > RULES_MAX:
-            accept(f"the user {quoted(user.name)} is left out: it would have more than {RULES_MAX} rules")
+    for user in snapshot.users():
+        moved = _as_moved(user, with_subjects=with_subjects)
+        if not (with_roles or moved.admin):
+            permissions = [each for role in user.roles for each in stored.get(role, ())]
+            read, write = _plan_rules(quoted(user.name), permissions, accept)
+            moved = moved._replace(read=read, write=write)
+        held = [role for role in user.roles if role in roles]
+        if obstacle := _find_obstacle(moved, [roles[role] for role in held]):
+            accept(f"the user {quoted(user.name)} is left out: {obstacle}")
             continue
-        try:
-            commands.move_names("check", [moved], 0)
-        except InvalidRequest as error:
-            accept(f"the user {quoted(user.name)} is left out: {error}")
-            continue
-        if not (password_hash or with_subjects):
+        if not (moved.password_hash or with_subjects):
             accept(f"the user {quoted(user.name)} has no password, and cannot log in without --certificates")
         names.append(moved)
-    return names
+        for role in held:
+            holders[role].append(moved.name)
+    return MovedUsers(names, [role._replace(holders=holders[name]) for name, role in roles.items()])
 
 
-def _plan_rules(
-    user: str, permissions: list[pb.StoredRole.Permission], accept: Accept
-) -> tuple[list[str], list[str]]:
-    """A rule is a key or a prefix, and lets a writer read too."""
+def _as_moved(user: pb.StoredUser, *, with_subjects: bool) -> MovedName:
+    name = user.name.decode(errors="replace")
+    # etcd 3.4 stores a password for such a user, but never accepts it.
+    password_hash = "" if user.options.no_password else user.password.decode(errors="replace")
+    return MovedName(name, [], [], _ROOT in user.roles, name if with_subjects else "", password_hash)
+
+
+def _find_obstacle(user: MovedName, roles: list[MovedRole]) -> str:
+    """Return why a user cannot come along; "" if it can."""
+    if len(user.read) + len(user.write) + sum(len(role.permissions) for role in roles) > RULES_MAX:
+        return f"it would have more than {RULES_MAX} rules"
+    try:
+        commands.move_names("check", [user], 0)
+    except InvalidRequest as error:
+        return str(error)
+    return ""
+
+
+def _plan_roles(snapshot: Snapshot, accept: Accept) -> dict[bytes, MovedRole]:
+    roles = {}
+    for role in snapshot.roles():
+        permissions = [] if role.name == _ROOT else _plan_permissions(role, accept)
+        moved = MovedRole(role.name.decode(errors="surrogateescape"), permissions)
+        try:
+            commands.role_add(moved.name, permissions)
+        except InvalidRequest as error:
+            accept(f"the role {quoted(role.name)} is left out: {error}")
+        else:
+            roles[role.name] = moved
+    return roles
+
+
+def _plan_permissions(role: pb.StoredRole, accept: Accept) -> list[Permission]:
+    """Keep each range exactly. Only a right to write without a right to read must be widened."""
+    effective = [*filter(_allows_something, role.keyPermission)]
+    readable = Rules([], [_permission(each) for each in effective if each.permType != pb.Permission.WRITE])
+    by_range: dict[tuple[bytes, bytes], Permission] = {}
+    for each in map(_permission, effective):
+        difference = f"the role {quoted(role.name)} may only write {each.describe()!r}, and here read it too"
+        if not (readable.cover(*each.bounds()) or accept(difference)):
+            continue
+        if each.writes or (each.key, each.range_end) not in by_range:  # etcd can list a range twice
+            by_range[each.key, each.range_end] = each
+    return [*by_range.values()]
+
+
+def _plan_rules(user: str, permissions: list[pb.Permission], accept: Accept) -> tuple[list[str], list[str]]:
+    """Return the rules for reading and for writing. A rule is a key or a prefix, and lets a writer read too."""
     read: set[str] = set()
     write: set[str] = set()
-    for each in sorted(permissions, key=lambda each: each.permType == _Permission.WRITE):
-        start, end = _bounds(each)
-        if not each.key or (end is not None and end <= start):  # in etcd's rights, the empty key is the largest
-            continue
+    for each in sorted(filter(_allows_something, permissions), key=lambda each: each.permType == pb.Permission.WRITE):
+        start, end = _permission(each).bounds()
         rules = _cover(start, end)
-        shown, verb = " and ".join(map(repr, rules)), "read" if each.permType == _Permission.READ else "write"
+        shown, verb = " and ".join(map(repr, rules)), "read" if each.permType == pb.Permission.READ else "write"
         if Rules(rules).bounds != ([start] if end is None else [start, end]):
             keys = f"from {quoted(start)} {'on' if end is None else f'to {quoted(end)}'}"
             keys = quoted(start) if end == start + b"\0" else f"the keys {keys}"
             if not accept(f"the user {user} may {verb} {keys}, and here all of {shown}"):
                 continue
-        is_blind = each.permType == _Permission.WRITE and not Rules(read | write).cover(start, end)
+        is_blind = each.permType == pb.Permission.WRITE and not Rules(read | write).cover(start, end)
         if not is_blind or accept(f"the user {user} may only write {shown}, and here read it too"):
             (read if verb == "read" else write).update(rules)
     return sorted(read - write), sorted(write)
@@ -84,8 +134,11 @@ def _cover(start: bytes, end: bytes | None) -> list[str]:
     return [rule_for(start, end) or rule_for(start, start + b"\0\0")]
 
 
-def _bounds(permission: pb.StoredRole.Permission) -> tuple[bytes, bytes | None]:
-    key, end = permission.key, permission.range_end
-    if not end:
-        return key, key + b"\0"
-    return b"" if key == b"\0" else key, None if end == b"\0" else end
+def _permission(stored: pb.Permission) -> Permission:
+    return Permission(stored.key, stored.range_end, writes=stored.permType != pb.Permission.READ)
+
+
+def _allows_something(stored: pb.Permission) -> bool:
+    """etcd also stores empty ranges and unknown types, and ignores them."""
+    is_known = stored.permType in (pb.Permission.READ, pb.Permission.WRITE, pb.Permission.READWRITE)
+    return is_known and not _permission(stored).is_empty()

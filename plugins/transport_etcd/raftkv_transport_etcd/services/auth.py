@@ -1,9 +1,9 @@
-"""The Auth service. The password of a user is one of its tokens, or the one that it had in etcd."""
+"""The logins of the Auth service. A user logs in with its password, or with one of its tokens in place of it."""
 
 from __future__ import annotations
 
 from raftkv_core.errors import InvalidRequest, Refused
-from raftkv_server.auth import Authenticator, Unauthorized
+from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
 from raftkv_server.frontend.connections import SafeLogger
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
@@ -42,5 +42,27 @@ class Auth:
             _logger.warning("a login lasts only as long as its password: %s", error)
         return self._authenticator.enter(password, "", address).name, password
 
+    async def enable(self, store: LimitedStore, _request: pb.AuthEmptyRequest) -> pb.AuthChangeResponse:
+        """Succeed if logins are required already. Only a node's configuration can require them."""
+        store.require("admin")
+        unprotected = ["this port"] if self._authenticator.is_open else await _find_open_listeners(store)
+        if unprotected:
+            raise Refused(
+                f"everybody is admitted at {', '.join(unprotected)}. To require logins, set "
+                'access = "names" in [transport.etcd] and [transport.http] on every node, and restart the nodes',
+                code="open_listener",
+            )
+        return pb.AuthChangeResponse(header=self._node.header(await self._node.local_revision()))
+
     async def status(self, _request: pb.AuthStatusRequest, _address: str) -> pb.AuthStatusResponse:
         return pb.AuthStatusResponse(header=self._node.header(0), enabled=not self._authenticator.is_open)
+
+
+async def _find_open_listeners(store: LimitedStore) -> list[str]:
+    """Name the listeners for clients that admit everybody beyond loopback, on the members that answer."""
+    found = []
+    for node_id, status in (await store.statuses()).items():
+        for listener in status.get("exposed_listeners", ()):
+            if listener["name"] != "raft" and not listener["asks_for_credential"]:
+                found.append(f"{listener['bind']} of {node_id}")
+    return found

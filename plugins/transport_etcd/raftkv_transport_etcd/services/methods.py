@@ -20,6 +20,7 @@ from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.ranges import Ranges
 from raftkv_transport_etcd.services.rpc_types import Method, ServerStreaming, Streaming, Unary
 from raftkv_transport_etcd.services.snapshot import snapshot
+from raftkv_transport_etcd.services.users import Users
 from raftkv_transport_etcd.services.watches import Watches
 
 __all__ = ["methods_of", "remedy_for"]
@@ -30,7 +31,10 @@ LOCK, ELECTION = "v3lockpb.Lock", "v3electionpb.Election"
 HEALTH: Final = "grpc.health.v1.Health"
 
 _REMEDIES: Final = {
-    (f"/{AUTH}/", "/v3/auth/"): "users and roles cannot be managed here; use `raftkv token`",
+    (
+        f"/{AUTH}/AuthDisable",
+        "/v3/auth/disable",
+    ): "a call cannot turn logins off; change `access` in the configuration of each node",
     (f"/{CLUSTER}/", "/v3/cluster/"): "members cannot be changed here; use `raftkv members`",
     (f"/{MAINTENANCE}/Downgrade", "/v3/maintenance/downgrade"): (
         "this is RaftKV, which has no etcd version to downgrade; to return to an older release, install it again, "
@@ -100,6 +104,8 @@ def methods_of(
             answer_anonymous=auth.authenticate,
         ),
         Unary(f"{AUTH}/AuthStatus", "auth/status", pb.AuthStatusRequest, None, answer_anonymous=auth.status),
+        Unary(f"{AUTH}/AuthEnable", "auth/enable", pb.AuthEmptyRequest, auth.enable),
+        *_methods_for_users(Users(node, authenticator)),
         Unary(f"{LOCK}/Lock", "lock/lock", pb.LockRequest, locks.lock, "wait"),
         Unary(f"{LOCK}/Unlock", "lock/unlock", pb.UnlockRequest, locks.unlock, "write"),
         Unary(f"{ELECTION}/Campaign", "election/campaign", pb.CampaignRequest, locks.campaign, "wait"),
@@ -110,6 +116,42 @@ def methods_of(
         Unary(MOVE, "", pb.MoveRequest, partial(move, node, settings.txn_operations_max), "write"),
         Unary(f"{HEALTH}/Check", "", pb.HealthCheckRequest, None, answer_anonymous=health.check),
         ServerStreaming(f"{HEALTH}/Watch", "", pb.HealthCheckRequest, pb.HealthCheckResponse, None, health.watch),
+    ]
+
+
+def _methods_for_users(users: Users) -> list[Method]:
+    return [
+        Unary(f"{AUTH}/UserAdd", "auth/user/add", pb.AuthUserAddRequest, users.add, "write"),
+        Unary(f"{AUTH}/UserGet", "auth/user/get", pb.AuthNameRequest, users.get),
+        Unary(f"{AUTH}/UserList", "auth/user/list", pb.AuthEmptyRequest, users.list_users),
+        Unary(f"{AUTH}/UserDelete", "auth/user/delete", pb.AuthNameRequest, users.delete, "write"),
+        Unary(
+            f"{AUTH}/UserChangePassword",
+            "auth/user/changepw",
+            pb.AuthUserChangePasswordRequest,
+            users.change_password,
+            "write",
+        ),
+        Unary(f"{AUTH}/UserGrantRole", "auth/user/grant", pb.AuthUserGrantRoleRequest, users.grant_role, "write"),
+        Unary(f"{AUTH}/UserRevokeRole", "auth/user/revoke", pb.AuthUserRevokeRoleRequest, users.revoke_role, "write"),
+        Unary(f"{AUTH}/RoleAdd", "auth/role/add", pb.AuthNameRequest, users.add_role, "write"),
+        Unary(f"{AUTH}/RoleGet", "auth/role/get", pb.AuthRoleRequest, users.get_role),
+        Unary(f"{AUTH}/RoleList", "auth/role/list", pb.AuthEmptyRequest, users.list_roles),
+        Unary(f"{AUTH}/RoleDelete", "auth/role/delete", pb.AuthRoleRequest, users.delete_role, "write"),
+        Unary(
+            f"{AUTH}/RoleGrantPermission",
+            "auth/role/grant",
+            pb.AuthRoleGrantPermissionRequest,
+            users.grant_permission,
+            "write",
+        ),
+        Unary(
+            f"{AUTH}/RoleRevokePermission",
+            "auth/role/revoke",
+            pb.AuthRoleRevokePermissionRequest,
+            users.revoke_permission,
+            "write",
+        ),
     ]
 
 

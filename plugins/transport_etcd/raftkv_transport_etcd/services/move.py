@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from raftkv_core.commands import ROOT_ROLE, Op
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import ENTRY_COMMANDS_MAX, LARGE_VALUE_BYTES_MAX
 from raftkv_core.values import Status, raise_for_status
@@ -16,6 +17,7 @@ from raftkv_transport_etcd.services.node import FIRST_KEY, Node
 __all__ = ["MOVE", "move"]
 
 TIMEOUT_S: Final = 20.0
+_ROLES_FORMAT: Final = 9
 
 
 async def move(node: Node, txn_operations_max: int, store: LimitedStore, request: pb.MoveRequest) -> pb.MoveResponse:
@@ -29,6 +31,10 @@ async def move(node: Node, txn_operations_max: int, store: LimitedStore, request
     if request.is_preview:
         await asyncio.gather(*(store.preview(each, timeout_s=TIMEOUT_S) for each in commands))
         return pb.MoveResponse()
+    if len(commands) == 1 and commands[0][1] in (Op.MOVE_NAMES, Op.MOVE_ROLES):
+        _record, info = await store.get(FIRST_KEY)
+        await Administration(store).change(commands[0])  # clients log in at all members right afterwards
+        return pb.MoveResponse(header=node.header(info.revision))
     outcomes = await asyncio.gather(*(store.propose(each, timeout_s=TIMEOUT_S) for each in commands))
     for command, outcome in zip(commands, outcomes, strict=True):
         has_overtaken = outcome.status == Status.FUTURE_REVISION  # a write check has delayed the one before it
@@ -38,12 +44,14 @@ async def move(node: Node, txn_operations_max: int, store: LimitedStore, request
 
 async def _describe(node: Node, txn_operations_max: int, store: LimitedStore) -> pb.MoveResponse:
     _record, info = await store.get(FIRST_KEY)
-    names = (await Administration(store).list())["names"]
-    own = [each["name"] for each in names if not any("password" in token for token in each["tokens"])]
+    known = await store.roles()
+    moved_users, moved_roles = await Administration(store).moved()
     status, quotas = await store.status(), await store.quotas()
     return pb.MoveResponse(
         header=node.header(info.revision),
-        own_names=own,
+        own_names=sorted(known.of_users.keys() - moved_users),
+        own_roles=sorted(known.permissions.keys() - moved_roles - {ROOT_ROLE}),
+        takes_roles=status["format"] >= _ROLES_FORMAT,
         quotas=[{"prefix": each.prefix, "keys_max": each.keys_max, "bytes_max": each.bytes_max} for each in quotas],
         has_write_checks=bool(status.get("write_checks")),
         value_bytes_max=status.get("limits", {}).get("value_bytes", LARGE_VALUE_BYTES_MAX),

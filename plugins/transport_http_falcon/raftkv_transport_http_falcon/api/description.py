@@ -166,7 +166,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
     (
         (404,),
         "`key_not_found`, `not_found` (no such path), `lease_not_found`, `claim_not_found`, `no_such_name`, "
-        "`no_such_quota`",
+        "`no_such_role`, `no_such_quota`",
     ),
     ((405,), "`method_not_allowed`: `Allow` lists the methods of this path"),
     ((406,), "`not_acceptable`: the answer is not available in a format that `Accept` allows"),
@@ -182,7 +182,8 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`quota_exceeded`: a [quota](../run/limits.md#quotas) is full; "
         "`check_failed`: a write check raised; `check_missing`: some members lack the check for a rule; "
         "`no_exchange`, `too_many_tokens`: the token cannot be exchanged; "
-        "`not_granted`: the name does not have the right or token to remove; "
+        "`not_granted`, `role_not_granted`: the right, token or role to remove is not there; "
+        "`last_admin`: no admin would be left; "
         "`turn_passed`: the client's [next write](#trying-again) came first; `upgrade_first`: some nodes run a "
         "release without this request; `no_times`: the cluster [does not record times](#history) yet",
     ),

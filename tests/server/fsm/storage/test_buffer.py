@@ -14,7 +14,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Status
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
-from raftkv_server.fsm.apply import Applier
+from raftkv_server.fsm.keys.writer import KeyWriter
 from raftkv_server.fsm.storage import buffer as buffer_module
 from raftkv_server.fsm.storage.buffer import Layer, WriteBuffer
 from raftkv_server.fsm.storage.meta import State
@@ -210,7 +210,7 @@ def test_a_scan_does_not_slow_down_later_puts(begun: Node) -> None:
         ([commands.delete(b"0", b"9"), reader, commands.txn([], commands.op_puts(names, names))], names),
     ):
         begun.do(reader)
-        with mock.patch.object(Applier, "_write", side_effect=AssertionError("a put was applied on its own")):
+        with mock.patch.object(KeyWriter, "set", side_effect=AssertionError("a put was applied on its own")):
             begun.do(*write)
         assert [key for key, _row in begun.do(reader)[0].payload[1][0]] == expected
 
@@ -225,7 +225,7 @@ def test_deleted_keys_are_stepped_over_once(begun: Node, monkeypatch: pytest.Mon
     begun.do(commands.put(b"z", b"last"))
     begun.commit()
     looked_at = 0
-    merged = begun.machine._buffer._merged
+    merged = begun.machine.buffer._merged
 
     def counted(table: str, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
         nonlocal looked_at
@@ -233,7 +233,7 @@ def test_deleted_keys_are_stepped_over_once(begun: Node, monkeypatch: pytest.Mon
             looked_at += 1
             yield item
 
-    monkeypatch.setattr(begun.machine._buffer, "_merged", counted)
+    monkeypatch.setattr(begun.machine.buffer, "_merged", counted)
     begun.do(commands.delete(b"k", b"k1000"), commands.delete(b"k", b"l"))
     looked_at = 0
     many = [commands.op_get(start, b"", limit=1) for start in (b"", b"j", b"k", b"k1234") for _ in range(100)]

@@ -13,7 +13,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Op, Outcome
 from raftkv_core.errors import Unavailable
 from raftkv_core.values import Position
-from raftkv_server.fsm.apply import Check
+from raftkv_server.fsm.context import Check
 from raftkv_server.node.findings import summaries
 from raftkv_server.node.storage.digest_check import DigestCheck
 

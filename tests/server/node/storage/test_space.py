@@ -35,7 +35,7 @@ from raftkv_server.node.writes.formats import check_format
 
 Virtual = Callable[[Any], Any]
 
-REPORTED = [1, 3, 4, 5, 6, 7, 8, 4_096, 1_572_864]
+REPORTED = [1, 3, 4, 5, 6, 7, 8, 9, 4_096, 1_572_864]
 """The formats that a member reads, then the longest key and the largest value that its storage holds."""
 
 

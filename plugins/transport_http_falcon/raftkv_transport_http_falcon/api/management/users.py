@@ -1,4 +1,4 @@
-"""`/v1/names`, `/v1/limits` and `/v1/can`: manage users, their rights, limits and tokens, for `raftkv token`.
+"""Routes that manage users with their rights, roles, limits and tokens, for `raftkv token` and `raftkv role`.
 `/v1/whoami` tells any caller its own."""
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ from raftkv_transport_http_falcon.problems import Problem
 __all__ = [
     "CanResource",
     "ExchangeResource",
+    "GrantsResource",
     "LimitsResource",
+    "RoleResource",
+    "RolesResource",
     "TokensResource",
     "UserResource",
     "UsersResource",
@@ -54,12 +57,8 @@ class UserResource(Resource):
     async def on_post(self, req: Request, resp: Response, caller: bytes) -> None:
         req.query()
         wants_msgpack(req)  # raises 406 before a token is made that nobody would see
-        try:
-            grant = msgspec.convert(await read_document(req) if req.body() else {}, schemas.Grant)
-        except msgspec.ValidationError as error:
-            fields = ", ".join(schemas.Grant.__struct_fields__)
-            raise Problem(400, "malformed_body", f"{error}; the fields are {fields}") from None
-        respond(req, resp, await Administration(req.store).add(_text(caller), **msgspec.structs.asdict(grant)))
+        grant = await _read_fields(req, schemas.Grant)
+        respond(req, resp, await Administration(req.store).add(_text(caller), **grant))
 
     @writes(
         "remove a name, or parts of it", document(schemas.NameChanged), "id", "read", "write", *_FLAGS, right="admin"
@@ -67,6 +66,52 @@ class UserResource(Resource):
     async def on_delete(self, req: Request, resp: Response, caller: bytes) -> None:
         wants_msgpack(req)  # raises 406 before anything is removed
         respond(req, resp, await Administration(req.store).remove(_text(caller), **_parts(req)))
+
+
+class RolesResource(Resource):
+    """GET: list the roles."""
+
+    @reads("[list roles](#names-and-rights) with their rules and holders", document(schemas.Roles), right="admin")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        req.query()
+        respond(req, resp, await Administration(req.store).list_roles())
+
+    on_head = on_get
+
+
+class RoleResource(Resource):
+    """POST: create a role or add rules to it. DELETE: remove it, or some of its rules."""
+
+    @writes(
+        "create a role, or add rules to it",
+        document(schemas.RoleChanged),
+        body={JSON: schemas.RoleRules, MSGPACK: None},
+        right="admin",
+    )
+    async def on_post(self, req: Request, resp: Response, role_name: bytes) -> None:
+        req.query()
+        wants_msgpack(req)  # raises 406 before anything is changed
+        rules = await _read_fields(req, schemas.RoleRules)
+        respond(req, resp, await Administration(req.store).add_role(_text(role_name), **rules))
+
+    @writes("remove a role, or some of its rules", document(schemas.RoleChanged), "read", "write", right="admin")
+    async def on_delete(self, req: Request, resp: Response, role_name: bytes) -> None:
+        wants_msgpack(req)  # raises 406 before anything is removed
+        respond(req, resp, await Administration(req.store).remove_role(_text(role_name), **_parts(req)))
+
+
+class GrantsResource(Resource):
+    """POST: give a role to a user. DELETE: take it away."""
+
+    @writes("give a role to a user", document(schemas.RoleChanged), "role.granted", right="admin")
+    async def on_post(self, req: Request, resp: Response, caller: bytes) -> None:
+        wants_msgpack(req)  # raises 406 before anything is changed
+        respond(req, resp, await Administration(req.store).grant_role(_role_in_query(req), _text(caller)))
+
+    @writes("take a role from a user", document(schemas.RoleChanged), "role.granted", right="admin")
+    async def on_delete(self, req: Request, resp: Response, caller: bytes) -> None:
+        wants_msgpack(req)  # raises 406 before anything is changed
+        respond(req, resp, await Administration(req.store).revoke_role(_role_in_query(req), _text(caller)))
 
 
 class TokensResource(Resource):
@@ -147,10 +192,25 @@ class ExchangeResource(Resource):
         respond(req, resp, {"name": made.name, "token": made.token.decode(), "expires": made.expires_s})
 
 
-def _parts(req: Request) -> dict[str, Any]:
-    """Read which parts of a user to remove.
+async def _read_fields(req: Request, schema: type[msgspec.Struct]) -> dict[str, Any]:
+    """Read an optional body. Raises Problem 400 unless it fits the schema."""
+    try:
+        return msgspec.structs.asdict(msgspec.convert(await read_document(req) if req.body() else {}, schema))
+    except msgspec.ValidationError as error:
+        fields = ", ".join(schema.__struct_fields__)
+        raise Problem(400, "malformed_body", f"{error}; the fields are {fields}") from None
 
-    Raises Problem 400 for a parameter that selects nothing, because a request without parts removes the whole user.
+
+def _role_in_query(req: Request) -> str:
+    if not (role := req.query().get("role")):
+        raise Problem(400, "bad_parameter", "name the role, as in ?role=readers")
+    return _text(role)
+
+
+def _parts(req: Request) -> dict[str, Any]:
+    """Read which parts of a user or a role to remove.
+
+    Raises Problem 400 for a parameter that selects nothing, because a request without parts removes the whole.
     """
     parts: dict[str, Any] = {"read": [], "write": []}
     for pair in req.scope["query_string"].split(b"&"):  # one by one, because rules may be repeated

@@ -87,6 +87,8 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "name": (Annotated[str, Meta(min_length=1)], "text, percent-encoded; it may contain slashes"),
     "caller": (Annotated[str, Meta(min_length=1)], "the name of a caller"),
     "name.caller": (str, "the name of a caller"),
+    "role_name": (Annotated[str, Meta(min_length=1)], "the name of a role"),
+    "role.granted": (Annotated[str, Meta(min_length=1)], "the name of the role; required"),
     "right": (Literal["read", "write", "admin", "metrics", "backup"], "the right to ask about"),
     "id": (str, "only the token with this id"),
     "read": (list[str], "only these rules for reading"),

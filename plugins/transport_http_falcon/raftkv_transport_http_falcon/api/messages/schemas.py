@@ -509,6 +509,7 @@ class Name(Rights, kw_only=True):
     name: str
     tokens: list[Token]
     limits: Limits | UnsetType = UNSET
+    roles: list[str] | UnsetType = UNSET
 
 
 class Names(Struct, kw_only=True):
@@ -524,6 +525,35 @@ class NameChanged(Struct, kw_only=True):
     token: str | UnsetType = UNSET
     id: str | UnsetType = UNSET
     expires: Number | UnsetType = UNSET
+    unconfirmed: list[str]
+
+
+class RoleRules(Struct, kw_only=True, forbid_unknown_fields=True):
+    """The rules of a role. A rule is a key, or a prefix followed by `*`."""
+
+    read: list[str] = []
+    write: list[str] = []
+
+
+class Role(RoleRules, kw_only=True):
+    """A role and its holders. `ranges` describes, for people, what etcd's clients granted and no rule can name."""
+
+    role: str
+    admin: bool
+    ranges: list[str]
+    users: list[str]
+
+
+class Roles(Struct, kw_only=True):
+    """All roles."""
+
+    roles: list[Role]
+
+
+class RoleChanged(Struct, kw_only=True):
+    """A role whose rules or holders have changed. Members in `unconfirmed` may not enforce that yet."""
+
+    role: str
     unconfirmed: list[str]
 
 
@@ -553,6 +583,7 @@ class Caller(Struct, kw_only=True):
     write: list[str]
     expires: Number | None
     limits: Limits | UnsetType = UNSET
+    roles: list[str] | UnsetType = UNSET
 
 
 class Allowed(Struct, kw_only=True):
@@ -560,6 +591,7 @@ class Allowed(Struct, kw_only=True):
 
     allowed: bool
     rule: str
+    role: str | UnsetType = UNSET
 
 
 class Health(Struct, kw_only=True):

@@ -1,0 +1,144 @@
+"""The calls of the Auth service that manage users and roles.
+
+As in etcd, a caller that is no admin may only read its own record and its own roles, and learns nothing else from an
+error. A change waits only for the members in reach, because etcd's tools give up after five seconds.
+"""
+
+from __future__ import annotations
+
+import base64
+import time
+from typing import Final
+
+from raftkv_core import commands
+from raftkv_core.commands import ROOT_ROLE, Permission
+from raftkv_core.errors import InvalidRequest, Refused
+from raftkv_server.auth import Administration, Authenticator, LimitedStore
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.services.node import Node
+
+__all__ = ["Users"]
+
+_ROOT_USER: Final = "root"
+_EVERYTHING: Final = Permission(b"", b"\0", writes=True)
+"""The permission that etcd shows for the role `root`."""
+
+
+class Users:
+    def __init__(self, node: Node, authenticator: Authenticator) -> None:
+        self._node = node
+        self._authenticator = authenticator
+
+    async def _header(self) -> pb.ResponseHeader:
+        return self._node.header(await self._node.local_revision())
+
+    async def _change(self, store: LimitedStore, command: bytes) -> pb.AuthChangeResponse:
+        header = await self._header()  # first, as nothing may fail after the change
+        await Administration(store).change(command)
+        return pb.AuthChangeResponse(header=header)
+
+    # ---------------------------------------------------------------- users
+
+    async def add(self, store: LimitedStore, request: pb.AuthUserAddRequest) -> pb.AuthChangeResponse:
+        store.require("admin")
+        password_hash = ""
+        if not request.options.no_password:
+            if request.hashedPassword and not request.password:  # etcd would store the empty password
+                raise InvalidRequest("a new user needs `password`, not `hashedPassword`", code="bad_token")
+            password_hash = await self._authenticator.hash_password(request.name, request.password.encode())
+        if not request.name:
+            raise InvalidRequest("give the user a name", code="empty_user")
+        return await self._change(store, commands.user_create(request.name, password_hash, int(time.time())))
+
+    async def get(self, store: LimitedStore, request: pb.AuthNameRequest) -> pb.AuthRolesResponse:
+        roles = (await store.roles()).of_users.get(request.name)
+        if roles is None:
+            store.require("admin")
+            raise Refused("there is no such user; `etcdctl user list` shows the users", code="no_such_name")
+        return pb.AuthRolesResponse(header=await self._header(), roles=roles)
+
+    async def list_users(self, store: LimitedStore, _request: pb.AuthEmptyRequest) -> pb.AuthUserListResponse:
+        visible = await store.roles()
+        store.require("admin")
+        return pb.AuthUserListResponse(header=await self._header(), users=[*visible.of_users])
+
+    async def delete(self, store: LimitedStore, request: pb.AuthNameRequest) -> pb.AuthChangeResponse:
+        store.require("admin")
+        self._protect_root(request.name)
+        return await self._change(store, commands.user_delete(request.name))
+
+    async def change_password(
+        self, store: LimitedStore, request: pb.AuthUserChangePasswordRequest
+    ) -> pb.AuthChangeResponse:
+        store.require("admin")
+        if request.password:
+            password_hash = await self._authenticator.hash_password(request.name, request.password.encode())
+        else:
+            password_hash = _decode_hash(request.hashedPassword)
+        return await self._change(store, commands.password_set(request.name, password_hash, int(time.time())))
+
+    async def grant_role(self, store: LimitedStore, request: pb.AuthUserGrantRoleRequest) -> pb.AuthChangeResponse:
+        store.require("admin")
+        return await self._change(store, commands.role_grant(request.role, request.user))
+
+    async def revoke_role(self, store: LimitedStore, request: pb.AuthUserRevokeRoleRequest) -> pb.AuthChangeResponse:
+        store.require("admin")
+        if request.role == ROOT_ROLE:
+            self._protect_root(request.name)
+        return await self._change(store, commands.role_revoke(request.role, request.name))
+
+    def _protect_root(self, name: str) -> None:
+        if name == _ROOT_USER and not self._authenticator.is_open:
+            raise Refused("etcd's calls keep the user root; use `raftkv token remove`", code="last_admin")
+
+    # ---------------------------------------------------------------- roles
+
+    async def add_role(self, store: LimitedStore, request: pb.AuthNameRequest) -> pb.AuthChangeResponse:
+        store.require("admin")
+        return await self._change(store, commands.role_create(request.name))
+
+    async def get_role(self, store: LimitedStore, request: pb.AuthRoleRequest) -> pb.AuthRoleGetResponse:
+        permissions = (await store.roles()).permissions.get(request.role)
+        if permissions is None:
+            store.require("admin")
+            raise Refused("there is no such role; `etcdctl role list` shows the roles", code="no_such_role")
+        response = pb.AuthRoleGetResponse(header=await self._header())
+        for key, range_end, writes in [_EVERYTHING] if request.role == ROOT_ROLE else permissions:
+            response.perm.add(permType="READWRITE" if writes else "READ", key=key, range_end=range_end)
+        return response
+
+    async def list_roles(self, store: LimitedStore, _request: pb.AuthEmptyRequest) -> pb.AuthRolesResponse:
+        visible = await store.roles()
+        store.require("admin")
+        return pb.AuthRolesResponse(header=await self._header(), roles=[*visible.permissions])
+
+    async def delete_role(self, store: LimitedStore, request: pb.AuthRoleRequest) -> pb.AuthChangeResponse:
+        store.require("admin")
+        return await self._change(store, commands.role_delete(request.role))
+
+    async def grant_permission(
+        self, store: LimitedStore, request: pb.AuthRoleGrantPermissionRequest
+    ) -> pb.AuthChangeResponse:
+        store.require("admin")
+        if not request.HasField("perm"):
+            raise InvalidRequest("give the permission in `perm`", code="no_permission")
+        given = request.perm
+        if given.permType not in (pb.Permission.READ, pb.Permission.READWRITE):
+            message = "a user that may write a key may also read it here; grant read or readwrite"
+            raise InvalidRequest(message, code="write_only")
+        permission = Permission(given.key, given.range_end, writes=given.permType == pb.Permission.READWRITE)
+        return await self._change(store, commands.permission_set(request.name, permission))
+
+    async def revoke_permission(
+        self, store: LimitedStore, request: pb.AuthRoleRevokePermissionRequest
+    ) -> pb.AuthChangeResponse:
+        store.require("admin")
+        permission = Permission(request.key, request.range_end)
+        return await self._change(store, commands.permissions_remove(request.role, [permission]))
+
+
+def _decode_hash(encoded: str) -> str:
+    try:
+        return base64.b64decode(encoded, validate=True).decode()
+    except ValueError:
+        raise InvalidRequest("`hashedPassword` must be a bcrypt hash in base64", code="bad_token") from None

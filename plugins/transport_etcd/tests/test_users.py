@@ -1,0 +1,107 @@
+"""etcd's calls manage users and roles. tests/etcd/test_same_users.py compares their answers with etcd's."""
+
+import pytest
+
+from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core import commands
+from raftkv_server.auth import Administration, passwords
+
+APP = {"key": b"app/", "range_end": b"app0"}
+
+
+@pytest.fixture
+def server(serve, monkeypatch):
+    monkeypatch.setattr(passwords, "GUESS_INTERVAL_S", 0)
+    monkeypatch.setattr(passwords, "BCRYPT_COST", 4)
+    monkeypatch.setattr("raftkv_server.auth.administration.ADD_TIMEOUT_S", 60)
+    server = serve(access="names")
+    server.apply(commands.format_9())
+    return server
+
+
+@pytest.fixture
+def boss(server):
+    """A client of the only admin. The user `ann` has the password `earlier`, and may write `app/` by a role."""
+    boss = server.grpc(token=add_token(server, "boss", admin=True))
+    boss("Auth/UserAdd", name="ann", password="earlier")
+    boss("Auth/RoleAdd", name="app")
+    boss("Auth/RoleGrantPermission", name="app", perm={"permType": "READWRITE", **APP})
+    boss("Auth/UserGrantRole", user="ann", role="app")
+    return boss
+
+
+def add_token(server, name, **rights):
+    return server.host.loop.run(Administration(server.store).add(name, **rights))["token"]
+
+
+def log_in(server, password="earlier"):
+    return server.grpc(token=server.grpc()("Auth/Authenticate", name="ann", password=password).token)
+
+
+def test_a_user_reads_only_its_own_record_and_roles(server, boss):
+    """Another name gives the same error whether it exists or not."""
+    boss("Auth/RoleAdd", name="other")
+    ann = log_in(server)
+    assert ann("Auth/UserGet", name="ann").roles == ["app"]
+    assert [(each.key, each.range_end) for each in ann("Auth/RoleGet", role="app").perm] == [(b"app/", b"app0")]
+    for method, fields in [
+        ("UserGet", {"name": "boss"}),
+        ("UserGet", {"name": "nobody"}),
+        ("RoleGet", {"role": "other"}),
+        ("UserList", {}),
+        ("RoleList", {}),
+        ("UserGrantRole", {"user": "ann", "role": "root"}),
+        ("UserChangePassword", {"name": "ann", "password": "mine"}),
+    ]:
+        with pytest.raises(Failed, match="7: etcdserver: permission denied"):
+            ann(f"Auth/{method}", **fields)
+
+
+def test_only_a_new_password_ends_logins(server, boss):
+    """The user's other tokens stay valid."""
+    ann, program = log_in(server), server.grpc(token=add_token(server, "ann"))
+    boss("Auth/UserChangePassword", name="ann", password="earlier")
+    ann("KV/Put", key=b"app/a")
+    boss("Auth/UserChangePassword", name="ann", password="second")
+    with pytest.raises(Failed, match="invalid auth token"):
+        ann("KV/Range", key=b"app/a")
+    with pytest.raises(Failed, match="authentication failed"):
+        log_in(server)
+    assert [each("KV/Range", **APP).count for each in (program, log_in(server, "second"))] == [1, 1]
+    assert not any(b"earlier" in each or b"second" in each for each in server.store.commands)
+
+
+@pytest.mark.parametrize(
+    ("method", "fields", "error"),
+    [
+        ("UserAdd", {"name": "ann", "password": "x"}, "9: etcdserver: user name already exists"),
+        ("UserAdd", {"name": "bob", "password": "rkv_x"}, "choose another password"),
+        ("UserAdd", {"name": "bob", "hashedPassword": "eA=="}, "needs `password`"),
+        ("UserDelete", {"name": "no such user"}, "9: etcdserver: user name not found"),
+        ("UserDelete", {"name": "boss"}, "3: etcdserver: invalid auth management"),
+        ("UserRevokeRole", {"name": "boss", "role": "root"}, "3: etcdserver: invalid auth management"),
+        ("UserChangePassword", {"name": "ann", "hashedPassword": "eA=="}, "no hash of bcrypt"),
+        ("RoleGet", {"role": "none"}, "9: etcdserver: role name not found"),
+        ("RoleGrantPermission", {"name": "app", "perm": {"permType": "WRITE", **APP}}, "grant read or readwrite"),
+        ("RoleGrantPermission", {"name": "app", "perm": {"range_end": b"\0"}}, "invalid auth management"),
+    ],
+)
+def test_a_refusal_gives_its_reason(boss, method, fields, error):
+    """The text is etcd's where etcd has the same error."""
+    with pytest.raises(Failed, match=error):
+        boss(f"Auth/{method}", **fields)
+
+
+def test_auth_enable_claims_no_missing_protection(serve, server, boss, monkeypatch):
+    """It names the setting if this port admits everybody, or a listener of another member does."""
+
+    async def statuses():
+        listener = {"name": "transport.http", "bind": "0.0.0.0:80", "asks_for_credential": False}
+        return {"node2": {"exposed_listeners": [listener]}, "node3": {}}
+
+    boss("Auth/AuthEnable")
+    with pytest.raises(Failed, match=r'this port.*access = "names"'):
+        serve().grpc()("Auth/AuthEnable")
+    monkeypatch.setattr(server.store, "statuses", statuses)
+    with pytest.raises(Failed, match=":80 of node2"):
+        boss("Auth/AuthEnable")

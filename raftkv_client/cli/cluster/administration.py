@@ -1,0 +1,90 @@
+"""The options and requests that `raftkv token` and `raftkv role` share.
+
+Each command asks the management listener of any node. With --config it uses the socket of a node on this machine
+instead, which needs no token; that is how the first admin gets one. Only the server can do that, so it passes
+a `Local` function as the object of the command's context.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Annotated, Any, Final, cast
+
+import typer
+
+from raftkv_client.cli.asking import MOVED_URL, Connect, document
+from raftkv_client.cli.cluster.rules import warning_for
+from raftkv_client.cli.missing_store import IfMissing
+from raftkv_client.cli.printing import printable
+from raftkv_client.errors import InvalidRequest, OutcomeUnknown
+
+__all__ = [
+    "Name",
+    "Read",
+    "Team",
+    "Write",
+    "ask_node",
+    "local_runner",
+    "note_unconfirmed",
+    "require_confirmed",
+    "warn_of_rules",
+]
+
+_TIMEOUT_S: Final = 45.0
+"""A node waits up to 30 s for the other members to confirm a removal."""
+
+Local = Callable[[Path, Callable[[Any], Awaitable[dict[str, Any]]]], Any]
+"""Runs a call on the `Administration` of the node with this configuration, and returns its answer."""
+
+Name = Annotated[str, typer.Argument(help="The caller's name.", show_default=False)]
+Read = Annotated[
+    list[str] | None,
+    typer.Option("--read", help="The right to read a key, or a prefix with *; repeatable.", show_default=False),
+]
+Write = Annotated[
+    list[str] | None,
+    typer.Option("--write", help="Like --read, plus the right to write; repeatable.", show_default=False),
+]
+Team = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--team",
+        help="The right to write the keys, locks, elections and semaphores whose names begin with TEAM/; repeatable.",
+        metavar="TEAM",
+        show_default=False,
+    ),
+]
+
+
+def ask_node(connect: Connect, method: str, target: str, body: bytes = b"") -> Any:
+    """Return a node's answer. Changes are sent only once: a repeated `add` would make a token that nobody sees."""
+    if_missing = IfMissing.READ_EMPTY if method == "GET" else IfMissing.CREATE_AND_WARN
+    with connect(timeout=_TIMEOUT_S, if_missing=if_missing, example=f"raftkv token list --url {MOVED_URL}") as db:
+        return (
+            db.ask(method, target, read=document) if method == "GET" else document(db.ask_once(method, target, body))
+        )
+
+
+def local_runner(context: typer.Context) -> Local:
+    if context.obj is None:
+        raise InvalidRequest("--config needs the server, 0.1.3 or newer, on the node's machine; use --url here")
+    return cast(Local, context.obj)
+
+
+def require_confirmed(done: dict[str, Any]) -> None:
+    if late := done["unconfirmed"]:
+        raise OutcomeUnknown(
+            f"the change is stored, but not confirmed by {', '.join(late)}; they may allow the old access until they "
+            "catch up. Check them with `raftkv members`"
+        )
+
+
+def note_unconfirmed(done: dict[str, Any]) -> None:
+    if late := done["unconfirmed"]:
+        typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it works there once they catch up", err=True)
+
+
+def warn_of_rules(rules: list[str]) -> None:
+    for warning in filter(None, map(warning_for, dict.fromkeys(rules))):
+        typer.echo(f"warning: {printable(warning)}", err=True)

@@ -1,0 +1,141 @@
+"""Everything that an operation can read and change while it is applied."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+import msgpack
+
+from raftkv_core.commands.records import check_head
+from raftkv_core.values import Position
+from raftkv_server.fsm.idempotency import IdempotencyTable
+from raftkv_server.fsm.keys.wide import Steps, WideExecutor
+from raftkv_server.fsm.keys.writer import KeyWriter
+from raftkv_server.fsm.leases import Leases
+from raftkv_server.fsm.quotas import Quotas
+from raftkv_server.fsm.sizes import check_held
+from raftkv_server.fsm.storage.aux_rows import AuxRows
+from raftkv_server.fsm.storage.buffer import WriteBuffer
+from raftkv_server.fsm.storage.compaction import HistoryBound
+from raftkv_server.fsm.storage.meta import IDENTITY_KEY, EpochIdentity, Meta, State
+from raftkv_server.fsm.times import Times
+from raftkv_server.fsm.users import Users
+
+__all__ = ["ApplyContext", "Check", "FormatRaise", "MemberReport"]
+
+PAUSE_ROWS: Final = 2_500
+"""Rows after which apply pauses between two commands, or within the end of a lease. A pause wakes all watchers, so
+one transaction of the usual kind stays below it."""
+
+
+class MemberReport(NamedTuple):
+    """A member's report about itself."""
+
+    formats: tuple[int, ...]
+    """Followed by what its storage can hold: see `sizes.to_report`."""
+    low_space: bool
+    urls: Mapping[str, tuple[str, ...]] = MappingProxyType({})
+    """Where clients reach it, by transport."""
+
+
+class Check(NamedTuple):
+    """A member's digests (`digest`, `digest_local`) right after the entry at `index`."""
+
+    node_id: str
+    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    digests: tuple[int, int]
+
+
+class FormatRaise(NamedTuple):
+    """The command that raised the store's format. `name` is its user; "" for others, and for a node itself."""
+
+    at: Position
+    old: int
+    new: int
+    op: int | None
+    """None if the raise came with a snapshot, which tells neither command nor user. `at` is then its label."""
+    name: str
+
+
+class ApplyContext:
+    """The parts of one store, on its write buffer, and the entry that is being applied."""
+
+    def __init__(self, buffer: WriteBuffer, meta: Meta, held_sizes: int) -> None:
+        """Load the store. Raises StorageTooSmall unless it fits into a storage that holds `held_sizes`."""
+        check_held(meta.state.sizes, held_sizes)
+        self.held_sizes = held_sizes
+        self.buffer = buffer
+        self.state: State = meta.state
+        """The current state. Only commands change it."""
+        self.identity: EpochIdentity = meta.identity
+        self.next_history_id = meta.next_history_id
+        """Id of the epoch that `raftkv migrate` begins after the seal; b"" if the store is not sealed."""
+        self.settings: dict[str, int] = meta.settings
+        self.members: dict[str, MemberReport] = {
+            key.decode(): _decode_member(row) for key, row in buffer.scan("members", b"", None)
+        }
+        self.others = 0
+        """Number of executed commands that changed no key, and thus perhaps something else."""
+        self.checks: list[Check] = []
+        """Checks from members since `take_checks` was last called. They do not change the store."""
+        self.tick_allowed_ms: int | None = None
+        """How far the newest tick could advance the clock; None if it had no effect."""
+        self.users = Users(buffer, self.state)
+        self.users_seen: dict[str, int] = {}
+        """The newest change of users that each member has reported to enforce. It is not part of the store."""
+        self.aux = AuxRows(buffer, self.state)
+        self.idempotency = IdempotencyTable(buffer, self.state, self.aux)
+        self.leases = Leases(buffer, self.state, self.aux)
+        self.times = Times(buffer, self.state, self.aux)
+        self.quotas = Quotas(buffer, self.aux)
+        self.new_cluster_format = 0
+        """If this process saw the cluster begin without data: the newest format that every member has read since.
+        Otherwise 0. It is not part of the store."""
+        self.format_raises: list[FormatRaise] = []
+        """The raises of the store's format that this process has applied, oldest first."""
+        self.history_bound = HistoryBound(buffer.get, self.state)
+        self.keys = KeyWriter(buffer, self.state, self.users, self.leases, self.quotas)
+        self.wide = WideExecutor(buffer, self.state)
+        self.refresh_epoch()
+        self.at = Position(0, 0)
+        """Position of the entry being applied."""
+        self.entry_format = 0
+        self.work = 0
+        """Rows handled since the last pause, except within wide transactions, which count their own."""
+
+    def refresh_epoch(self) -> None:
+        """Update the fields that follow from `identity` and the seal, which every command reads."""
+        self.history_id = self.identity.history_id
+        """16 bytes, or b"" before genesis."""
+        self.is_sealed = self.state.sealed_index > 0
+        self.accepts_commands = bool(self.history_id) and not self.is_sealed
+        """Whether an epoch has begun and is not sealed. Otherwise, commands are refused."""
+        self.is_moving = self.identity.move is not None and self.identity.move.phase != "ended"
+        """Whether only a move may change keys and leases."""
+        self.accepts_puts = self.accepts_commands and not self.is_moving
+
+    @property
+    def is_format_1(self) -> bool:
+        """Whether the current entry comes from the first release. Commands acknowledged by that release must not be
+        refused now."""
+        return self.entry_format == 1
+
+    def set_identity(self, identity: EpochIdentity) -> None:
+        """Store the identity of the epoch. Nothing may refuse the command after this."""
+        self.identity = identity
+        self.buffer.put("meta", IDENTITY_KEY, identity.encode())
+        self.refresh_epoch()
+
+    def is_pause_due(self) -> bool:
+        return self.work >= PAUSE_ROWS
+
+    def pause(self) -> Steps[None]:
+        self.work = 0
+        yield
+
+
+def _decode_member(row: bytes) -> MemberReport:
+    check_head("member's report", row)
+    return MemberReport(*msgpack.unpackb(row[2:], use_list=False))

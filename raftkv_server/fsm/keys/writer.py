@@ -1,0 +1,161 @@
+"""Sets and deletes keys with all that belongs to them: history, lease, quota, digest and counters.
+
+Operations change keys only through `KeyWriter`. Plain puts have fast paths that write the same bytes (`puts.py` and
+`bulk_put.py`), and the first copy of a move writes records without a history.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from raftkv_core.commands.records import (
+    CHANGE_DELETE,
+    CHANGE_KEY,
+    CHANGE_OVERHEAD,
+    CHANGE_PUT,
+    KEY_PREFIX,
+    RECORD_HEAD,
+    encode_change,
+    encode_pointer,
+    encode_record,
+    row_hash,
+    user_key,
+)
+from raftkv_core.limits import (
+    COMMAND_KEYS_MAX,
+    COMMAND_REPLACED_BYTES_MAX,
+    VALUE_BYTES_MAX,
+    WIDE_BYTES_MAX,
+    WIDE_KEYS_MAX,
+)
+from raftkv_core.values import WRITER, Status
+from raftkv_server.fsm.keys.puts import remove_tombstone
+from raftkv_server.fsm.leases import Leases
+from raftkv_server.fsm.quotas import Quotas
+from raftkv_server.fsm.sizes import largest
+from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
+from raftkv_server.fsm.times import TIMES_FORM
+from raftkv_server.fsm.users import Principal, Users
+
+__all__ = ["KeyWriter"]
+
+
+class KeyWriter:
+    """Changes keys for one command after another. Its methods may raise CommandRefused."""
+
+    def __init__(self, buffer: WriteBuffer, state: State, users: Users, leases: Leases, quotas: Quotas) -> None:
+        self._buffer = buffer
+        self._state = state
+        self._users = users
+        self._leases = leases
+        self._quotas = quotas
+        self.principal: Principal | None = None
+        """The user that sent the current command."""
+        self.begin_command()
+
+    def begin_command(self) -> None:
+        self.revision = self._state.revision + 1
+        """The revision of the command's changes."""
+        self.changes = 0
+        """The number of its changes so far."""
+        self.touched = self.touched_bytes = self.compared_bytes = 0
+        """The keys and bytes that count against its limits."""
+        self._touched_max, self._touched_bytes_max = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
+
+    def use_wide_limits(self) -> None:
+        """Give the current command the higher limits of a wide transaction."""
+        self._touched_max, self._touched_bytes_max = WIDE_KEYS_MAX, WIDE_BYTES_MAX
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the key's encoded record; None if it has none."""
+        return self._buffer.get("kv", KEY_PREFIX + key)
+
+    def set(
+        self,
+        key: bytes,
+        value: bytes,
+        lease: int | None,
+        attributes: Mapping[str, str] | None,
+        lifetime: tuple[int, int] | None = None,
+    ) -> bytes | None:
+        """Write the key's next record, and return the one that it replaces.
+
+        The key then ends with `lease`, which the sender must be allowed to use. 0 means no lease, and None keeps the
+        key's present one. A `lifetime` (time to live and tick, in ms) creates that lease for this key alone.
+        """
+        buffer, state = self._buffer, self._state
+        if lease and lifetime:
+            self._leases.own(lease, key, *lifetime)
+        elif lease:
+            self._leases.attach(lease, key)
+        if len(value) > VALUE_BYTES_MAX and len(value) > (most := largest(state.sizes)["value_bytes"]):
+            raise CommandRefused(Status.TOO_LARGE, f"the value would have {len(value)} bytes; the store takes {most}")
+        tkey = KEY_PREFIX + key
+        old = buffer.get("kv", tkey)
+        revision, sub = self.revision, self.changes
+        if self.principal is not None:
+            attributes = {**(attributes or {}), WRITER: self.principal.name}
+        elif attributes and self._users.number:
+            attributes = {name: text for name, text in attributes.items() if name != WRITER}
+        self.touch(0 if old is None else len(old))
+        if self._quotas.prefixes:
+            self._quotas.note(key, old, value)
+        if old is not None:
+            _form, _flags, create, mod, version, old_lease, old_sub = RECORD_HEAD.unpack_from(old)
+            if lease is None:
+                lease = old_lease
+            row = encode_record(create, revision, version + 1, lease, sub, value, attributes)
+            prev = (mod, old_sub)
+            state.kv_digest -= row_hash(key, old)
+            state.live_bytes += len(row) - len(old)
+            if old_lease and old_lease != lease:
+                self._leases.detach(old_lease, key)
+        else:
+            row = encode_record(revision, revision, 1, lease or 0, sub, value, attributes)
+            prev = remove_tombstone(buffer, tkey, state.compacted)
+            state.keys += 1
+            state.live_bytes += len(tkey) + len(row)
+        state.kv_digest = (state.kv_digest + row_hash(key, row)) & DIGEST_MASK
+        buffer.put("kv", tkey, row)
+        self._record_change(CHANGE_PUT, key, prev, old)
+        return old
+
+    def remove(self, tkey: bytes, old: bytes) -> None:
+        """Delete the record `old`, by its key in the table. Count it with `touch` first."""
+        buffer, state = self._buffer, self._state
+        key = user_key(tkey)
+        _form, _flags, _create, mod, _version, lease, old_sub = RECORD_HEAD.unpack_from(old)
+        if lease:
+            self._leases.detach(lease, key)
+        state.kv_digest = (state.kv_digest - row_hash(key, old)) & DIGEST_MASK
+        if self._quotas.prefixes:
+            self._quotas.note(key, old, None)
+        state.keys -= 1
+        state.live_bytes -= len(tkey) + len(old)
+        buffer.put("kv", tkey, None)
+        buffer.put("tombstones", tkey, encode_pointer(self.revision, self.changes))
+        writer = self.principal.name if self.principal is not None and state.form >= TIMES_FORM else ""
+        self._record_change(CHANGE_DELETE, key, (mod, old_sub), old, writer)
+
+    def _record_change(
+        self, op: int, key: bytes, prev: tuple[int, int], preimage: bytes | None, writer: str = ""
+    ) -> None:
+        buffer, state = self._buffer, self._state
+        row = encode_change(op, key, prev, state.history_total, preimage, writer)
+        buffer.put("changes", CHANGE_KEY.pack(self.revision, self.changes), row)
+        if prev[0] > state.compacted:
+            buffer.put("next", CHANGE_KEY.pack(*prev), encode_pointer(self.revision, self.changes))
+        state.history_total += CHANGE_OVERHEAD + len(row)
+        self.changes += 1
+
+    def touch(self, size: int) -> None:
+        """Count a key and `size` bytes against the limits of the command."""
+        self.touched += 1
+        self.touched_bytes += size
+        if self.touched > self._touched_max:
+            raise CommandRefused(Status.TOO_LARGE, f"the command touches more than {self._touched_max} keys")
+        if self.touched_bytes > self._touched_bytes_max:
+            raise CommandRefused(
+                Status.TOO_LARGE, f"the command touches more than {self._touched_bytes_max} bytes of records"
+            )

@@ -1,0 +1,19 @@
+"""Applies each family of operations in a file of its own, as `raftkv_core/commands/typed/` describes them.
+
+A result depends only on the state, the operation and the entry's term: never on a clock, random numbers or
+configuration. CONTRIBUTING.md says how to add an operation.
+"""
+
+from __future__ import annotations
+
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.typed import TYPES
+from raftkv_server.fsm.operations import cluster, epochs, keys, leases, moved_users, moves, roles, transactions, users  # noqa: F401 - fill `HANDLERS`
+from raftkv_server.fsm.operations.handlers import HANDLERS, PAUSING
+
+__all__ = ["HANDLERS", "PAUSING"]
+
+if _missing := TYPES.keys() - HANDLERS.keys() - {Op.RANGE, Op.DELETE_RANGE}:  # `keys/wide.py` executes these two
+    raise TypeError(
+        f"nothing applies {TYPES[min(_missing)].__name__}; mark a function in fsm/operations with @applies"
+    )

@@ -1,0 +1,118 @@
+"""Applies what concerns the store itself: its format, history, limits, settings, clock, and its members' reports."""
+
+from __future__ import annotations
+
+import msgpack
+
+from raftkv_core.commands.typed import cluster
+from raftkv_core.limits import FORMAT
+from raftkv_core.values import Status
+from raftkv_server.fsm.context import ApplyContext, Check, MemberReport
+from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.sizes import check_held
+from raftkv_server.fsm.storage.buffer import CommandRefused
+from raftkv_server.fsm.storage.meta import SETTINGS_KEY, encode_settings
+
+__all__ = ["change_settings"]
+
+
+@applies(cluster.Format5, cluster.Format6, cluster.Format7, cluster.Format8, cluster.Format9)
+def _raise_format(_context: ApplyContext, _raise: cluster.RaiseFormat) -> None:
+    """Do nothing: `Applier` raises the format after any command that needs a newer one."""
+
+
+@applies(cluster.Compact)
+def _compact(context: ApplyContext, compact: cluster.Compact) -> None:
+    state, revision = context.state, compact.revision
+    if revision > state.revision:
+        raise CommandRefused(Status.FUTURE_REVISION, f"the store is at revision {state.revision}")
+    if revision < state.compacted:
+        raise CommandRefused(Status.COMPACTED, f"history is compacted to revision {state.compacted} already")
+    state.compacted = revision
+    context.times.trim(context.identity.base_revision)
+
+
+@applies(cluster.RaiseLimits)
+def _raise_limits(context: ApplyContext, limits: cluster.RaiseLimits) -> None:
+    """Allow longer keys or larger values. A member that cannot hold them, as it was added meanwhile, stops here."""
+    check_held(limits.sizes, context.held_sizes)
+    context.state.sizes |= limits.sizes
+
+
+@applies(cluster.QuotaSet)
+def _set_quota(context: ApplyContext, quota: cluster.QuotaSet) -> None:
+    context.work += context.quotas.set(quota.prefix, quota.keys_max, quota.bytes_max)
+
+
+@applies(cluster.QuotaRemove)
+def _remove_quota(context: ApplyContext, quota: cluster.QuotaRemove) -> None:
+    context.work += context.quotas.remove(quota.prefix)
+
+
+@applies(cluster.QuotaCount)
+def _count_quota(context: ApplyContext, quota: cluster.QuotaCount) -> None:
+    context.work += context.quotas.count(quota.prefix)
+
+
+@applies(cluster.Time)
+def _note_time(context: ApplyContext, time: cluster.Time) -> None:
+    context.times.add(time.after, time.revision, time.time_ms)
+    context.times.trim(context.identity.base_revision)
+
+
+@applies(cluster.Settings)
+def change_settings(context: ApplyContext, settings: cluster.Settings) -> None:
+    context.settings = {**context.settings, **settings.changes}
+    context.state.tick_max_ms = min(context.state.tick_max_ms, context.settings["tick_ms"])
+    context.buffer.put("meta", SETTINGS_KEY, encode_settings(context.settings))
+
+
+@applies(cluster.Report)
+def _report(context: ApplyContext, report: cluster.Report) -> None:
+    known = context.members.get(report.node_id)
+    while context.new_cluster_format and context.new_cluster_format not in report.formats:
+        context.new_cluster_format -= 1
+    if report.gone:
+        context.members.pop(report.node_id, None)
+        context.aux.put("members", report.node_id.encode(), None)
+    else:
+        urls = known.urls if known else {}
+        _set_member(context, report.node_id, MemberReport(tuple(report.formats), report.low_space, urls))
+
+
+@applies(cluster.Advertise)
+def _advertise(context: ApplyContext, advertise: cluster.Advertise) -> None:
+    known = context.members.get(advertise.node_id)
+    if known is None:
+        raise CommandRefused(Status.INVALID, f"{advertise.node_id} has not reported yet")
+    wanted = sorted({**known.urls, advertise.transport: tuple(advertise.urls)}.items())
+    _set_member(context, advertise.node_id, known._replace(urls={name: each for name, each in wanted if each}))
+
+
+def _set_member(context: ApplyContext, node_id: str, report: MemberReport) -> None:
+    context.members[node_id] = report
+    fields = report if report.urls else report[:2]  # older releases read exactly two
+    context.aux.put("members", node_id.encode(), bytes((FORMAT, 0)) + msgpack.packb(fields))
+
+
+@applies(cluster.DigestReport)
+def _note_check(context: ApplyContext, report: cluster.DigestReport) -> None:
+    digest, local_digest = report.digests
+    context.checks.append(Check(report.node_id, report.index, (digest, local_digest)))
+
+
+@applies(cluster.Tick)
+def _tick(context: ApplyContext, tick: cluster.Tick) -> None:
+    """Advance the clock if the proposer still led when its entry was appended, and remove expired idempotency
+    keys.
+
+    The clock advances by the time that the proposer waited, even if the setting has changed since. It never
+    advances further than the allowance in any expiry set since the last tick.
+    """
+    state = context.state
+    context.tick_allowed_ms = None
+    if tick.term == context.at.term:
+        context.tick_allowed_ms = state.tick_max_ms
+        state.clock_ms += min(tick.interval_ms, state.tick_max_ms)
+        state.tick_max_ms = context.settings["tick_ms"]
+        context.idempotency.forget_expired()

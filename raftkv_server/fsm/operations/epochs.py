@@ -1,0 +1,79 @@
+"""Applies the beginning and the end of an epoch, and a jump of its revisions."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from raftkv_core.commands.entries import NEWEST_FORMAT
+from raftkv_core.commands.operations import NO_BASE, Base
+from raftkv_core.commands.typed import cluster
+from raftkv_core.errors import MachineFault, StreamNeeded
+from raftkv_core.values import Status
+from raftkv_server.fsm.context import ApplyContext
+from raftkv_server.fsm.operations.cluster import change_settings
+from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.storage.buffer import CommandRefused
+from raftkv_server.fsm.storage.compaction import HistoryBound
+from raftkv_server.fsm.storage.meta import SEAL_KEY, EpochIdentity, encode_seal
+from raftkv_server.fsm.times import TIMES_FORM
+
+
+@applies(cluster.Genesis)
+def _genesis(context: ApplyContext, genesis: cluster.Genesis) -> None:
+    state = context.state
+    if context.history_id:
+        raise CommandRefused(Status.NO_GENESIS, "the store has a history; a second genesis is refused")
+    _check_base(context, Base(*genesis.base))
+    is_new = state.base == NO_BASE and state.form < TIMES_FORM  # a backup keeps its format, even an empty one
+    context.new_cluster_format = NEWEST_FORMAT if is_new and not context.is_format_1 else 0
+    succeeds = context.identity.succeeds
+    context.set_identity(EpochIdentity(genesis.cluster_id, genesis.history_id, genesis.base_revision, None, succeeds))
+    change_settings(context, cluster.Settings(genesis.settings))
+    state.tick_max_ms = genesis.settings["tick_ms"]
+    state.revision = state.compacted = genesis.base_revision
+    if state.leases:
+        state.lease_grace_ms = state.clock_ms
+    state.history_total = 0  # `base` does not contain the old total, but every later history row depends on it
+    context.history_bound = HistoryBound(context.buffer.get, state)
+
+
+def _check_base(context: ApplyContext, stated: Base) -> None:
+    """Raise unless this store holds the data that the epoch begins with. A difference would otherwise show only
+    much later."""
+    mine = context.state.base
+    if stated == mine:
+        return
+    if mine == NO_BASE:
+        raise StreamNeeded(
+            f"this history began on the restored data of revision {stated.revision}, which no log holds, and "
+            "this store is empty: it needs a stream of a member's store, and the entries after that"
+        )
+    differing = ", ".join(name for name in Base._fields if getattr(stated, name) != getattr(mine, name))
+    raise MachineFault(
+        f"genesis begins on {stated}, but this store holds {mine} (different: {differing}): it was restored from "
+        "another backup, or with another --min-revision. If the others have a leader, replace this node. "
+        "Otherwise stop all members, empty every data directory, and restore the same backup on each"
+    )
+
+
+@applies(cluster.SkipRevisions)
+def _skip_revisions(context: ApplyContext, skip: cluster.SkipRevisions) -> None:
+    state, revision = context.state, skip.revision
+    if revision <= state.compacted:
+        return
+    if state.keys:
+        raise CommandRefused(Status.INVALID, "only a store without keys can skip revisions; use a new one")
+    state.revision = state.compacted = max(revision, state.revision + 1)
+    context.set_identity(replace(context.identity, base_revision=state.revision))
+
+
+@applies(cluster.Seal)
+def _seal(context: ApplyContext, seal: cluster.Seal) -> None:
+    """End this epoch. Another engine may continue from this position, under the new id. Every member then holds
+    exactly the entries up to here, so no later command may change anything."""
+    if seal.next_history_id == context.history_id:
+        raise CommandRefused(Status.INVALID, "a history is not sealed for itself; draw a new id")
+    context.state.sealed_index, context.state.sealed_term = context.at
+    context.next_history_id = seal.next_history_id
+    context.buffer.put("meta", SEAL_KEY, encode_seal(seal.next_history_id))
+    context.refresh_epoch()

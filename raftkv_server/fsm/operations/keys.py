@@ -1,0 +1,96 @@
+"""Applies puts, counters, deletes and gets, alone or as parts of a transaction."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftkv_core.commands.records import KEYS_END, decode_record, table_key, user_key
+from raftkv_core.commands.typed import keys
+from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
+from raftkv_core.values import Status
+from raftkv_server.fsm.context import ApplyContext
+from raftkv_server.fsm.keys.counters import add_decimal
+from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.storage.buffer import CommandRefused
+
+
+@applies(keys.Put)
+def _put(context: ApplyContext, put: keys.Put) -> bytes | None:
+    if put.lease:
+        raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {put.lease}")
+    old = context.keys.set(put.key, put.value, 0, put.attributes)
+    return old if put.want_previous else None
+
+
+@applies(keys.PutLeased)
+def _put_leased(context: ApplyContext, put: keys.PutLeased) -> bytes | None:
+    lifetime = (put.ttl_ms, context.settings["tick_ms"]) if put.ttl_ms else None
+    old = context.keys.set(put.key, put.value, put.lease, put.attributes, lifetime)
+    return old if put.want_previous else None
+
+
+@applies(keys.PutKeeping)
+def _put_keeping(context: ApplyContext, put: keys.PutKeeping) -> bytes | None:
+    old = context.keys.get(put.key)
+    if old is None:
+        raise CommandRefused(Status.KEY_NOT_FOUND, "the key does not exist, so it has no value or lease to keep")
+    record = decode_record(old)
+    value, attributes = put.value, None
+    if value is None:
+        value, attributes = record.value, record.attributes
+        context.keys.touched_bytes += len(value)
+    context.keys.set(put.key, value, put.lease, attributes)
+    return old if put.want_previous else None
+
+
+@applies(keys.Add)
+def _add(context: ApplyContext, add: keys.Add) -> int:
+    value, attributes = b"0", None
+    if (old := context.keys.get(add.key)) is not None:
+        record = decode_record(old)
+        value, attributes = record.value, record.attributes
+    total = add_decimal(add.key, value, add.delta)
+    context.keys.set(add.key, b"%d" % total, None, attributes)
+    return total
+
+
+@applies(keys.Delete)
+def _delete(context: ApplyContext, delete: keys.Delete) -> Any:
+    rows = _rows(context, delete.key, delete.end)
+    for tkey, row in rows:
+        context.keys.touch(len(row))
+        context.keys.remove(tkey, row)
+    return [len(rows), [[user_key(tkey), row] for tkey, row in rows] if delete.want_previous else None]
+
+
+@applies(keys.Get)
+def _get(context: ApplyContext, get: keys.Get) -> Any:
+    rows = _rows(context, get.key, get.end, get.limit or COMMAND_KEYS_MAX + 1)
+    for _tkey, row in rows:
+        context.keys.touch(len(row))
+    return [[user_key(tkey), row] for tkey, row in rows]
+
+
+def _rows(
+    context: ApplyContext, start: bytes, end: bytes | None, limit: int = COMMAND_KEYS_MAX + 1
+) -> list[tuple[bytes, bytes]]:
+    """Return the rows of a key or a range. It reads only one row more than the limits allow, so that the next
+    check refuses the command."""
+    if end is None:
+        found = context.buffer.get("kv", table_key(start))
+        return [] if found is None else [(table_key(start), found)]
+    rows: list[tuple[bytes, bytes]] = []
+    size = context.keys.touched_bytes
+    stop = table_key(end) if end else KEYS_END
+    for tkey, row in context.buffer.scan("kv", table_key(start), stop):
+        if len(rows) >= limit:
+            break
+        rows.append((tkey, row))
+        size += len(row)
+        if size > COMMAND_REPLACED_BYTES_MAX or len(rows) > COMMAND_KEYS_MAX:
+            raise CommandRefused(
+                Status.TOO_LARGE,
+                f"the range has more than {COMMAND_KEYS_MAX} keys or {COMMAND_REPLACED_BYTES_MAX} bytes; "
+                "take it in parts",
+            )
+    return rows

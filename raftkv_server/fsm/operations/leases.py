@@ -1,0 +1,62 @@
+"""Applies the grant, the renewal and the end of leases. `fsm/leases.py` keeps their rows."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.commands.typed import leases
+from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, WIDE_BYTES_MAX, WIDE_KEYS_MAX
+from raftkv_core.values import Status
+from raftkv_server.fsm.context import ApplyContext
+from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps
+from raftkv_server.fsm.leases import LEASE_RULES_FORM
+from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.sizes import LONG_KEYS
+from raftkv_server.fsm.storage.buffer import CommandRefused
+
+LEASED_KEY_ROWS: Final = 20
+"""The work of removing a key with its lease. Its steps must stay at a few milliseconds: a heartbeat and its answer
+wait for several of them, and on a busy machine each takes many times as long."""
+
+
+@applies(leases.LeaseGrant)
+def _grant(context: ApplyContext, grant: leases.LeaseGrant) -> None:
+    context.leases.grant(grant.lease, grant.ttl_ms, context.settings["tick_ms"])
+
+
+@applies(leases.LeaseKeepalive)
+def _keep_alive(context: ApplyContext, keepalive: leases.LeaseKeepalive) -> list[int]:
+    return context.leases.keep_alive(keepalive.leases, context.settings["tick_ms"])
+
+
+@applies(leases.LeaseRevoke)
+def _revoke(context: ApplyContext, revoke: leases.LeaseRevoke) -> Steps[int]:
+    if not context.leases.exists(revoke.lease):
+        raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {revoke.lease}: it ended, or never was")
+    context.leases.check_revoke(revoke.lease)
+    return (yield from _end(context, revoke.lease))
+
+
+@applies(leases.Expire)
+def _expire(context: ApplyContext, expire: leases.Expire) -> Steps[int]:
+    if not context.leases.is_over(expire.lease, expire.expiry_ms, context.settings["tick_ms"]):
+        return 0
+    return (yield from _end(context, expire.lease))
+
+
+def _end(context: ApplyContext, lease: int) -> Steps[int]:
+    """Remove the lease and its keys, or as many keys as one command may remove. Returns their number."""
+    keys_max, bytes_left = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
+    if context.state.form >= LEASE_RULES_FORM:
+        keys_max, bytes_left = WIDE_KEYS_MAX, WIDE_BYTES_MAX
+    for removed, (tkey, row) in enumerate(context.leases.records(lease)):
+        bytes_left -= len(row) + (len(tkey) if context.state.sizes & LONG_KEYS else 0)
+        if removed == keys_max or bytes_left < 0:
+            context.leases.end(lease)
+            return removed
+        context.keys.remove(tkey, row)
+        context.work += LEASED_KEY_ROWS + len(row) // ROW_BYTES
+        if context.is_pause_due():
+            yield from context.pause()
+    context.leases.drop(lease)
+    return context.keys.changes

@@ -1,0 +1,98 @@
+"""Applies changes of roles and of their holders. Each returns the number of the change."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from raftkv_core.commands.rules import ROOT_ROLE, RULES_MAX, Permission
+from raftkv_core.commands.safe_repr import safe_repr
+from raftkv_core.commands.typed import roles
+from raftkv_core.values import Status
+from raftkv_server.fsm.context import ApplyContext
+from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.storage.buffer import CommandRefused
+from raftkv_server.fsm.user_records import Role
+
+
+@applies(roles.RoleCreate)
+def _create(context: ApplyContext, create: roles.RoleCreate) -> int:
+    if create.role in context.users.roles:
+        raise CommandRefused(Status.ROLE_EXISTS, f"the role {safe_repr(create.role)} exists already")
+    return context.users.save({}, {create.role: Role()}, grows=True)
+
+
+@applies(roles.RoleDelete)
+def _delete(context: ApplyContext, delete: roles.RoleDelete) -> int:
+    if delete.role == ROOT_ROLE:
+        raise CommandRefused(Status.LAST_ADMIN, "the role root makes admins, and stays; revoke it from single users")
+    context.users.existing_role(delete.role)
+    return context.users.save({}, {delete.role: None})
+
+
+@applies(roles.RoleGrant)
+def _grant(context: ApplyContext, grant: roles.RoleGrant) -> int:
+    old = context.users.existing(grant.name)
+    if grant.role == ROOT_ROLE:
+        new = old._replace(admin=True)
+    else:
+        context.users.existing_role(grant.role)
+        new = old._replace(roles=tuple(sorted({*old.roles, grant.role})))
+    return context.users.save({grant.name: new}, grows=True)
+
+
+@applies(roles.RoleRevoke)
+def _revoke(context: ApplyContext, revoke: roles.RoleRevoke) -> int:
+    old = context.users.existing(revoke.name)
+    if revoke.role not in old.all_roles:
+        message = f"{revoke.name} has no role {safe_repr(revoke.role)}; `raftkv token list` shows what it has"
+        raise CommandRefused(Status.ROLE_NOT_GRANTED, message)
+    if revoke.role == ROOT_ROLE:
+        context.users.refuse_last_admin(revoke.name)
+        new = old._replace(admin=False)
+    else:
+        new = old._replace(roles=tuple(role for role in old.roles if role != revoke.role))
+    return context.users.save({revoke.name: new._replace(rights_version=context.users.number + 1)})
+
+
+@applies(roles.RoleAdd)
+def _add(context: ApplyContext, add: roles.RoleAdd) -> int:
+    role = context.users.roles.get(add.role, Role())
+    by_range = _by_range(role)
+    for each in add.permissions():
+        if each.writes or (each.key, each.range_end) not in by_range:
+            by_range[each.key, each.range_end] = each
+    return context.users.save({}, {add.role: _with_permissions(role, by_range)}, grows=True)
+
+
+@applies(roles.PermissionSet)
+def _set_permission(context: ApplyContext, change: roles.PermissionSet) -> int:
+    role = context.users.existing_role(change.role)
+    by_range = _by_range(role)
+    for each in change.permissions():
+        by_range[each.key, each.range_end] = each
+    grows = len(by_range) > len(role.permissions)
+    return context.users.save({}, {change.role: _with_permissions(role, by_range)}, grows=grows)
+
+
+@applies(roles.PermissionsRemove)
+def _remove_permissions(context: ApplyContext, change: roles.PermissionsRemove) -> int:
+    role = context.users.existing_role(change.role)
+    by_range = _by_range(role)
+    for each in change.permissions():
+        if each not in role.permissions and each._replace(writes=True) not in role.permissions:
+            rule = f"{'write' if each.writes else 'read'} rule {safe_repr(each.describe())}"
+            message = f"the role {safe_repr(change.role)} has no {rule}; `raftkv role list` shows what it has"
+            raise CommandRefused(Status.NOT_GRANTED, message)
+        by_range.pop((each.key, each.range_end), None)
+    return context.users.save({}, {change.role: _with_permissions(role, by_range)})
+
+
+def _by_range(role: Role) -> dict[tuple[bytes, bytes], Permission]:
+    return {(each.key, each.range_end): each for each in role.permissions}
+
+
+def _with_permissions(role: Role, by_range: Mapping[tuple[bytes, bytes], Permission]) -> Role:
+    """Return the role with these permissions. As in etcd, those with the same key keep their order."""
+    if len(by_range) > RULES_MAX:
+        raise CommandRefused(Status.TOO_LARGE, f"a role has at most {RULES_MAX} rules; use prefixes, such as 'app/*'")
+    return role._replace(permissions=tuple(sorted(by_range.values(), key=lambda each: each.key)))

@@ -1,0 +1,151 @@
+"""Users, tokens and roles as they are stored.
+
+All of them are one row of `meta`, which the node also sends to its workers. Ordinary keys would let clients of older
+members write them, and a new table would break released storage engines. The row is part of the second digest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from raftkv_core.commands.records import check_head
+from raftkv_core.commands.rules import ROOT_ROLE, TOKEN_ID_BYTES, Permission
+from raftkv_core.limits import FORMAT
+
+__all__ = ["LOGIN", "Role", "Token", "User", "UserTable", "decode_users", "encode_users"]
+
+LOGIN: Final = "password login"
+"""The person of a token that was exchanged for a password."""
+_RELEASED_FIELDS: Final = 7
+"""The fields of a `User` that format 5 has."""
+
+
+class Token(NamedTuple):
+    digest: bytes
+    created_s: int
+    expires_s: int = 0
+    """0: never. Apply does not look at it: see `node/writes/token_expiry.py`."""
+    issuer: str = ""
+    """Only a token that was exchanged in format 8 or later has this, and a person."""
+    person: str = ""
+    password_hash: str | None = None
+    """If it is set, this is no token but the user's password, which is listed and removed like one."""
+
+    @property
+    def is_login(self) -> bool:
+        return self.person == LOGIN and not self.issuer
+
+    @property
+    def id(self) -> bytes:
+        return self.digest[:TOKEN_ID_BYTES]
+
+
+class User(NamedTuple):
+    rights_version: int
+    """The number of the change that created the user, or last took something from it: see `commands/principal.py`."""
+    read: tuple[str, ...] = ()
+    write: tuple[str, ...] = ()
+    admin: bool = False
+    metrics: bool = False
+    subject: str = ""
+    token_rows: tuple[tuple[Any, ...], ...] = ()
+    """The fields of each token, oldest first. One that never expires has only two, which older releases read."""
+    limit_rows: tuple[tuple[str, int], ...] = ()
+    """The kind and number of each limit, in the order of `LIMITS`."""
+    backup: bool = False
+    roles: tuple[str, ...] = ()
+    """In order. The role `root` is never among them, as `admin` stands for it."""
+    is_made_here: bool = False
+    """Set when a user that no move brought gets a password. Before format 9, only moved users had one."""
+
+    @property
+    def is_moved(self) -> bool:
+        """Whether a move brought it, and may thus replace it."""
+        return self.password_hash is not None and not self.is_made_here
+
+    @property
+    def all_roles(self) -> list[str]:
+        """Its roles in order, with `root` for an admin."""
+        return sorted([*self.roles, ROOT_ROLE] if self.admin else self.roles)
+
+    @property
+    def limits(self) -> dict[str, int]:
+        """The limits that are enforced: an admin has none."""
+        return {} if self.admin else dict(self.limit_rows)
+
+    @property
+    def tokens(self) -> list[Token]:
+        return [Token(*fields) for fields in self.token_rows]
+
+    @property
+    def password_hash(self) -> str | None:
+        """None if it has no password; "" if it must never have one."""
+        return next((each.password_hash for each in self.tokens if each.password_hash is not None), None)
+
+    @property
+    def can_log_in(self) -> bool:
+        """Whether it has a password, a token or a certificate's subject."""
+        return bool(self.subject) or any(each.password_hash != "" for each in self.tokens)
+
+    def with_password(self, name: str, password_hash: str | None, created_s: int) -> User:
+        """Return the user with another password, and without the logins of the old one."""
+        if password_hash == self.password_hash:
+            return self
+        rows = [row for row in self.token_rows if Token(*row).password_hash is None and not Token(*row).is_login]
+        if password_hash is not None:
+            digest = sha256(f"{name} {password_hash}".encode()).digest()
+            rows.insert(0, (digest, created_s, 0, "", "", password_hash))
+        return self._replace(token_rows=tuple(rows))
+
+    def without_stale_logins(self) -> User:
+        """The tokens from a password end with it."""
+        if self.password_hash:
+            return self
+        return self._replace(token_rows=tuple(row for row in self.token_rows if not Token(*row).is_login))
+
+
+class Role(NamedTuple):
+    permissions: tuple[Permission, ...] = ()
+    """In the order of their keys."""
+    is_moved: bool = False
+    """Whether a move brought it, and may thus replace it."""
+
+
+class UserTable(NamedTuple):
+    number: int
+    """The number of changes so far."""
+    users: dict[str, User]
+    roles: dict[str, Role]
+
+
+def decode_users(row: bytes) -> UserTable:
+    """Decode the row. b"" stands for a store that never had a user."""
+    if not row:
+        return UserTable(0, {}, {})
+    check_head("list of names", row)
+    number, users, *rest = msgpack.unpackb(row[2:], use_list=False)
+    roles = {}
+    for name, (permissions, is_moved) in rest[0] if rest else ():
+        roles[name] = Role(tuple(Permission(*fields) for fields in permissions), is_moved)
+    return UserTable(number, {name: User(*fields) for name, fields in users}, roles)
+
+
+def encode_users(number: int, users: Mapping[str, User], roles: Mapping[str, Role]) -> bytes:
+    """Encode the row. Without roles it has only the two parts that formats before 9 know."""
+    parts = [number, [(name, _fields_of(users[name])) for name in sorted(users)]]
+    if roles:
+        parts.append(sorted(roles.items()))
+    packed: bytes = msgpack.packb(parts)
+    return bytes((FORMAT, 0)) + packed
+
+
+def _fields_of(user: User) -> tuple[Any, ...]:
+    """Leave out later fields that are not set, so that the row stays that of format 5."""
+    count = len(user)
+    while count > _RELEASED_FIELDS and not user[count - 1]:
+        count -= 1
+    return user[:count]

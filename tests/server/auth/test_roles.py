@@ -1,0 +1,68 @@
+"""A user has the rights of its roles, and loses them with the role."""
+
+import asyncio
+
+import pytest
+
+from raftkv_core import commands as c
+from raftkv_core.commands import Permission, Status
+from raftkv_server.auth import Forbidden
+from tests.support.waiting import until
+
+WITHDRAWALS = {
+    "rule": lambda names: names.remove_role("shared", write=["shared/*"]),
+    "role": lambda names: names.remove_role("shared"),
+    "grant": lambda names: asyncio.gather(names.revoke_role("shared", "red"), names.revoke_role("shared", "blue")),
+}
+
+
+async def share(teams):
+    await teams.names.add_role("shared", write=["shared/*"])
+    for name in ("red", "blue"):
+        await teams.names.grant_role("shared", name)
+
+
+@pytest.mark.parametrize("withdraw", WITHDRAWALS.values(), ids=WITHDRAWALS)
+async def test_a_withdrawal_reaches_every_holder(teams, withdraw):
+    """Watches end, leases cannot be renewed, and apply refuses a write that was checked before. Own rules stay."""
+    async with teams:
+        await share(teams)
+        await teams.red.propose(c.lease_grant(7, 60_000))
+        revision = (await teams.red.propose(c.put(b"shared/a", b"", lease=7))).revision
+        await teams.names.add_role("shared", read=["more"])
+        assert (await teams.red.propose(c.lease_keepalive([7]))).payload == [60_000]
+        await teams.red.propose(c.put(b"red/a", b""))
+        checked_put = teams.store.commands[-1]
+
+        async def watch(store):
+            async for _page in store.watch(revision, start=b"shared/", end=b"shared0"):
+                pass
+
+        watches = [asyncio.ensure_future(watch(store)) for store in (teams.red, teams.blue)]
+        await until(lambda: len(teams.access._users.guards) == 2)
+        await withdraw(teams.names)
+        assert [type(each) for each in await asyncio.gather(*watches, return_exceptions=True)] == [Forbidden] * 2
+        assert teams.store.apply(checked_put).status == Status.RIGHTS_CHANGED
+        with pytest.raises(Forbidden):
+            await teams.red.propose(c.lease_keepalive([7]))
+        assert (await teams.red.propose(c.put(b"red/a", b""))).status == Status.OK
+
+
+async def test_a_range_from_etcd_is_kept_exactly(teams):
+    """`can` and the list describe it, and `whoami` adds only what a rule can name."""
+    async with teams:
+        await share(teams)
+        await teams.names.change(c.permission_set("shared", Permission(b"k1", b"k35")))
+        await teams.names.change(c.permission_set("shared", Permission(b"x", b"\0")))
+        found = [await teams.names.can("red", "read", key) for key in (b"k", b"k1", b"k34", b"k35", b"\xff")]
+        assert [each["allowed"] for each in found] == [False, True, True, False, True]
+        assert found[1] == {"allowed": True, "rule": "from 'k1' to 'k35'", "role": "shared"}
+        await teams.red.range(b"x", None)
+        with pytest.raises(Forbidden):
+            await teams.red.range(b"k1", b"k36")
+        with pytest.raises(Forbidden):
+            await teams.red.propose(c.put(b"k2", b""))
+        [role] = (await teams.names.list_roles())["roles"]
+        assert role["ranges"] == ["read from 'k1' to 'k35'", "read from 'x' on"]
+        own = teams.blue.whoami()
+        assert (own["roles"], own["read"], own["write"]) == (["shared"], [], ["blue/*", "locks/blue*", "shared/*"])

@@ -1,0 +1,79 @@
+"""Apply keeps roles, passwords and the users of a move apart."""
+
+import pytest
+
+from raftkv_core import commands as c
+from raftkv_core.commands import RULES_MAX, MovedName, MovedRole, Permission, Status
+from raftkv_server.fsm.user_records import decode_users
+
+HASH = "$2a$04$" + "x" * 53
+READ = Permission(b"a", b"c")
+
+
+def statuses(node, *commands):
+    return [each.status for each in node.do(*commands)]
+
+
+def stored(node):
+    users = node.machine.users
+    table = decode_users(users.row)
+    assert (table.users, table.roles) == (users.by_name, users.roles)
+    return table
+
+
+@pytest.fixture
+def moving(begun):
+    """A store that follows etcd, from which it has the user `ann` with the role `old`."""
+    users = c.move_names("etcd", [MovedName("ann")], 1, [MovedRole("old", [READ], ["ann"])])
+    assert not any(statuses(begun, c.format_9(), c.move_copy("etcd", 5, [], is_last=True), users))
+    return begun
+
+
+def test_a_move_replaces_only_what_it_brought(moving):
+    """Users and roles that were made here stay, with or without a password."""
+    own = c.user_create("bob", HASH, 1), c.name_add("cy"), c.password_set("cy", HASH, 1), c.role_create("mine")
+    assert not any(statuses(moving, *own, c.role_grant("old", "bob"), c.role_grant("mine", "bob")))
+    assert stored(moving).users["ann"].roles == ("old",)
+    clashes = [c.move_names("etcd", [MovedName(name)], 1) for name in ("bob", "cy")]
+    assert statuses(moving, *clashes, c.move_names("etcd", [], 1, [MovedRole("mine")])) == [Status.INVALID] * 3
+    moving.do(c.move_names("etcd", [MovedName("di")], 1, [MovedRole("new", [READ], ["di", "cy"])]))
+    _number, users, roles = stored(moving)
+    assert {name: user.roles for name, user in users.items()} == {"bob": ("mine",), "cy": (), "di": ("new",)}
+    assert [*roles] == ["mine", "new"]
+
+
+def test_only_a_new_user_without_a_password_gets_a_subject(begun):
+    """A subject that is taken stays with its user, and such a user never gains a password."""
+    begun.do(c.name_add("old", subject="taken"), c.user_create("taken", "", 1), c.user_create("svc", "", 1))
+    begun.do(c.user_create("ann", HASH, 1), c.password_set("ann", "", 1), c.password_set("svc", HASH, 1))
+    users = stored(begun).users
+    assert {name: user.subject for name, user in users.items() if user.subject} == {"old": "taken", "svc": "svc"}
+    assert not any(user.password_hash for user in users.values())
+
+
+@pytest.mark.parametrize("command", [c.user_delete("a"), c.role_revoke("root", "a"), c.password_set("a", "", 1)])
+def test_the_last_admin_that_can_log_in_stays(begun, command):
+    """Neither a user named root nor an admin without credentials takes its place."""
+    begun.do(c.user_create("a", HASH, 1), c.role_grant("root", "a"))
+    begun.do(c.user_create("root", HASH, 1), c.name_add("idle", admin=True))
+    assert statuses(begun, command, c.role_grant("root", "root"), command) == [Status.LAST_ADMIN, 0, 0]
+
+
+def test_the_limit_on_rules_counts_those_of_roles(begun):
+    """Every way to pass it is refused."""
+    many = [Permission(b"%d" % number) for number in range(RULES_MAX - 1)]
+    begun.do(
+        c.name_add("ann", ["own"]), c.role_add("many", many), c.role_grant("many", "ann"), c.role_add("one", [READ])
+    )
+    before = stored(begun)
+    more = c.name_add("ann", ["more"]), c.permission_set("many", READ), c.role_grant("one", "ann")
+    assert statuses(begun, *more) == [Status.TOO_LARGE] * 3
+    assert stored(begun) == before
+
+
+def test_changes_by_token_commands_keep_roles_and_password(begun):
+    """The password also stays marked as made here."""
+    begun.do(c.user_create("ann", HASH, 1), c.role_create("app"), c.role_grant("app", "ann"))
+    begun.do(c.name_add("ann", ["a"]), c.name_remove("ann", ["a"]), c.name_limit("ann", {"reads": 5}))
+    ann = stored(begun).users["ann"]
+    assert (ann.roles, ann.password_hash, ann.is_moved) == (("app",), HASH, False)
