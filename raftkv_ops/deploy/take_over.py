@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import json
 import time
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -20,6 +19,15 @@ from raftkv_ops.deploy.host import Host
 from raftkv_ops.deploy.machines import inspect_host, make_hosts, retire
 from raftkv_ops.deploy.rollout import CommandFailed, on_all, say, wait_until
 from raftkv_ops.deploy.ssh import Ssh
+from raftkv_ops.deploy.take_over_choice import (
+    Choice,
+    Progress,
+    Records,
+    StoppedNode,
+    Verdict,
+    choose_data,
+    find_progress,
+)
 from raftkv_ops.init.certificates import Authority
 from raftkv_ops.init.changes import make_node, zone_of
 from raftkv_ops.init.cluster import Cluster, Files
@@ -35,12 +43,6 @@ _RECORDS: Final = "/var/lib/raftkv-take-overs"
 _WARNING: Final = """Later writes are lost. So are later locks, whose holders may still act, and later
 removals of tokens: remove those again.
 Nothing can stop a site that is only cut off. Make sure that it is down, or that no client reaches it."""
-
-
-class _Choice(NamedTuple):
-    epoch: str
-    """The one that is given up."""
-    node_id: str
 
 
 def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, yes: bool) -> None:
@@ -64,32 +66,36 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
                 f"nothing was changed: a take-over needs most hosts of {zone}. Forget those that are lost for good "
                 f"with `raftkv init {cluster.argument('')} --remove HOST`. {lost}"
             )
-        records = [choice for choice in on_all(lambda host: _read_choice(cluster, host), reached) if choice]
-        recorded = sorted(records, key=records.count, reverse=True)
-        is_rewritten = inside == hosts and cluster.choices.observers == []
-        unrivalled = (each for each in recorded if is_rewritten and not _find_rivals(each, recorded, inside))
-        led = {host.status["history_id"] for host in reached if host.status.get("leader")}  # the old site may be back
-        own = next((each for each in unrivalled if each.node_id in cluster.current and each.epoch not in led), None)
-        if choice := own or _find_recovered(cluster, reached, recorded):
+        records = _read_records(cluster, inside, reached)
+        is_only_this_zone = inside == hosts and cluster.choices.observers == []
+        progress, choice = find_progress(
+            records,
+            kept_nodes={*cluster.current} if is_only_this_zone else set(),
+            epochs_with_leader={host.status["history_id"] for host in reached if host.status.get("leader")},
+            recovered=_find_recovered(cluster, reached),
+        )
+        if choice:
             say(f"{zone} has begun to take over with the data of {choice.node_id}; this finishes it")
         else:
             _refuse_live_cluster(cluster, hosts, reached)
             _show_plan(zone, hosts, inside, asked_s)
         say(_WARNING)
         authority = None
-        if not own:
-            check_authority(cluster, authority := trusted_authority(cluster, None, None))
+        if progress is not Progress.FOLDER_REWRITTEN:
+            authority = trusted_authority(cluster, None, None)
+            check_authority(cluster, authority)
         if dry_run:
             return
         confirm_by_name(cluster.choices.name, yes=yes)
         if not choice:
             on_all(Host.ask, [host for host in hosts if not host.obstacle])  # the question may have taken long
             _refuse_live_cluster(cluster, hosts, reached)
-            _host_of(choice := _choose(cluster, inside, recorded), reached)
+            choice = _stop_and_choose(cluster, reached, records)
+            _host_of(choice, reached)  # raises before anything is recorded
         on_all(lambda host: _record_choice(cluster, host, choice), reached)
         if authority:
             _rewrite_folder(cluster, authority, zone, inside, choice.node_id)
-        _recover(cluster, _host_of(choice, reached), choice.epoch, is_repeat=bool(own))
+        _recover(cluster, _host_of(choice, reached), choice.epoch, is_repeat=progress is Progress.FOLDER_REWRITTEN)
     for host in hosts:
         if host not in inside and not host.obstacle:
             retire(cluster, host.id, Ssh(host.place, login))
@@ -104,25 +110,23 @@ def _reach(draft: Draft, host: Host) -> None:
         host.obstacle = f"it cannot be reached or read as root ({error})"
 
 
-def _find_rivals(choice: _Choice, recorded: Sequence[_Choice], inside: Sequence[Host]) -> list[str]:
-    """Return the other nodes that a run may have recovered. It does so only after most hosts have its choice, and
-    the hosts that are away may have any."""
-    away = sum(bool(host.obstacle) for host in inside)
-    others = Counter(each.node_id for each in recorded if each != choice and each.epoch == choice.epoch)
-    return [node_id for node_id, count in others.items() if 2 * (count + away) > len(inside)]
+def _read_records(cluster: Cluster, inside: Sequence[Host], reached: Sequence[Host]) -> Records:
+    choices = on_all(lambda host: _read_choice(cluster, host), reached)
+    return Records([*filter(None, choices)], hosts=len(inside), hosts_away=len(inside) - len(reached))
 
 
-def _find_recovered(cluster: Cluster, reached: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice | None:
-    """Return the choice of a run from another copy of the folder, if its node runs and is still the only member."""
-    for host in reached:
-        choice = _Choice(host.status.get("succeeds", ""), host.id)
-        if choice in recorded and len(host.status["members"]) == 1 and cluster.observes(host.id) is not False:
-            return choice
-    return None
+def _find_recovered(cluster: Cluster, hosts: Sequence[Host]) -> list[Choice]:
+    """Return the nodes that run as a cluster of one after a recovery, unless the folder has them as voters."""
+    recovered = []
+    for host in hosts:
+        old_epoch = host.status.get("succeeds")
+        if old_epoch and len(host.status["members"]) == 1 and cluster.observes(host.id) is not False:
+            recovered.append(Choice(old_epoch, host.id))
+    return recovered
 
 
 def _refuse_live_cluster(cluster: Cluster, hosts: Sequence[Host], reached: Sequence[Host]) -> None:
-    """A voter answers if it does so to this command, or to a node of the zone."""
+    """Raise ConfigError if a majority of the voters answers this command, or the nodes of the zone."""
     seen = [member for host in reached for member in host.status.get("members", ())]
     voters = {each["node_id"] for each in seen if each["role"] not in ("observer", "learner")}
     voters = voters or {host.id for host in hosts if not cluster.observes(host.id)}
@@ -146,49 +150,47 @@ def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host], asked_s
         say(f"{zone} has the writes up to {reach}.")
 
 
-def _choose(cluster: Cluster, inside: Sequence[Host], recorded: Sequence[_Choice]) -> _Choice:
-    """Stop the zone's nodes, and return an earlier choice that may have been recovered, or else the newest node."""
-
-    def survey(host: Host) -> dict[str, Any] | None:
-        try:
-            host.control("stop")
-            return _survey(host)
-        except CommandFailed as error:
-            say(error, f"{host.id} is left out: ")
-            return None
-
-    reached = [host for host in inside if not host.obstacle]
+def _stop_and_choose(cluster: Cluster, reached: Sequence[Host], records: Records) -> Choice:
+    """Stop the zone's nodes, and return the one whose data survives. Raises RaftkvError if none is safe."""
     were_stopped = not any(host.status for host in reached)
-    found = [each for each in on_all(survey, reached) if each and each["history_id"]]
-    epochs = {each["history_id"] for each in found}
-    unrecovered = {_Choice(each["history_id"], each["node_id"]) for each in found}
-    if earlier := [each for each in recorded if each.epoch in epochs and each not in unrecovered]:
-        if rivals := _find_rivals(choice := earlier[0], earlier, inside):
-            raise ConfigError(
-                f"earlier take-overs chose {' and '.join([choice.node_id, *rivals])}, and one may be a cluster by "
-                "now. Repeat this when all hosts of the zone can be reached, or forget those that are lost for good "
-                "with `raftkv init --remove`"
-            )
-        return choice
-    for host in reached:  # if no other node has data, none has shown that this one was recovered
-        is_chosen = any(each.node_id == host.id and each.epoch not in epochs for each in recorded)
-        is_alone = all(each["node_id"] == host.id for each in found)
-        if is_chosen and is_alone and not host.status and (recovered := _ask_stopped(cluster, host, recorded)):
-            return recovered
-    if len(epochs) != 1:
+    nodes = [*filter(None, on_all(_stop_and_survey, reached))]
+    verdict, choices = choose_data(records, nodes)
+    if verdict is Verdict.RIVAL_CHOICES:
+        raise ConfigError(
+            f"earlier take-overs chose {' and '.join(each.node_id for each in choices)}, and one may be a cluster by "
+            "now. Repeat this when all hosts of the zone can be reached, or forget those that are lost for good "
+            "with `raftkv init --remove`"
+        )
+    if verdict is Verdict.EARLIER_CHOICE:
+        return choices[0]
+    if recovered := _find_stopped_recovered(cluster, reached, records, nodes):
+        return recovered
+    if verdict is Verdict.NO_COMMON_EPOCH:
         raise RaftkvError(
             "the zone's nodes are stopped, and have no data or that of several epochs; see `raftkv recover`"
         )
-    newest = max(found, key=lambda each: (each["log_term"], each["log_index"]))
-    choice = _Choice(newest["history_id"], newest["node_id"])
+    [choice] = choices
     if were_stopped:  # the voters may be out of this command's reach, or of the folder
         _refuse_returned_voters(cluster, _host_of(choice, reached))
     say(f"{choice.node_id} has the newest data")
     return choice
 
 
+def _stop_and_survey(host: Host) -> StoppedNode | None:
+    """Stop a node, and read the end of its log. Returns None if it has no data, or cannot be read."""
+    try:
+        host.control("stop")
+        found = _survey(host)
+    except CommandFailed as error:
+        say(error, f"{host.id} is left out: ")
+        return None
+    if not (found and found["history_id"]):
+        return None
+    return StoppedNode(found["node_id"], found["history_id"], found["log_term"], found["log_index"])
+
+
 def _start_and_ask(host: Host) -> None:
-    """Leave the status empty if the node cannot run, as it may still be recovered."""
+    """Start a node, and read its status. That stays empty if the node cannot run, as it may still be recovered."""
     with suppress(CommandFailed):
         host.control("start")
         wait_until(lambda: [host.ask()], lambda: bool(host.status.get("members")))
@@ -201,12 +203,24 @@ def _refuse_returned_voters(cluster: Cluster, host: Host) -> None:
     host.control("stop")
 
 
-def _ask_stopped(cluster: Cluster, host: Host, recorded: Sequence[_Choice]) -> _Choice | None:
-    """Like `_find_recovered`, for a stopped node. Only a running one tells whether it is the only member."""
-    _start_and_ask(host)
-    if not (choice := _find_recovered(cluster, [host], recorded)):
-        host.control("stop")
-    return choice
+def _find_stopped_recovered(
+    cluster: Cluster, reached: Sequence[Host], records: Records, nodes: Sequence[StoppedNode]
+) -> Choice | None:
+    """Return an earlier choice whose node was recovered and then stopped, if no other node has data to show that.
+
+    This starts the node, because only a running node tells whether it is the only member.
+    """
+    epochs = {node.epoch for node in nodes}
+    chosen = {choice.node_id for choice in records.choices if choice.epoch not in epochs}
+    for host in reached:
+        is_alone = all(node.node_id == host.id for node in nodes)
+        if host.id in chosen and is_alone and not host.status:
+            _start_and_ask(host)
+            for choice in _find_recovered(cluster, [host]):
+                if choice in records.choices:
+                    return choice
+            host.control("stop")
+    return None
 
 
 def _survey(host: Host) -> dict[str, Any] | None:
@@ -215,16 +229,16 @@ def _survey(host: Host) -> dict[str, Any] | None:
     return found
 
 
-def _read_choice(cluster: Cluster, host: Host) -> _Choice | None:
+def _read_choice(cluster: Cluster, host: Host) -> Choice | None:
     words = host.ssh.run(f"cat {_RECORDS}/{cluster.choices.id} 2>/dev/null || true").decode().split()
-    return _Choice(*words) if words else None
+    return Choice(*words) if words else None
 
 
-def _record_choice(cluster: Cluster, host: Host, choice: _Choice) -> None:
+def _record_choice(cluster: Cluster, host: Host, choice: Choice) -> None:
     host.write(f"{_RECORDS}/{cluster.choices.id}", f"{' '.join(choice)}\n".encode())
 
 
-def _host_of(choice: _Choice, reached: Sequence[Host]) -> Host:
+def _host_of(choice: Choice, reached: Sequence[Host]) -> Host:
     for host in reached:
         if host.id == choice.node_id:
             return host

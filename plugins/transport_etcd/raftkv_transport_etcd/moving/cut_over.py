@@ -12,6 +12,7 @@ from raftkv_core import commands
 from raftkv_core.errors import RaftkvError
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving.check import say
+from raftkv_transport_etcd.moving.cut_decision import Activity, Verdict, decide_cut
 from raftkv_transport_etcd.moving.follower import Follower
 from raftkv_transport_etcd.moving.revisions import Revisions
 from raftkv_transport_etcd.moving.server import ALL_KEYS, PATIENCE_S, CallFailed, Server
@@ -65,7 +66,10 @@ def cut_over(
     *,
     ignores_streams: bool,
 ) -> None:
-    """Call this as soon as etcd's clients are cut off. Raises RaftkvError, and RaftKV then stays read-only."""
+    """Copy the last changes, and let RaftKV take writes. Call this as soon as etcd's clients are cut off.
+
+    Raises RaftkvError, and RaftKV then stays read-only.
+    """
     _drain(etcd, follower, quiet_s, ignores_streams=ignores_streams)
     follower.sync_leases(only_adds=True)
     sync_users()
@@ -122,30 +126,37 @@ def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams:
     cut, deadline = etcd.header().revision, time.monotonic() + SETTLE_S
     streams = None if ignores_streams else Streams(etcd.members(), etcd.urls, etcd.credentials)
     while True:
-        is_late = time.monotonic() > deadline
+        has_settled = time.monotonic() > deadline
         follower.catch_up(cut)
         follower.close()  # its watch would count as a client's
         follower.sync_leases(only_adds=not cut)
-        renewed = find_renewals(etcd, quiet_s)
-        still_open = streams.find_open() if streams else ""  # before the writes, as a client may write and leave
-        writes = _client_writes(etcd, follower.revision, etcd.header().revision)
-        cut = max((number for number, _key in writes), default=0)
-        if not (cut or renewed or still_open):
+        activity = _observe(etcd, follower.revision, streams, quiet_s)
+        verdict = decide_cut(activity, has_settled=has_settled)
+        if verdict is Verdict.QUIET:
             break
-        if is_late:
-            raise _refuse_cut(still_open, renewed, has_writes=bool(cut))
+        if verdict is not Verdict.SETTLING:
+            raise _refuse_cut(verdict, activity)
+        cut = activity.last_write
     for line in streams.warnings() if streams else ():
         say(line)
 
 
-def _refuse_cut(still_open: str, renewed: str, *, has_writes: bool) -> RaftkvError:
+def _observe(etcd: Server, copied_revision: int, streams: Streams | None, quiet_s: float) -> Activity:
+    renewed_leases = find_renewals(etcd, quiet_s)
+    open_streams = streams.find_open() if streams else ""  # before the writes, as a client may write and leave
+    writes = _client_writes(etcd, copied_revision, etcd.header().revision)
+    last_write = max((revision for revision, _key in writes), default=0)
+    return Activity(last_write, renewed_leases, open_streams)
+
+
+def _refuse_cut(verdict: Verdict, activity: Activity) -> RaftkvError:
     override = ""
-    if has_writes:
+    if verdict is Verdict.STILL_WRITTEN:
         sign = "write to"
-    elif renewed:
-        sign = f"renew the leases {renewed} in"
+    elif verdict is Verdict.STILL_RENEWED:
+        sign = f"renew the leases {activity.renewed_leases} in"
     else:
-        sign = f"have watches or keep-alives ({still_open}) in"
+        sign = f"have watches or keep-alives ({activity.open_streams}) in"
         override = ". If they are dead, as behind a firewall, or may stay at etcd, pass --ignore-streams"
     return RaftkvError(
         f"clients still {sign} etcd, so RaftKV stays read-only. To reopen etcd, undo your cut now: point the proxy "

@@ -1,0 +1,111 @@
+"""Decides whose data survives a take-over. `take_over.py` gathers the facts, and acts on the result.
+
+A run records its choice on most hosts of the zone before it recovers that node. A later run must follow any choice
+that may have been recovered, or the zone would get two clusters.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence, Set
+from enum import Enum, auto
+from typing import NamedTuple
+
+__all__ = ["Choice", "Progress", "Records", "StoppedNode", "Verdict", "choose_data", "find_progress"]
+
+
+class Choice(NamedTuple):
+    epoch: str
+    """The epoch that is given up."""
+    node_id: str
+    """The node whose data begins the new cluster."""
+
+
+class Records(NamedTuple):
+    """The choices that earlier runs have left on the zone's hosts."""
+
+    choices: Sequence[Choice]
+    """One for each host that has a record."""
+    hosts: int
+    hosts_away: int
+
+    def most_common(self) -> list[Choice]:
+        return [choice for choice, _count in Counter(self.choices).most_common()]
+
+    def rivals_of(self, choice: Choice) -> list[Choice]:
+        """Return the other choices for the same epoch that most hosts may have. A host that is away may have any."""
+        rivals = []
+        for other, count in Counter(self.choices).most_common():
+            may_have_majority = 2 * (count + self.hosts_away) > self.hosts
+            if other != choice and other.epoch == choice.epoch and may_have_majority:
+                rivals.append(other)
+        return rivals
+
+
+class Progress(Enum):
+    """How far an earlier run has come, as far as the folder and the running nodes show."""
+
+    FOLDER_REWRITTEN = auto()
+    """A run from this folder has given up the old site. Its node may still have to be recovered."""
+    RECOVERED_ELSEWHERE = auto()
+    """A run from another copy of the folder has recovered its node. This folder must follow."""
+    NOT_BEGUN = auto()
+    """The nodes must be stopped and compared."""
+
+
+def find_progress(
+    records: Records, kept_nodes: Set[str], epochs_with_leader: Set[str], recovered: Sequence[Choice]
+) -> tuple[Progress, Choice | None]:
+    """Decide whether to finish an earlier run, and return its choice.
+
+    `kept_nodes` are the folder's nodes if it names only voters of this zone, and otherwise none. `recovered` are the
+    nodes that run as a cluster of one, each with the epoch that it succeeds.
+    """
+    for choice in records.most_common():
+        is_old_site_back = choice.epoch in epochs_with_leader
+        if choice.node_id in kept_nodes and not is_old_site_back and not records.rivals_of(choice):
+            return Progress.FOLDER_REWRITTEN, choice
+    for choice in recovered:
+        if choice in records.choices:
+            return Progress.RECOVERED_ELSEWHERE, choice
+    return Progress.NOT_BEGUN, None
+
+
+class StoppedNode(NamedTuple):
+    """A stopped node that has data, with the end of its log."""
+
+    node_id: str
+    epoch: str
+    log_term: int
+    log_index: int
+
+
+class Verdict(Enum):
+    """Whose data begins the new cluster."""
+
+    EARLIER_CHOICE = auto()
+    """An earlier run chose a node that may have been recovered since."""
+    RIVAL_CHOICES = auto()
+    """Earlier runs chose several such nodes, so none is safe."""
+    NEWEST_LOG = auto()
+    """No node can have been recovered, so the newest log wins, as in an election."""
+    NO_COMMON_EPOCH = auto()
+    """No node has data, or their logs cannot be compared."""
+
+
+def choose_data(records: Records, nodes: Sequence[StoppedNode]) -> tuple[Verdict, list[Choice]]:
+    """Decide among the stopped nodes. The list has the choice, or all rivals."""
+    epochs = {node.epoch for node in nodes}
+    unrecovered = {Choice(node.epoch, node.node_id) for node in nodes}
+    binding = records._replace(
+        choices=[choice for choice in records.choices if choice.epoch in epochs and choice not in unrecovered]
+    )
+    if binding.choices:
+        choice = binding.most_common()[0]
+        if rivals := binding.rivals_of(choice):
+            return Verdict.RIVAL_CHOICES, [choice, *rivals]
+        return Verdict.EARLIER_CHOICE, [choice]
+    if len(epochs) != 1:
+        return Verdict.NO_COMMON_EPOCH, []
+    newest = max(nodes, key=lambda node: (node.log_term, node.log_index))
+    return Verdict.NEWEST_LOG, [Choice(newest.epoch, newest.node_id)]
