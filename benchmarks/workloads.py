@@ -4,7 +4,7 @@
 
 It prints one table in Markdown, in about 15 minutes. Each server has default settings, 50,000 keys of 1 KiB for
 the lists, and 10,000 of 256 bytes for puts and gets. They take turns, and each figure is the median of the rounds.
-etcd's Go client sends the requests to the leader and checks the answers (`etcd_grpc/workloads.go`). The rows "HTTP"
+etcd's Go client sends the requests to the leader, or to "all members", and checks the answers. The rows "HTTP"
 compare RaftKV's own API with etcd's JSON gateway; those answers are decoded only outside the measured time. Memory is
 the proportional set size of all processes, before the keys are written.
 
@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks import coordination
-from benchmarks.rig.peers import GRPC, answer, etcd, etcd_urls, is_leader, need, progress, raftkv
+from benchmarks.rig.peers import GRPC, answer, etcd, etcd_urls, is_leader, median, need, progress, raftkv
 from benchmarks.rig.processes import command_line, processes, proportional_memory_mib
 from benchmarks.rig.report import Result, draw_chart, format_table
 from benchmarks.rig.work import GrpcWork, HttpList, HttpWork, Server, Work
@@ -56,6 +56,19 @@ class Cluster:
     """Also measure memory, the cost of watches, and the Python client."""
 
 
+MIXED_WORK: Final = tuple(
+    GrpcWork(f"all members: {title}", operation, callers, at_all_members=True)
+    for title, operation, callers in (
+        ("half gets, half puts", "half-gets", 1),
+        ("half gets, half puts", "half-gets", 8),
+        ("half gets, half puts", "half-gets", 64),
+        ("95 % gets", "mostly-gets", 8),
+        ("get, then compare-and-set", "get-then-set", 8),
+        ("get beside a writer", "beside-writer", 1),
+        ("put", "put", 8),
+        ("get", "get", 8),
+    )
+)
 GRPC_WORK: Final = (
     GrpcWork("put", "put"),
     GrpcWork("put", "put", 64),
@@ -104,8 +117,8 @@ HTTP_WORK: Final = (
     HttpList("HTTP: export of 10,000 keys", "/v1/export?prefix=list/0", b"list/1", rows=10_000, count=10_000),
 )
 CLUSTERS: Final = (
-    Cluster("three nodes, sidecar", 3, "sidecar", (*GRPC_WORK, *HTTP_WORK), has_costs=True),
-    Cluster("three nodes, pysyncobj", 3, "pysyncobj", GRPC_WORK),
+    Cluster("three nodes, sidecar", 3, "sidecar", (*MIXED_WORK, *GRPC_WORK, *HTTP_WORK), has_costs=True),
+    Cluster("three nodes, pysyncobj", 3, "pysyncobj", (*MIXED_WORK, *GRPC_WORK)),
     Cluster("one node", 1, "", GRPC_WORK[:4]),
 )
 
@@ -119,16 +132,17 @@ def started(cluster: Cluster, before: Path | None) -> Iterator[list[Server]]:
     """Run etcd, this tree's RaftKV and, if there is one, the older tree's."""
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as path, ExitStack() as stack:
         progress(f"starting {cluster.title}")
-        url = stack.enter_context(etcd(Path(path), cluster.nodes))[0]
+        members = stack.enter_context(etcd(Path(path), cluster.nodes))
         roots = tuple(pid for pid in processes(os.getpid()) if command_line(pid).startswith("etcd "))
-        servers = [Server("etcd", url, url, roots)]
+        servers = [Server("etcd", members[0], members[0], roots, tuple(members))]
         for name, tree in ({"RaftKV": None} | ({"before": before.resolve()} if before else {})).items():
             folder, port = Path(path) / name, free_block(range(cluster.nodes))
             folder.mkdir()
             urls, process = stack.enter_context(
                 raftkv(folder, "lmdb", cluster.nodes, cluster.engine, tree, etcd_port=port)
             )
-            servers.append(Server(name, etcd_urls(urls, port)[0], urls[0], (process.pid,)))
+            members = etcd_urls(urls, port)
+            servers.append(Server(name, members[0], urls[0], (process.pid,), tuple(members)))
         time.sleep(SETTLE_S)
         yield servers
 
@@ -138,7 +152,8 @@ def measure_memory(servers: Sequence[Server]) -> Result:
         server.name: sum(proportional_memory_mib(pid) for root in server.roots for pid in processes(root))
         for server in servers
     }
-    return Result(MEMORY, mib["RaftKV"], mib["etcd"], " MiB", before=mib.get("before"))
+    gains = [mib["RaftKV"] / mib["before"]] if "before" in mib else []
+    return Result(MEMORY, mib["RaftKV"], mib["etcd"], " MiB", gains=gains)
 
 
 def measure_work(work: Work, servers: Sequence[Server], rounds: int, seconds: float) -> Result:
@@ -146,20 +161,26 @@ def measure_work(work: Work, servers: Sequence[Server], rounds: int, seconds: fl
     for number in range(rounds):
         progress(f"{title_of(work)}: round {number + 1}")
         for server in reversed(servers) if number % 2 else servers:  # each leaves some work behind
-            found[server.name].append(work.measure_rate(server, seconds))
+            found[server.name].append(work.measure(server, seconds))
             if not is_leader(server.grpc_url):
                 sys.exit(f"{server.name} changed its leader during '{title_of(work)}'; repeat on a quieter machine")
-    rates = {name: statistics.median(each) for name, each in found.items()}
-    ratios = [*map(truediv, found["RaftKV"], found["etcd"])]
-    return Result(title_of(work), rates["RaftKV"], rates["etcd"], before=rates.get("before"), ratios=ratios)
+    own, other = median(found["RaftKV"]), median(found["etcd"])
+
+    def ratios_to(name: str) -> list[float]:
+        return [ours.rate / theirs.rate for ours, theirs in zip(found["RaftKV"], found[name], strict=False)]
+
+    p99_ms = (own.p99_ms, other.p99_ms) if own.p99_ms else None
+    return Result(
+        title_of(work), own.rate, other.rate, gains=ratios_to("before"), p99_ms=p99_ms, ratios=ratios_to("etcd")
+    )
 
 
 def measure_watched(server: Server, rounds: int, seconds: float) -> Result:
     progress(WATCHED.title)
     alone, watched = [], []
     for _ in range(rounds):
-        alone.append(replace(WATCHED, watches=0).measure_rate(server, seconds))
-        watched.append(WATCHED.measure_rate(server, seconds))
+        alone.append(replace(WATCHED, watches=0).measure(server, seconds).rate)
+        watched.append(WATCHED.measure(server, seconds).rate)
         time.sleep(SETTLE_S)
     medians = statistics.median(watched), statistics.median(alone)
     return Result(WATCHED.title, *medians, other_name="no watches", ratios=[*map(truediv, watched, alone)])

@@ -7,6 +7,7 @@ block, and raise OSError.
 from __future__ import annotations
 
 import errno
+import math
 import mmap
 import os
 import shutil
@@ -23,6 +24,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from raftkv_core._util.cgroups import cpu_limit
 from raftkv_core.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -41,6 +43,7 @@ __all__ = [
     "read_at",
     "sync_data",
     "sync_file",
+    "usable_cores",
     "write_at",
 ]
 
@@ -262,6 +265,11 @@ def new_event_loop() -> AbstractEventLoop:
 
 
 def usable_cores() -> int:
+    """Return how many cores this process can keep busy, within the CPU limit of its container."""
+    return math.ceil(min(visible_cores(), cpu_limit()))
+
+
+def visible_cores() -> int:
     cores = os.cpu_count() or 1
     if sys.platform == "linux":
         cores = len(os.sched_getaffinity(0))

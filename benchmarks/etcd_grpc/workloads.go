@@ -43,6 +43,10 @@ var workloads = map[string]workload{
 	"lock":            lock,
 	"own-lock":        ownLock,
 	"put-get":         shared(putThenGet),
+	"half-gets":       mixed(50),
+	"mostly-gets":     mixed(95),
+	"get-then-set":    getThenSet,
+	"beside-writer":   besideWriter,
 }
 
 func shared(send request) workload {

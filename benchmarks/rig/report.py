@@ -31,8 +31,10 @@ class Result:
     other: float
     unit: str = RATE
     other_name: str = "etcd"
-    before: float | None = None
-    """The figure of an older RaftKV."""
+    gains: Sequence[float] = ()
+    """The ratio to an older RaftKV in each round."""
+    p99_ms: tuple[float, float] | None = None
+    """The 99th percentile of latency: RaftKV's, and the other's."""
     ratios: Sequence[float] = ()
     """The ratio in each round, if both sides were measured in it."""
 
@@ -56,9 +58,9 @@ def format_spread(rounds: Sequence[float]) -> str:
 
 def format_table(sections: Sections) -> str:
     """Return Markdown, with columns that line up on a terminal too."""
-    rows = [["work", "RaftKV", "compared with", "ratio", "range of the rounds", "ratio before"]]
+    rows = [["work", "RaftKV", "compared with", "ratio", "range of the rounds", "p99, ms", "ratio to before"]]
     for title, results in sections.items():
-        rows += [[f"**{title}**", *[""] * 5], *map(_cells, results)]
+        rows += [[f"**{title}**", *[""] * 6], *map(_cells, results)]
     if not any(row[-1] for row in rows[1:]):
         rows = [row[:-1] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
@@ -76,7 +78,8 @@ def _cells(result: Result) -> list[str]:
         f"{result.other_name}: {figure(result.other)}",
         f"{result.ratio:.2f}",
         f"{min(result.ratios):.2f} to {max(result.ratios):.2f}" if result.ratios else "",
-        "" if result.before is None else f"{result.before / result.other:.2f}",
+        "{:.1f} and {:.1f}".format(*result.p99_ms) if result.p99_ms else "",
+        format_spread(result.gains) if result.gains else "",
     ]
 
 

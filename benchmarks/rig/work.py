@@ -28,6 +28,8 @@ class Server:
     grpc_url: str
     http_url: str
     roots: tuple[int, ...]
+    member_urls: tuple[str, ...] = ()
+    """The addresses of all members for gRPC."""
 
 
 @dataclass(frozen=True)
@@ -38,17 +40,19 @@ class GrpcWork:
     operation: str
     callers: int = 1
     watches: int = 0
+    at_all_members: bool = False
+    """Whether the client spreads its requests, as it does when it is given all addresses."""
 
-    def measure_rate(self, server: Server, seconds: float) -> float:
+    def measure(self, server: Server, seconds: float) -> Measured:
         found = etcd_grpc(
-            server.grpc_url,
+            ",".join(server.member_urls) if self.at_all_members else server.grpc_url,
             self.operation,
             seconds=seconds,
             workers=self.callers,
             connections=CONNECTIONS,
             watches=self.watches,
         )
-        return _checked_rate(found, server, self.title)
+        return _checked(found, server, self.title)
 
 
 @dataclass(frozen=True)
@@ -59,11 +63,11 @@ class HttpWork:
     operation: str
     callers: int = 1
 
-    def measure_rate(self, server: Server, seconds: float) -> float:
+    def measure(self, server: Server, seconds: float) -> Measured:
         script = "etcd.lua" if server.name == "etcd" else "raftkv.lua"
         arguments = self.operation, "linearizable"
         found = wrk(server.http_url, script, *arguments, seconds=math.ceil(seconds), connections=self.callers)
-        return _checked_rate(found, server, self.title)
+        return _checked(found, server, self.title)
 
 
 @dataclass(frozen=True)
@@ -80,7 +84,7 @@ class HttpList:
     options: tuple[tuple[str, int], ...] = ()
     callers: int = 1
 
-    def measure_rate(self, server: Server, seconds: float) -> float:
+    def measure(self, server: Server, seconds: float) -> Measured:
         method, path, body = "GET", self.path, None
         if server.name == "etcd":
             key, end = (base64.b64encode(bound).decode() for bound in (b"list/", self.range_end))
@@ -103,7 +107,7 @@ class HttpList:
                 if len(content := fetch()) != len(first):
                     sys.exit(f"{server.name} changed its answer to '{self.title}': {content[-200:]!r}")
                 done += 1
-        return done / elapsed_s
+        return Measured(done / elapsed_s, p50_ms=0, p99_ms=0, errors=0)
 
 
 Work = GrpcWork | HttpWork | HttpList
@@ -117,7 +121,7 @@ def _rows_and_count(content: bytes) -> tuple[int, int]:
     return len(last.get("rows", last.get("kvs", ()))), int(last.get("count", 0))
 
 
-def _checked_rate(found: Measured, server: Server, title: str) -> float:
+def _checked(found: Measured, server: Server, title: str) -> Measured:
     if found.errors:
         sys.exit(f"{server.name}: {found.errors} requests of '{title}' failed or got a wrong answer")
-    return found.rate
+    return found

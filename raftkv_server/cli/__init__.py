@@ -15,17 +15,26 @@ supervisor fast. Read it in this order:
 
 from __future__ import annotations
 
+import atexit
+import gc
 import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
+from typing import Final
 
 from raftkv_server.cli.errors import ExitCode, report
 
 __all__ = ["main"]
 
+_YOUNG_OBJECTS: Final = 50_000
+"""New objects between two garbage collections. A command's imports then need hardly any."""
+
 
 def main(args: Sequence[str] | None = None) -> int:
     """Run `raftkv` with these arguments (the process's own by default) and return the exit code."""
+    if args is None:  # the process is ours
+        gc.set_threshold(_YOUNG_OBJECTS)
+        atexit.register(gc.freeze)  # skips the collections at its end
     words = list(sys.argv[1:] if args is None else args)
     try:
         with _early_signals(words):

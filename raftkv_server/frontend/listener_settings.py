@@ -6,6 +6,7 @@ of these commands need sockets, TLS or asyncio.
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
@@ -52,7 +53,9 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     tls_client_ca_file: Annotated[
         str, Meta(description="CA (PEM) whose certificates clients must present; empty: none required")
     ] = ""
-    workers: Annotated[int, Meta(description="worker processes; 0: one for each core, up to 8", ge=0, le=64)] = 0
+    workers: Annotated[
+        int, Meta(description="worker processes; 0: one for each core within the CPU limit, up to 8", ge=0, le=64)
+    ] = 0
     connections_max: Annotated[
         int, Meta(description="open connections per worker; further ones are refused", ge=1, le=100_000)
     ] = 1_000
@@ -113,3 +116,9 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
         """The number of workers, by default one per core. Only the workers serve reads, and for writes they need more
         CPU time than the node. Beyond 8, the node is the bottleneck, so more workers would only use memory."""
         return self.workers or min(system.usable_cores(), AUTO_WORKERS_MAX)
+
+    @property
+    def connections_per_worker(self) -> int:
+        """`connections_max`, raised so that the workers that a CPU limit leaves take as many connections in all."""
+        total = self.connections_max * (self.workers or min(system.visible_cores(), AUTO_WORKERS_MAX))
+        return math.ceil(total / self.worker_count)

@@ -335,6 +335,7 @@ class SharedStore(ReadingStore, WorkerStore):
                 floor=self._client.seen.floor,
                 ask_floor=partial(self.raise_floor, 0),
                 is_unchanged=self._client.seen.is_unchanged,
+                overlay_barrier=self._client.barrier,
             ),
             self._client.feed,
             node_id=config.node.id,

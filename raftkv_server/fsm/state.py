@@ -142,6 +142,11 @@ class StateMachine(Applier):
     def compacted(self) -> int:
         return self._whole.compacted
 
+    @property
+    def is_between_entries(self) -> bool:
+        """Whether the write buffer holds only whole entries: none is paused, or was interrupted by a fault."""
+        return not (self.steps or self._is_aborted)
+
     def remembers(self, idempotency_key: bytes, sequence: int) -> bool:
         """Return whether the command with this key was applied, so that a retry would only be answered."""
         self.idempotency.write_sequences()
@@ -194,11 +199,11 @@ class StateMachine(Applier):
         """Iterate over the committed rows of a range of keys, like `ReadTransaction.scan_sizes`."""
         return self.buffer.txn.scan_sizes("kv", KEY_PREFIX + start, KEYS_END if end is None else KEY_PREFIX + end, 0)
 
-    def changed_since(self, revision: int) -> list[tuple[int, bytes]]:
-        """Return revision and key of each change above `revision`, in order. Call this before a commit begins,
-        because that takes the changes."""
+    def changed_since(self, revision: int, limit: int | None = None) -> list[tuple[int, bytes]]:
+        """Return revision and key of each change above `revision`, in order; only the newest `limit` of them. Call
+        this before a commit begins, because that takes the changes."""
         changes = []
-        for at, row in self.buffer.newest("changes"):
+        for at, row in islice(self.buffer.newest("changes"), limit):
             changed_at, _sub = CHANGE_KEY.unpack(at)
             if changed_at <= revision:
                 break
@@ -226,7 +231,7 @@ class StateMachine(Applier):
 
     def digests_at(self, history_id: bytes, position: Position) -> tuple[int, int] | None:
         """Return both digests if the store stands exactly there, with no part of a later entry; otherwise None."""
-        if self.steps or self._is_aborted or (history_id, position) != (self.history_id, self.applied):
+        if not self.is_between_entries or (history_id, position) != (self.history_id, self.applied):
             return None
         return (self.digest, self.digest_local) if history_id else None  # before genesis, some may await a restore
 
@@ -401,7 +406,7 @@ class StateMachine(Applier):
     def begin_commit(self) -> Layer | None:
         """Take everything applied since the last commit. Returns None if there is nothing to commit, a commit is
         running, or an entry is paused or was interrupted by a fault."""
-        if self.buffer.committing or self._is_aborted or self.steps or not (self.commit_pending or self.trim_pending):
+        if self.buffer.committing or not self.is_between_entries or not (self.commit_pending or self.trim_pending):
             return None
         self.idempotency.write_sequences()
         self.quotas.write_usage()

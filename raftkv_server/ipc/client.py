@@ -60,6 +60,7 @@ from raftkv_server.ipc.messages import (
 )
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.leader import Monitor
+from raftkv_server.reads.overlay import Place
 from raftkv_server.reads.ranges import KeyRange
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 
@@ -266,13 +267,12 @@ class NodeClient:
             self.flush()
         return await future
 
-    def barrier(self, level: Level, timeout_s: float) -> asyncio.Future[int]:
-        """Return the index that a read must see."""
-        future: asyncio.Future[int]
+    def barrier(self, level: Level, timeout_s: float, places: Sequence[Place] = ()) -> asyncio.Future[Any]:
+        """Return the index that a read must see. With `places`, the result may be their `Overlay` instead."""
         request_id, future = self._request(timeout_s, changes=False)
         if self._protocol is not None:
             # Sent at once: the readers are already gathered, and each further loop iteration would delay them.
-            self._protocol.flush(BarrierRequest(request_id, max(1, int(timeout_s * 1_000)), level == "lease"))
+            self._protocol.flush(BarrierRequest(request_id, max(1, int(timeout_s * 1_000)), level == "lease", places))
         return future
 
     async def call(self, call: MethodCall[ResultT], timeout_s: float) -> ResultT:

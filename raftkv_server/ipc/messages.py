@@ -16,6 +16,7 @@ extension types and no unlimited nesting.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
@@ -24,6 +25,7 @@ from msgspec import Struct
 from raftkv_core import errors
 from raftkv_core.errors import Compacted, RequestError, Unavailable
 from raftkv_core.values import ChangesPage, LeaderState, Outcome, Standing
+from raftkv_server.reads.overlay import Overlay, Place
 from raftkv_server.reads.spans import RevisionSpan
 
 __all__ = [
@@ -98,6 +100,8 @@ class BarrierRequest(Struct, array_like=True, tag=2, frozen=True):
     id: int
     timeout_ms: int
     lease: bool
+    places: Sequence[Place] = ()
+    """If the readers need only the newest records of these places, the answer may be an `Overlay`."""
 
 
 class Subscribe(Struct, array_like=True, tag=3, frozen=True):
@@ -187,7 +191,7 @@ class Reached(Struct, array_like=True, tag=4, frozen=True):
     frame."""
 
     id: int
-    index: int
+    index: int | Overlay
 
 
 class Result(Struct, array_like=True, tag=5, frozen=True):

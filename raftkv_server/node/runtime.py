@@ -413,7 +413,7 @@ class NodeRuntime:
         parts = self.parts
         await parts.proposer.stop()
         await parts.writes.revokes.close()
-        await parts.reads.barrier.close()
+        await parts.reads.close()
         await parts.store.close()
         await parts.server.close()
 

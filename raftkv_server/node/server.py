@@ -66,6 +66,7 @@ from raftkv_server.ipc.messages import (
     pack,
 )
 from raftkv_server.node.reads.barrier import ReadBarrier
+from raftkv_server.node.reads.buffered_reads import Answer, BufferedReads
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.batches import Batch
@@ -113,6 +114,8 @@ class Services:
     begin_snapshot: Callable[[], Awaitable[Snapshot]]
     worker_gone: Callable[[], None]
     logger: Any
+    buffered: BufferedReads | None = None
+    """Without it, every barrier waits for storage."""
 
 
 class NodeServer:
@@ -370,19 +373,24 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         if not self._admit(message.id):
             return
         level: Level = "lease" if message.lease else "linearizable"
-        reached = self._services.barrier.join(level, message.timeout_ms / 1_000)
+        timeout_s = message.timeout_ms / 1_000
+
+        def reply(answer: Answer) -> None:
+            self._pending -= 1
+            if isinstance(answer, RequestError):
+                self.send(from_error(message.id, 1, answer))
+            else:
+                self.flush(Reached(message.id, answer))  # at once, because the worker's readers already wait
 
         def done(future: asyncio.Future[int]) -> None:
-            self._pending -= 1
-            if future.cancelled():
-                self.send(from_error(message.id, 1, node_stopping()))
-            elif (error := future.exception()) is not None:
-                assert isinstance(error, RequestError)
-                self.send(from_error(message.id, 1, error))
-            else:
-                self.flush(Reached(message.id, future.result()))  # at once, because the worker's readers already wait
+            error = node_stopping() if future.cancelled() else future.exception()
+            assert error is None or isinstance(error, RequestError)
+            reply(error or future.result())
 
-        reached.add_done_callback(done)
+        if message.places and self._services.buffered is not None:
+            self._services.buffered.ask(level, timeout_s, message.places, reply)
+        else:
+            self._services.barrier.join(level, timeout_s).add_done_callback(done)
 
     def _subscribe(self, message: Subscribe) -> None:
         if self._unsubscribe is not None:

@@ -21,6 +21,7 @@ from raftkv_server.fsm.storage.history import history_room, revision_at
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.damage.copies import request_scrub
 from raftkv_server.node.reads.barrier import ReadBarrier
+from raftkv_server.node.reads.buffered_reads import BufferedReads
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.status import NodeStatus
 from raftkv_server.node.survey import ask_members, ask_others, member_ids
@@ -71,6 +72,7 @@ class LocalStore(ReadingStore):
         *,
         storage: StorageReader,
         barrier: ReadBarrier,
+        buffered: BufferedReads,
         notifier: RevisionNotifier,
         watched: WatchRegistry,
         admission: Admission,
@@ -96,6 +98,7 @@ class LocalStore(ReadingStore):
                 notifier,
                 lambda: self._acknowledged,
                 floor=lambda: watched.floor,
+                overlay_barrier=buffered.reach,
             ),
             self._feed,
             node_id=status.config.node.id,

@@ -2,7 +2,8 @@
 
 A read that must be fresh waits for a barrier, and one read transaction then serves all reads that wait for the same
 barrier. The transaction must have reached the barrier's index. If it has not, because a snapshot was installed and
-this process still has the old store open, the store is reopened once.
+this process still has the old store open, the store is reopened once. Reads that name their keys or ranges can do
+with an older transaction, and an overlay from the node (`overlay.py`).
 
 A stale read must reach the node's read floor (`Store.raise_floor`), and waits for a storage commit if it does not,
 unless it reads one key that has not changed since. The first ones must also pass `require_data`.
@@ -16,7 +17,7 @@ Reads that may take long (old revisions, large pages) continue in a thread (`slo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
@@ -28,6 +29,7 @@ from raftkv_core.interfaces.transport import ReadInfo
 from raftkv_server._util.deadlines import Deadlines
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.fsm.storage.meta import State, read_state
+from raftkv_server.reads.overlay import OverlaidView, Overlay, Place
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.reads.slow_reads import SlowReads, behind
 
@@ -35,11 +37,13 @@ __all__ = ["ReadScheduler", "ReadViews", "copy_error"]
 
 ROUNDS_MAX: Final = 4
 """Limit on barriers in flight per level: as many as the node overlaps between distant members."""
+PLACES_MAX: Final = 128
+"""Reads of more keys and ranges than this share a storage commit, instead of sending them to the node."""
 
 ResultT = TypeVar("ResultT")
 ReadFunction = Callable[[ReadTransaction], Any]
-_Read = tuple[ReadFunction, float, asyncio.Future[tuple[Any, State]]]
-"""A waiting read: its function, its deadline and its future."""
+_Read = tuple[ReadFunction, float, asyncio.Future[tuple[Any, State]], Sequence[Place]]
+"""A waiting read: its function, its deadline, its future, and its places if it has named them."""
 
 
 class ReadViews(Protocol):
@@ -69,6 +73,7 @@ class ReadScheduler:
         floor: Callable[[], int | None] = lambda: 0,
         ask_floor: Callable[[], Awaitable[int]] | None = None,
         is_unchanged: Callable[[bytes, int, int], bool] = lambda _key, _after, _until: False,
+        overlay_barrier: Callable[[Level, float, Sequence[Place]], asyncio.Future[int | Overlay]] | None = None,
     ) -> None:
         """`acknowledged()` returns the index that a linearizable read must see, if that is known without a barrier;
         otherwise 0. `floor()` returns the revision that a stale read must see, or None if only `ask_floor` can.
@@ -82,12 +87,13 @@ class ReadScheduler:
         self._loop = asyncio.get_running_loop()
         self._views = views
         self._barrier = barrier
+        self._overlay_barrier = overlay_barrier
         self._notifier = notifier
         self._deadlines = Deadlines(self._loop)
         self._gathered: dict[Level, list[_Read]] = {}
         self._rounds: dict[Level, int] = {}
         self._scheduled: set[Level] = set()
-        self._reaching: set[asyncio.Future[int]] = set()
+        self._reaching: set[asyncio.Future[Any]] = set()
         self._slow = SlowReads(views.hold)
         self._closed = False
         self._kept: tuple[ReadTransaction, State] | None = None
@@ -160,17 +166,20 @@ class ReadScheduler:
         max_lag_s: float | None = None,
         slow: bool = False,
         whole_range: bool = False,
+        places: Sequence[Place] = (),
     ) -> tuple[ResultT, ReadInfo]:
         """Run `function` on a view that is fresh enough. Returns its result, and which view it was.
 
         `revision` is the one that `function` reads, if not the newest; the read floor matters only up to it.
         `max_lag_s` limits a stale read: the view contains everything acknowledged longer ago than that. Set
-        `slow` if the read may take long, and also `whole_range` if its time grows with the size of the range. Raises
-        the errors of `function`, and Unavailable if there is no such view in time.
+        `slow` if the read may take long, and also `whole_range` if its time grows with the size of the range.
+        Pass `places` if it reads only their newest records; a slow read may name only ranges.
+
+        Raises the errors of `function`, and Unavailable if there is no such view in time.
         """
         self._check_open()
         deadline = self._loop.time() + timeout_s
-        first: ReadFunction = _nothing if slow else function
+        first: ReadFunction = _stored_index if slow else function
         if level == "stale":
             if self.require_data is not None:
                 await self.require_data()
@@ -183,14 +192,14 @@ class ReadScheduler:
         elif level == "stale":
             result, state = self.now(first)
         else:
-            result, state = self.at_once(first, level) or await self.after_barrier(first, level, timeout_s)
+            result, state = self.at_once(first, level) or await self.after_barrier(first, level, timeout_s, places)
         while min_revision is not None and state.revision < min_revision:
             await self._wait_for(min_revision, deadline)
             result, state = self.now(first)
         if slow:
-            result, state = await self._slow.run(
-                function, index=state.index, deadline=deadline, whole_range=whole_range
-            )
+            result, stored = await self._slow.run(function, index=result, deadline=deadline, whole_range=whole_range)
+            if stored.index >= state.index:  # otherwise an overlay has shown that the ranges are the same at `state`
+                state = stored
         return result, ReadInfo(level, state.revision, state.index)
 
     async def _not_behind(
@@ -243,7 +252,11 @@ class ReadScheduler:
     # ---------------------------------------------------------------- rounds
 
     def after_barrier(
-        self, function: Callable[[ReadTransaction], ResultT], level: Level, timeout_s: float
+        self,
+        function: Callable[[ReadTransaction], ResultT],
+        level: Level,
+        timeout_s: float,
+        places: Sequence[Place] = (),
     ) -> asyncio.Future[tuple[ResultT, State]]:
         """Run `function` on a view that is as fresh as `level`. Returns its result and the view's state. A
         shorter `run`, without its options."""
@@ -251,7 +264,7 @@ class ReadScheduler:
         deadline = self._loop.time() + timeout_s
         future: asyncio.Future[tuple[ResultT, State]] = self._loop.create_future()
         self._deadlines.watch((deadline, future, _too_late))
-        self._gathered.setdefault(level, []).append((function, deadline, future))
+        self._gathered.setdefault(level, []).append((function, deadline, future, places))
         self._begin_soon(level)
         return future
 
@@ -267,10 +280,10 @@ class ReadScheduler:
         reads = self._gathered.pop(level, None)
         if not reads:
             return
-        timeout_s = max([deadline for _function, deadline, _future in reads]) - self._loop.time()
+        timeout_s = max([deadline for _function, deadline, _future, _places in reads]) - self._loop.time()
         began = boottime()
         try:
-            reached = self._barrier(level, max(0.001, timeout_s))
+            reached = self._ask_barrier(level, max(0.001, timeout_s), reads)
         except RequestError as error:
             _fail(reads, error)
             return
@@ -278,33 +291,48 @@ class ReadScheduler:
         self._reaching.add(reached)
         reached.add_done_callback(partial(self._reached, level, reads, began))
 
-    def _reached(self, level: Level, reads: list[_Read], began: float, reached: asyncio.Future[int]) -> None:
+    def _ask_barrier(self, level: Level, timeout_s: float, reads: list[_Read]) -> asyncio.Future[Any]:
+        """Ask for an overlay if possible. A node without peers rather commits: later reads then need no barrier."""
+        if self._overlay_barrier is not None and not self._acknowledged() and (places := _places_of(reads)):
+            return self._overlay_barrier(level, timeout_s, places)
+        return self._barrier(level, timeout_s)
+
+    def _reached(self, level: Level, reads: list[_Read], began: float, reached: asyncio.Future[Any]) -> None:
         self._reaching.discard(reached)
         self._rounds[level] -= 1
         self._begin_soon(level)
         if reached.cancelled():
             _fail(reads, node_stopping())
         elif (error := reached.exception()) is None:
-            if level == "linearizable":  # a lease depends on clocks, and this must hold without them
-                self._known = max(self._known, (began, reached.result()))
-            self._serve(reads, reached.result())
+            answer = reached.result()
+            # A lease depends on clocks, and what is known must hold without them.
+            if level == "linearizable" and isinstance(answer, int):
+                self._known = max(self._known, (began, answer))
+            self._serve(reads, answer)
         else:
             assert isinstance(error, RequestError), error
             _fail(reads, error)
 
-    def _serve(self, reads: list[_Read], index: int) -> None:
+    def _serve(self, reads: list[_Read], answer: int | Overlay) -> None:
         try:
-            txn, state = self._fresh(index)
+            txn, state = self._fresh(answer) if isinstance(answer, int) else self._overlaid(answer)
         except (RequestError, StorageError) as error:
             _fail(reads, error)
             return
-        for function, _deadline, future in reads:
+        for function, _deadline, future, _places in reads:
             if future.done():
                 continue
             try:
                 future.set_result((function(txn), state))
             except Exception as error:  # noqa: BLE001 - the error belongs to this reader
                 future.set_exception(error)
+
+    def _overlaid(self, overlay: Overlay) -> tuple[ReadTransaction, State]:
+        """Return a shared view with the overlay, or without it if a commit has overtaken the overlay."""
+        txn, stored = self._fresh(overlay.visible)
+        view = OverlaidView(txn, overlay)
+        applied = read_state(view)
+        return (view, applied) if stored.index < applied.index else (txn, stored)
 
     def _fresh(self, index: int) -> tuple[ReadTransaction, State]:
         """Return a shared view that has reached `index`, for use in this loop iteration."""
@@ -322,6 +350,21 @@ def _nothing(_txn: ReadTransaction) -> None:
     """Do nothing, for reads that only need a fresh view."""
 
 
+def _stored_index(txn: ReadTransaction) -> int:
+    """Return the index that storage must show to a slow read that follows this one."""
+    return txn.overlay.visible if isinstance(txn, OverlaidView) else read_state(txn).index
+
+
+def _places_of(reads: list[_Read]) -> list[Place]:
+    """Return the places of all reads; none if a read has named none, or if they are too many."""
+    all_places: list[Place] = []
+    for _function, _deadline, _future, places in reads:
+        all_places += places
+        if not places or len(all_places) > PLACES_MAX:
+            return []
+    return all_places
+
+
 def copy_error(error: Exception) -> Exception:
     """Copy an exception. Each waiter gets its own, because an exception raised in several tasks collects all their
     tracebacks."""
@@ -333,7 +376,7 @@ def copy_error(error: Exception) -> Exception:
 
 
 def _fail(reads: list[_Read], error: Exception) -> None:
-    for _function, _deadline, future in reads:
+    for _function, _deadline, future, _places in reads:
         if not future.done():
             future.set_exception(copy_error(error))
 

@@ -74,7 +74,7 @@ class ReadingStore:
                     return record, ReadInfo(level, seen, state.index)
             elif min_revision is None:
                 record, state = self._reading.at_once(newest, level) or await self._reading.after_barrier(
-                    newest, level, self._resolve_timeout(timeout_s)
+                    newest, level, self._resolve_timeout(timeout_s), (key,)
                 )
                 return record, ReadInfo(level, state.revision, state.index)
         return await self._reading.run(
@@ -85,6 +85,7 @@ class ReadingStore:
             max_lag_s=max_lag_s,
             timeout_s=self._resolve_timeout(timeout_s),
             slow=revision is not None,
+            places=[key] if revision is None else (),
         )
 
     async def get_many(
@@ -98,6 +99,7 @@ class ReadingStore:
             min_revision=None,
             timeout_s=self._resolve_timeout(timeout_s),
             slow=len(keys) > QUICK_ROWS,
+            places=keys if len(keys) <= QUICK_ROWS else (),
         )
 
     async def range(
@@ -141,6 +143,7 @@ class ReadingStore:
             timeout_s=self._resolve_timeout(timeout_s),
             slow=revision is not None or counts or limit > QUICK_ROWS,
             whole_range=counts,
+            places=[(start, end)] if revision is None else (),
         )
         return Range(rows, more, total, info)
 
@@ -153,6 +156,7 @@ class ReadingStore:
             level="linearizable",
             min_revision=None,
             timeout_s=timeout_s,
+            places=[start if end == start + b"\0" else (start, end) for start, end in query.ranges()],
         )
         if quick is not None:
             return quick

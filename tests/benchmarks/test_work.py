@@ -46,4 +46,4 @@ def answering(*answers: bytes) -> Iterator[Server]:
 def test_a_wrong_list_ends_the_measurement(answers: list[bytes]) -> None:
     """A missing row, a wrong count, an export that broke off and a later wrong answer are all noticed."""
     with answering(*answers) as server, pytest.raises(SystemExit, match="two rows"):
-        TWO_ROWS.measure_rate(server, 60.0)
+        TWO_ROWS.measure(server, 60.0)

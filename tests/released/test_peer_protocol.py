@@ -54,8 +54,8 @@ PACKAGE = "raftkv_consensus_pysyncobj"
 PROTOCOL = 1
 RECORDED = (HERE / f"pysyncobj-protocol-{PROTOCOL}.txt").read_text().splitlines()
 """Each line is a frame in hexadecimal digits, and what it says."""
-EXTENDED = {"Append", "Hello", "Welcome"}
-"""Frames to which 0.1.5 added a last field, which earlier releases skip."""
+EXTENDED = {"Append", "Hello", "ReadIndex", "Welcome"}
+"""Frames to which 0.1.5 or 0.1.7 added a last field, which earlier releases skip."""
 
 
 def extended(frame: str) -> str:

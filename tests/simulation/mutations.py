@@ -39,6 +39,7 @@ from raftkv_server.fsm.quotas import Quotas
 from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
+from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.storage.meta import STATE_KEY
 from raftkv_server.locks import claims
 from raftkv_server.node.assembly.consensus import ConsensusParts
@@ -348,6 +349,11 @@ def _() -> Patches:
         return int(engine.machine.applied.index)
 
     return [(PySyncObjConsensus, "read_index", local)]
+
+
+@bug("empty-overlay", "a get that waits for no storage commit misses the rows of the write buffer", seeds=5)
+def _() -> Patches:
+    return [(WriteBuffer, "pending_rows", lambda _buffer, _keys: {})]
 
 
 @bug(

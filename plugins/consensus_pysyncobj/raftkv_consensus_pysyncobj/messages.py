@@ -133,6 +133,8 @@ class ReadIndex(_Message, tag="read"):
     id: int
     lease: bool
     timeout_ms: int
+    term: int | None = None
+    """The sender's term after the read had begun. Releases up to 0.1.6 neither send nor read it."""
 
 
 class Change(_Message, tag="change"):

@@ -40,7 +40,7 @@ async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
 async def _ask(engine: RaftNode, leader: str, level: Level, deadline: float, over: Callable[[], bool]) -> int:
     left_ms = max(1, int((deadline - engine.context.clock.monotonic()) * 1_000))
     answer = await engine.ask(
-        leader, lambda number: ReadIndex(number, level == "lease", left_ms), deadline, give_up=over
+        leader, lambda number: ReadIndex(number, level == "lease", left_ms, engine.raft.term), deadline, give_up=over
     )
     if answer is None:
         raise Unavailable(f"the leader, {leader}, did not answer; retry")
@@ -49,14 +49,15 @@ async def _ask(engine: RaftNode, leader: str, level: Level, deadline: float, ove
     return answer.index
 
 
-async def _lead(engine: RaftNode, level: Level, deadline: float) -> int:
+async def _lead(engine: RaftNode, level: Level, deadline: float, confirmed_by: str = "") -> int:
+    """Return the index as the leader. `confirmed_by` was still in this term after the read had begun."""
     raft, rounds, term = engine.raft, engine.rounds, engine.raft.term
     if raft.commit < raft.term_start:
         await engine.until(lambda: not engine.leads_in(term) or raft.commit >= raft.term_start, deadline)
     if not engine.leads_in(term) or raft.commit < raft.term_start:
         raise Unavailable("the new leader has not committed an entry yet; retry")
     index = raft.commit
-    if level == "lease" and rounds.has_lease():
+    if rounds.is_majority_with(confirmed_by) or (level == "lease" and rounds.has_lease()):
         return index
     engine.replicator.begin_round()  # begin at once: waiting for the next turn would delay the read
     asked = raft.round
@@ -73,7 +74,8 @@ async def answer_read(engine: RaftNode, peer: str, message: ReadIndex) -> None:
         if not engine.leads:
             raise Unavailable(f"{engine.me} is no longer the leader")
         level: Level = "lease" if message.lease else "linearizable"
-        index = await _lead(engine, level, engine.deadline(message.timeout_ms / 1_000))
+        confirmed_by = peer if message.term == engine.raft.term else ""
+        index = await _lead(engine, level, engine.deadline(message.timeout_ms / 1_000), confirmed_by)
     except RequestError as error:
         refused = str(error)
     engine.send(peer, Answer(message.id, index, 0, refused, ""))

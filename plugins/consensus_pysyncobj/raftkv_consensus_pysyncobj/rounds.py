@@ -28,6 +28,11 @@ class Rounds:
         """Return the newest round that a majority, this node included, has answered."""
         return quorum_value([voter.answered for voter in self._raft.voters], self._raft.round)
 
+    def is_majority_with(self, peer: str) -> bool:
+        """Whether this node and that peer are a majority, so that the peer's own reads need no round."""
+        others = self._raft.voters
+        return len(others) <= 2 and any(voter.node_id == peer for voter in others)
+
     def has_lease(self) -> bool:
         """Whether no other leader can have been elected yet."""
         if self._given_up_in == self._raft.term:

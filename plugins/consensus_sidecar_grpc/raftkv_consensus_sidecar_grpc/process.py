@@ -8,6 +8,7 @@ sidecar reads the end of that socket and exits.
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Sequence
@@ -17,6 +18,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raftkv_consensus_sidecar_grpc.frames import FrameSocket
+from raftkv_core import system
 
 __all__ = ["BAD_ADDRESS", "BAD_CONFIGURATION", "BAD_DISK", "STATE_MISMATCH", "Child", "ExitStatus"]
 
@@ -54,6 +56,12 @@ class ExitStatus(NamedTuple):
         return f"the sidecar {how}{': ' if self.reason else ''}{self.reason}"
 
 
+def _environment() -> dict[str, str]:
+    """Give the sidecar half of the usable cores, unless GOMAXPROCS is set. DESIGN.md has the reason."""
+    threads = os.environ.get("GOMAXPROCS") or str(max(1, system.usable_cores() // 2))
+    return {**os.environ, "GOMAXPROCS": threads}
+
+
 class Child:
     """One process. `ended` is done once it has exited and its log was read to the end."""
 
@@ -76,7 +84,12 @@ class Child:
             try:
                 # It joins the node's process group, which the supervisor clears when the node is gone.
                 process = await asyncio.create_subprocess_exec(
-                    *command, stdin=its.fileno(), stdout=DEVNULL, stderr=PIPE, limit=LINE_BYTES_MAX
+                    *command,
+                    env=_environment(),
+                    stdin=its.fileno(),
+                    stdout=DEVNULL,
+                    stderr=PIPE,
+                    limit=LINE_BYTES_MAX,
                 )
             except BaseException:
                 wire.close()

@@ -18,7 +18,8 @@ from raftkv_core.commands.decode import decode_command
 from raftkv_core.commands.operations import Op
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.commands.typed import TYPES
-from raftkv_core.commands.typed.keys import KeyRead
+from raftkv_core.commands.typed.base import Bounds
+from raftkv_core.commands.typed.keys import GetRange, KeyRead
 from raftkv_core.commands.typed.transactions import StrictTxn, Transaction, WideTxn
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.storage import ReadTransaction
@@ -67,6 +68,12 @@ class Query:
         if not isinstance(txn, Transaction) or isinstance(txn, StrictTxn) or not txn.only_reads():
             raise InvalidRequest("a query is a transaction without writes; propose other commands", code="malformed")
         self._txn = txn
+
+    def ranges(self) -> list[Bounds]:
+        """Return the keys that it may read, if it reads only their newest records; otherwise none."""
+        if any(isinstance(each, GetRange) and each.revision for each in self._txn.key_operations()):
+            return []
+        return self._txn.ranges()
 
     def answer(self, txn: ReadTransaction) -> Outcome:
         """Return the outcome at the view's revision."""

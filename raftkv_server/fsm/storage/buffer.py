@@ -133,6 +133,21 @@ class WriteBuffer:
                 return None  # a query may ask any store for a long key
         return row  # type: ignore[no-any-return]
 
+    def pending_rows(self, keys: Sequence[bytes]) -> dict[bytes, bytes | None]:
+        """Return the pending rows that `kv` has for these keys, with None for a deleted one."""
+        found = {}
+        for layer in filter(None, (self._committing, self._filling)):
+            rows = layer.tables["kv"]
+            for key in keys:
+                if key in rows:
+                    found[key] = rows[key]
+        return found
+
+    def has_pending_rows(self, start: bytes, end: bytes) -> bool:
+        """Return whether `kv` has a pending row or deletion with start <= key < end."""
+        layers = filter(None, (self._committing, self._filling))
+        return any(any(layer.keys_between("kv", start, end)) for layer in layers)
+
     def put(self, table: str, key: bytes, row: bytes | None) -> None:
         """Set a pending row; None deletes it."""
         layer = self._filling

@@ -166,6 +166,7 @@ class Assembly:
         return LocalStore(
             storage=state.reader,
             barrier=self.reads.barrier,
+            buffered=self.reads.buffered,
             notifier=state.notifier,
             watched=state.watched,
             admission=admission,
@@ -191,6 +192,7 @@ class Assembly:
                 admission=self.writes.admission,
                 proposer=self.proposer,
                 barrier=self.reads.barrier,
+                buffered=self.reads.buffered,
                 notifier=self.state.notifier,
                 watched=self.state.watched,
                 calls=Calls(self.store, self.writes.sealing),

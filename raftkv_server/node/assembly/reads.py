@@ -14,6 +14,7 @@ from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.damage.copies import ask_digests
 from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
+from raftkv_server.node.reads.buffered_reads import BufferedReads
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.hang_monitor import HangMonitor
@@ -44,6 +45,7 @@ class ReadParts:
             logger=env.logger,
         )
         self.barrier = ReadBarrier(self._read_index, state.committer.visible)
+        self.buffered = BufferedReads(machine, state.committer, state.watched, self.make_apply_barrier())
         has_read_index = {"replicated", "linearizable_reads"} <= consensus.capabilities
         self.lag_monitor = LagMonitor(machine, consensus.engine, env.clock, alone=not has_read_index)
         self.hang_monitor = HangMonitor(config, lambda: state.committer.job, consensus.engine, env.clock, env.logger)
@@ -59,7 +61,16 @@ class ReadParts:
 
     def make_apply_barrier(self) -> ReadBarrier:
         """Return a barrier that waits for apply, and not for storage."""
-        return ReadBarrier(self._read_index, self._applied)
+        return ReadBarrier(self._read_index, self._state.committer.when_applied)
+
+    def metrics(self) -> dict[str, int | float]:
+        buffered = self.buffered.barrier.metrics()
+        return {name: count + buffered[name] for name, count in self.barrier.metrics().items()}
+
+    async def close(self) -> None:
+        """Fail the reads that wait for a barrier."""
+        await self.buffered.barrier.close()
+        await self.barrier.close()
 
     def _on_faulty(self, reason: str) -> None:
         self._consensus.engine.refuse_to_lead(reason)
@@ -74,10 +85,6 @@ class ReadParts:
                 code="bad_parameter",
             )
         return self._consensus.engine.read_index(level, timeout_s)
-
-    def _applied(self, index: int) -> Awaitable[None]:
-        """Wait until `index` is applied. That takes a storage commit only if it is not applied yet."""
-        return self._state.committer.visible(0 if self._state.machine.applied.index >= index else index)
 
     def _users_confirmed_at(self) -> float | None:
         """A node that has not applied its own log, or whose data is faulty, cannot vouch for its users."""

@@ -63,7 +63,7 @@ def make_status(
             "proposer": proposer.metrics,
             "storage": lambda: {**state.storage.figures(), **state.committer.metrics()},
             "state": machine.metrics,
-            "reads": reads.barrier.metrics,
+            "reads": reads.metrics,
             "digests": reads.digest_check.metrics,
             "audit": state.audit.metrics,
         },

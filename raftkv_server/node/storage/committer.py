@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
 from contextlib import suppress
 from math import inf
@@ -84,6 +84,7 @@ class Committer:
         self._start_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._visible_waiters: list[tuple[int, asyncio.Future[None]]] = []
+        self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._durable_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._room_waiters: list[asyncio.Future[None]] = []
         self.room = buffer_bytes
@@ -110,8 +111,7 @@ class Committer:
         """Called in the writer thread, once for each layer."""
         self.failure: BaseException | None = None
         """The error of the commit that failed."""
-        self._commits = 0
-        self._syncs = 0
+        self._commits = self._syncs = 0
         self._commit_s_total = 0.0
         self._commit_s_max = 0.0
 
@@ -145,8 +145,8 @@ class Committer:
             self._start_soon()
             await waiter
 
-    def visible(self, index: int) -> Awaitable[None]:
-        """Return an awaitable that ends when new read transactions see `index`. Raises StorageError if that can never
+    def visible(self, index: int) -> asyncio.Future[None]:
+        """Return a future that ends when new read transactions see `index`. Raises StorageError if that can never
         happen, as do `make_durable` and `wait_for_room`."""
         if self._machine.visible.index >= index:
             waiter: asyncio.Future[None] = self._loop.create_future()
@@ -155,6 +155,14 @@ class Committer:
             waiter = self._waiter()
             self._visible_waiters.append((index, waiter))
             self._start_soon()
+        return waiter
+
+    def when_applied(self, index: int) -> asyncio.Future[None]:
+        """Like `visible`, but wait only for apply, and start no commit."""
+        if self._machine.applied.index >= index:
+            return self.visible(0)
+        waiter = self._waiter()
+        self._applied_waiters.append((index, waiter))
         return waiter
 
     async def make_durable(self, index: int) -> None:
@@ -197,6 +205,8 @@ class Committer:
 
     def applied(self, log_bytes: int) -> None:
         """Note that entries were applied which take `log_bytes` in the log."""
+        if self._applied_waiters:
+            self._release(self._applied_waiters, self._machine.applied.index)
         self._log_bytes += log_bytes
         self.logged_bytes += log_bytes
         self.room = max(0, self._buffer_bytes - self._machine.pending_bytes)
@@ -299,6 +309,7 @@ class Committer:
         if synced and self._snapshot_file is None:
             self._log_bytes = 0
         self._release(self._visible_waiters, self._machine.visible.index)
+        self._release(self._applied_waiters, self._machine.applied.index)  # a snapshot may have been installed
         self.room = max(0, self._buffer_bytes - self._machine.pending_bytes)
         if self.room:
             waiters, self._room_waiters = self._room_waiters, []
@@ -356,7 +367,9 @@ class Committer:
         self._fatal(f"a storage commit failed: {reason}")
 
     def _end_waits(self, error: StorageError) -> None:
-        waiters = [waiter for _index, waiter in (*self._visible_waiters, *self._durable_waiters)]
+        waiters = [
+            waiter for _index, waiter in (*self._applied_waiters, *self._visible_waiters, *self._durable_waiters)
+        ]
         _refuse((*waiters, *self._room_waiters), error)
 
     # ---------------------------------------------------------------- storages that are not durable

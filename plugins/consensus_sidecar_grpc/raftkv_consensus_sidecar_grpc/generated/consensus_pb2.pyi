@@ -280,10 +280,14 @@ class SubmitResult(_message.Message):
     def __init__(self, outcome: _Optional[_Union[Outcome, str]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., reason: _Optional[str] = ..., retryable: bool = ...) -> None: ...
 
 class ReadIndexRequest(_message.Message):
-    __slots__ = ("timeout_ms",)
+    __slots__ = ("timeout_ms", "asker", "asker_term")
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    ASKER_FIELD_NUMBER: _ClassVar[int]
+    ASKER_TERM_FIELD_NUMBER: _ClassVar[int]
     timeout_ms: int
-    def __init__(self, timeout_ms: _Optional[int] = ...) -> None: ...
+    asker: str
+    asker_term: int
+    def __init__(self, timeout_ms: _Optional[int] = ..., asker: _Optional[str] = ..., asker_term: _Optional[int] = ...) -> None: ...
 
 class ReadIndexResponse(_message.Message):
     __slots__ = ("index", "reason")

@@ -142,7 +142,7 @@ def test_a_stale_read_fails_rather_than_go_back_while_the_node_is_away(run: Any,
             assert [key for key, _record in (await store.range(b"", None, level="stale", revision=1)).rows] == [
                 b"first"
             ]
-            await at.node.store.get(b"a")
+            await at.node.store.get_many([])  # commits
             assert (await store.get(b"a", level="stale"))[0].value == b"1"
 
     run(work())
@@ -239,5 +239,93 @@ def test_a_lock_and_a_hand_over_need_no_commit(run: Any, bench: Any, eventually:
             await waiting
             assert at.cost() == {"Propose": 4}  # the claim, the work, the release, and the new holder's record
             assert (await reader.get(b"work", level="stale"))[0].value == b"2"
+
+    run(work())
+
+
+@pytest.fixture
+def member(bench):
+    """`async with member() as (at, store)`: a node that needs barriers. It has put `a` and deleted `first`, but not
+    committed that."""
+
+    @asynccontextmanager
+    async def start():
+        async with bench() as at:
+            store = await at.worker()
+            await store.propose(commands.put(b"old", b"0"))
+            await store.get(b"old")
+            await store.get(b"old", level="stale")
+            at.node.parts.node_machine.on_alone(False)
+            await store.propose(commands.put(b"a", b"1"))
+            await store.propose(commands.delete(b"first"))
+            at.count_messages()
+            yield at, store
+
+    return start
+
+
+def test_gets_and_unchanged_ranges_need_no_commit(run, member):
+    """Each shows the newest revision, in a worker and in the node. Stale reads do not go back behind it."""
+
+    async def work():
+        async with member() as (at, worker_store):
+            for store in (worker_store, at.node.store):
+                record, info = await store.get(b"a")
+                assert (record.value, info.revision) == (b"1", 4)
+                records, _info = await store.get_many([b"first", b"old", b"x" * 4_000])
+                assert [each and each.value for each in records] == [None, b"0", None]
+                is_new = commands.compare(b"a", commands.Target.MOD, commands.Operator.EQUAL, 3)
+                outcome = await store.query(commands.txn([is_new], [commands.op_get(b"first")], []))
+                assert (outcome.revision, outcome.payload) == (4, [True, [[]]])
+                for options in ({}, {"count": True}, {"keys_only": True}):
+                    page = await store.range(b"g", None, **options)
+                    assert ([key for key, _record in page.rows], page.info.revision) == ([b"old"], 4)
+            assert (await worker_store.get(b"old", level="stale"))[1].revision == 4
+            assert at.cost() == {"BarrierRequest": 6}
+            assert (await worker_store.get(b"a", level="stale"))[0].value == b"1"
+
+    run(work())
+
+
+@pytest.mark.parametrize(("start", "end", "keys"), [(b"a", b"b", [b"a"]), (b"b", None, [b"old"])])
+def test_a_range_with_a_buffered_change_waits_for_its_commit(run, member, start, end, keys):
+    """That holds for a new key and for a deleted one."""
+
+    async def work():
+        async with member() as (at, store):
+            assert [key for key, _record in (await store.range(start, end)).rows] == keys
+            assert at.cost() == {"BarrierRequest": 1, "commits": 1}
+
+    run(work())
+
+
+def test_a_large_buffered_value_is_read_from_storage(run, member):
+    """The node does not send it through its socket."""
+
+    async def work():
+        async with member() as (at, store):
+            await store.propose(commands.put(b"large", bytes(300_000)))
+            assert len((await store.get(b"large"))[0].value) == 300_000
+            assert at.cost()["commits"] == 1
+
+    run(work())
+
+
+def test_a_commit_that_overtakes_an_overlay_wins(run, member):
+    """Otherwise one read would mix the overlay's records with later ones."""
+
+    async def work():
+        async with member() as (at, store):
+            ask = store._reading._overlay_barrier
+
+            async def overtaken(*arguments):
+                overlay = await ask(*arguments)
+                await store.propose(commands.txn([], [commands.op_put(key, b"2") for key in (b"a", b"old")], []))
+                await at.node.store.get_many([])
+                return overlay
+
+            store._reading._overlay_barrier = lambda *arguments: asyncio.ensure_future(overtaken(*arguments))
+            records, info = await store.get_many([b"a", b"old"])
+            assert ([each.value for each in records], info.revision) == ([b"2", b"2"], 5)
 
     run(work())

@@ -94,7 +94,6 @@ func (p *process) Fatal(code int, reason string) {
 func run() {
 	faults := &process{logger: report.New(os.Stderr, slog.LevelInfo)}
 	dieWithParent(faults)
-	shareCores()
 	node, err := net.FileConn(os.Stdin)
 	if err != nil {
 		faults.Fatal(report.ExitConfiguration, fmt.Sprintf("standard input must be a socket from a node: %v", err))
@@ -121,14 +120,6 @@ func listen(wire *frames.Wire, answer frames.Handler, faults *process) {
 		faults.Fatal(report.ExitNode, fmt.Sprintf("the node: %v", err))
 	}
 	faults.once.Do(func() { os.Exit(report.ExitAsked) })
-}
-
-// shareCores leaves half of the cores to the node and its workers, unless GOMAXPROCS says otherwise. With a spare core,
-// Go wakes a second thread for every message between goroutines.
-func shareCores() {
-	if os.Getenv("GOMAXPROCS") == "" {
-		runtime.GOMAXPROCS(max(1, runtime.GOMAXPROCS(0)/2))
-	}
 }
 
 // dieWithParent makes the kernel kill this process when the node dies, even if this process is suspended.

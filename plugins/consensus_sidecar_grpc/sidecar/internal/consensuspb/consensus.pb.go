@@ -1692,8 +1692,12 @@ func (x *SubmitResult) GetRetryable() bool {
 }
 
 type ReadIndexRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	TimeoutMs     uint64                 `protobuf:"varint,1,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	TimeoutMs uint64                 `protobuf:"varint,1,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	// Only between members: the one that asks, and the highest term that it knew after the read had begun. Its question
+	// then counts as its confirmation of the leader. Releases up to 0.1.6 neither send nor read these.
+	Asker         string `protobuf:"bytes,2,opt,name=asker,proto3" json:"asker,omitempty"`
+	AskerTerm     uint64 `protobuf:"varint,3,opt,name=asker_term,json=askerTerm,proto3" json:"asker_term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1731,6 +1735,20 @@ func (*ReadIndexRequest) Descriptor() ([]byte, []int) {
 func (x *ReadIndexRequest) GetTimeoutMs() uint64 {
 	if x != nil {
 		return x.TimeoutMs
+	}
+	return 0
+}
+
+func (x *ReadIndexRequest) GetAsker() string {
+	if x != nil {
+		return x.Asker
+	}
+	return ""
+}
+
+func (x *ReadIndexRequest) GetAskerTerm() uint64 {
+	if x != nil {
+		return x.AskerTerm
 	}
 	return 0
 }
@@ -3222,10 +3240,13 @@ const file_consensus_proto_rawDesc = "" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x12.consensus.OutcomeR\aoutcome\x12/\n" +
 	"\bposition\x18\x02 \x01(\v2\x13.consensus.PositionR\bposition\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1c\n" +
-	"\tretryable\x18\x04 \x01(\bR\tretryable\"1\n" +
+	"\tretryable\x18\x04 \x01(\bR\tretryable\"f\n" +
 	"\x10ReadIndexRequest\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\x01 \x01(\x04R\ttimeoutMs\"A\n" +
+	"timeout_ms\x18\x01 \x01(\x04R\ttimeoutMs\x12\x14\n" +
+	"\x05asker\x18\x02 \x01(\tR\x05asker\x12\x1d\n" +
+	"\n" +
+	"asker_term\x18\x03 \x01(\x04R\taskerTerm\"A\n" +
 	"\x11ReadIndexResponse\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x0e\n" +

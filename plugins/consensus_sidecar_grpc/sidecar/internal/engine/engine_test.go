@@ -7,8 +7,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"raftkv/sidecar/internal/config"
 	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/engine"
 	"raftkv/sidecar/internal/report"
 	"raftkv/sidecar/internal/testnode"
 )
@@ -80,6 +83,31 @@ func TestReadIndex(t *testing.T) {
 			waitFor(t, "the index to be applied", func() bool {
 				return reader.node.State().GetApplied().GetIndex() >= answer.GetIndex()
 			})
+		}
+	}
+}
+
+// Only another voter in the leader's term saves the round, and only if the two are a majority.
+func TestQuestionOfAVoterConfirmsTheLeader(t *testing.T) {
+	t.Parallel()
+	c := begin(t, 3, nil)
+	var leader, follower *member
+	var term uint64
+	waitFor(t, "a read without a round", func() bool {
+		leader = c.leader()
+		follower, term = c.others(leader)[0], leader.engine.Standing().GetTerm()
+		return leader.engine.IsConfirmedBy(follower.config.NodeID, term)
+	})
+	for name, isConfirmed := range map[string]bool{
+		"an older release":  leader.engine.IsConfirmedBy("", 0),
+		"a later term":      leader.engine.IsConfirmedBy(follower.config.NodeID, term+100),
+		"no voter":          leader.engine.IsConfirmedBy("observer", term),
+		"the leader itself": leader.engine.IsConfirmedBy(leader.config.NodeID, term),
+		"at a follower":     follower.engine.IsConfirmedBy(leader.config.NodeID, term),
+		"two of four":       engine.AreMajority([]raft.Server{{ID: "a"}, {ID: "b"}, {ID: "c"}, {ID: "d"}}, "a", "b"),
+	} {
+		if isConfirmed {
+			t.Error(name)
 		}
 	}
 }

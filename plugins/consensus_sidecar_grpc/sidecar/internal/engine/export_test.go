@@ -5,6 +5,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/peers"
 )
 
@@ -13,6 +14,15 @@ func (e *Engine) HasDistant() bool {
 	running, err := e.now()
 	return err == nil && running.transport.HasDistant(3*time.Millisecond)
 }
+
+// IsConfirmedBy reports whether this member answers a read of another one without a round.
+func (e *Engine) IsConfirmedBy(asker string, term uint64) bool {
+	_, ok := e.reads.confirmedByAsker(&pb.ReadIndexRequest{Asker: asker, AskerTerm: term})
+	return ok
+}
+
+// AreMajority is areMajority.
+var AreMajority = areMajority
 
 // KeepUpWait is keepUpWait.
 var KeepUpWait = keepUpWait

@@ -31,6 +31,9 @@ func (s *peerService) Forward(ctx context.Context, request *peerpb.ForwardReques
 }
 
 func (s *peerService) ReadIndex(ctx context.Context, request *pb.ReadIndexRequest) (*pb.ReadIndexResponse, error) {
+	if index, ok := s.engine.reads.confirmedByAsker(request); ok {
+		return &pb.ReadIndexResponse{Index: index}, nil
+	}
 	ctx, cancel := within(ctx, request.GetTimeoutMs())
 	defer cancel()
 	index, err := s.engine.reads.lead(ctx)

@@ -2,6 +2,7 @@ package engine
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -54,7 +55,7 @@ func (e *Engine) ReadIndex(ctx context.Context, timeoutMS uint64) *pb.ReadIndexR
 	ctx, cancel := within(ctx, timeoutMS)
 	defer cancel()
 	for {
-		_, found, err := e.leader(ctx)
+		running, found, err := e.leader(ctx)
 		index := uint64(0)
 		switch {
 		case err != nil:
@@ -62,7 +63,7 @@ func (e *Engine) ReadIndex(ctx context.Context, timeoutMS uint64) *pb.ReadIndexR
 		case found.mine:
 			index, err = e.reads.lead(ctx)
 		default:
-			index, err = e.askIndex(ctx, found.address)
+			index, err = e.askIndex(ctx, running, found)
 		}
 		if err == nil {
 			return &pb.ReadIndexResponse{Index: index}
@@ -77,7 +78,8 @@ func (e *Engine) ReadIndex(ctx context.Context, timeoutMS uint64) *pb.ReadIndexR
 	}
 }
 
-func (e *Engine) askIndex(ctx context.Context, leader peers.Address) (uint64, error) {
+func (e *Engine) askIndex(ctx context.Context, running *running, found leadership) (uint64, error) {
+	leader := found.address
 	peer, err := e.calls.Peer(leader)
 	if err != nil {
 		return 0, err
@@ -86,7 +88,11 @@ func (e *Engine) askIndex(ctx context.Context, leader peers.Address) (uint64, er
 	defer cancel()
 	asked, stop := e.untilReplaced(asked, leader, 0)
 	defer stop()
-	answer, err := peer.ReadIndex(asked, &pb.ReadIndexRequest{TimeoutMs: uint64(left(asked).Milliseconds())})
+	request := &pb.ReadIndexRequest{TimeoutMs: uint64(left(asked).Milliseconds())}
+	if running.transport.CheckVote() == nil {
+		request.Asker, request.AskerTerm = string(e.me), found.term
+	}
+	answer, err := peer.ReadIndex(asked, request)
 	if err != nil {
 		return 0, unavailable("the leader, %s, did not answer: %v", leader.NodeID, err)
 	}
@@ -94,6 +100,30 @@ func (e *Engine) askIndex(ctx context.Context, leader peers.Address) (uint64, er
 		return 0, unavailable("%s: %s", leader.NodeID, answer.GetReason())
 	}
 	return answer.GetIndex(), nil
+}
+
+// confirmedByAsker returns the index without a round, if this leader and the member that asks are a majority. Both
+// were still in this term after the read had begun, so no later leader had been elected by then.
+func (r *reads) confirmedByAsker(request *pb.ReadIndexRequest) (uint64, bool) {
+	e, term := r.engine, request.GetAskerTerm()
+	running, err := e.now()
+	if err != nil {
+		return 0, false
+	}
+	index := running.raft.CommitIndex()
+	isMajority := areMajority(voters(running.raft), e.me, raft.ServerID(request.GetAsker()))
+	leads := running.raft.State() == raft.Leader && running.raft.CurrentTerm() == term
+	return index, isMajority && leads && e.termAt(index) == term
+}
+
+func areMajority(voters []raft.Server, members ...raft.ServerID) bool {
+	count := 0
+	for _, voter := range voters {
+		if slices.Contains(members, voter.ID) {
+			count++
+		}
+	}
+	return 2*count > len(voters)
 }
 
 // lead returns the index as the leader.

@@ -1,0 +1,110 @@
+"""Answers the barriers of gets and ranges from the write buffer, so that they need no storage commit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from raftkv_core.commands.records import KEY_PREFIX, KEYS_END
+from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.interfaces.consensus import Level
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.reads.barrier import ReadBarrier
+from raftkv_server.node.reads.watch_registry import LOOKUPS_MAX, WatchRegistry
+from raftkv_server.node.storage.committer import Committer
+from raftkv_server.reads.overlay import Overlay, Place
+
+__all__ = ["Answer", "BufferedReads"]
+
+OVERLAY_BYTES_MAX: Final = 256 << 10
+"""Larger rows are read from storage, because sending them would delay the node's heartbeats."""
+SEARCHED_BYTES_MAX: Final = 8 << 20
+"""A fuller buffer is not searched for a range, as sorting its keys would delay them too."""
+
+Answer = int | Overlay | RequestError
+"""The index that storage now shows and the read must see, or an overlay, or why the read fails."""
+
+
+class BufferedReads:
+    def __init__(
+        self, machine: StateMachine, committer: Committer, watched: WatchRegistry, barrier: ReadBarrier
+    ) -> None:
+        """`barrier` must wait only for apply."""
+        self._machine = machine
+        self._committer = committer
+        self._watched = watched
+        self.barrier = barrier
+
+    def ask(self, level: Level, timeout_s: float, places: Sequence[Place], reply: Callable[[Answer], None]) -> None:
+        """Pass a barrier for reads of these places, and call `reply` once. The caller enforces its own timeout."""
+        self.barrier.join(level, timeout_s).add_done_callback(partial(self._answer, places, reply))
+
+    def reach(self, level: Level, timeout_s: float, places: Sequence[Place]) -> asyncio.Future[int | Overlay]:
+        """Like `ask`, but return a future."""
+        reached: asyncio.Future[int | Overlay] = asyncio.get_running_loop().create_future()
+
+        def reply(answer: Answer) -> None:
+            if reached.cancelled():
+                return
+            if isinstance(answer, RequestError):
+                reached.set_exception(answer)
+            else:
+                reached.set_result(answer)
+
+        self.ask(level, timeout_s, places, reply)
+        return reached
+
+    def _answer(self, places: Sequence[Place], reply: Callable[[Answer], None], applied: asyncio.Future[int]) -> None:
+        if (error := applied.exception()) is not None:
+            assert isinstance(error, RequestError)
+            reply(error)
+        elif (index := applied.result()) <= self._machine.visible.index:
+            reply(index)
+        elif (overlay := self._make_overlay(places)) is not None:
+            self._raise_floor()
+            reply(overlay)
+        else:
+            self._committer.visible(index).add_done_callback(partial(_reply_after_commit, reply, index))
+
+    def _make_overlay(self, places: Sequence[Place]) -> Overlay | None:
+        """Return the changes of these places; None if their readers must wait for a commit."""
+        machine, buffer = self._machine, self._machine.buffer
+        if not machine.is_between_entries:
+            return None
+        if not machine.visible_revision or machine.compacted > machine.visible_revision:
+            return None  # a new epoch or a move may have changed keys without a history, which the floor relies on
+        keys = []
+        for place in places:
+            if isinstance(place, bytes):
+                keys.append(KEY_PREFIX + place)
+            elif self._may_have_changed(*place):
+                return None
+        rows = buffer.pending_rows(keys)
+        if sum([len(row) for row in rows.values() if row]) > OVERLAY_BYTES_MAX:
+            return None
+        return Overlay(machine.visible.index, machine.state.encode(), rows)
+
+    def _may_have_changed(self, start: bytes, end: bytes | None) -> bool:
+        buffer = self._machine.buffer
+        if buffer.pending_bytes > SEARCHED_BYTES_MAX:
+            return True
+        return buffer.has_pending_rows(KEY_PREFIX + start, KEYS_END if end is None else KEY_PREFIX + end)
+
+    def _raise_floor(self) -> None:
+        """Keep later stale reads from going back behind the overlay. Mark the changed keys first, unless watches
+        have done so: stale gets of all other keys then need no commit either."""
+        machine, watched = self._machine, self._watched
+        if machine.revision <= watched.floor:
+            return
+        if not watched.ranges:
+            changes = machine.changed_since(watched.floor, LOOKUPS_MAX)
+            if 0 < len(changes) < LOOKUPS_MAX:
+                watched.on_changes(changes[0][0] - 1, changes)
+        watched.raise_floor(machine.revision)
+
+
+def _reply_after_commit(reply: Callable[[Answer], None], index: int, commit: asyncio.Future[Any]) -> None:
+    error = commit.exception()
+    reply(index if error is None else Unavailable(str(error)))

@@ -1,0 +1,41 @@
+"""A CPU limit is found wherever systemd, Docker or Kubernetes put it."""
+
+from math import inf
+
+import pytest
+
+from raftkv_core import system
+from raftkv_core._util.cgroups import cpu_limit
+from raftkv_server.frontend.listener_settings import ListenerSettings
+
+PERIOD = {"cpu.cfs_period_us": "100000"}
+CASES = {
+    "v2 in a container": ("0::/", "/", "cgroup2", {"cpu.max": "150000 100000"}, 1.5),
+    "v2 on a parent": ("0::/a/b", "/", "cgroup2", {"a/cpu.max": "200000 100000", "a/b/cpu.max": "max 100000"}, 2),
+    "v2 without a limit": ("0::/a", "/", "cgroup2", {"a/cpu.max": "max 100000"}, inf),
+    "v1 in Docker": ("3:cpu,cpuacct:/docker/1", "/docker/1", "cgroup", {"cpu.cfs_quota_us": "50000", **PERIOD}, 0.5),
+    "v1 without a limit": ("1:cpu:/", "/", "cgroup", {"cpu.cfs_quota_us": "-1", **PERIOD}, inf),
+    "the mount of another group": ("0::/a", "/b", "cgroup2", {"cpu.max": "100000 100000"}, inf),
+}
+
+
+@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+def test_limit_is_read(tmp_path, case):
+    """The lowest limit on the way to the root counts."""
+    group, root, kind, files, cores = case
+    mount = f"37 36 0:33 {root} {tmp_path} rw shared:9 - {kind} cgroup rw"
+    for name, text in {"cgroup": group, "mountinfo": mount, **files}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text + "\n")
+    assert cpu_limit(tmp_path) == cores
+
+
+@pytest.mark.parametrize(
+    ("limit", "workers", "expected"), [(inf, 0, (8, 1_000)), (1.5, 0, (2, 4_000)), (1, 3, (3, 1_000))]
+)
+def test_fewer_workers_take_as_many_connections(monkeypatch, limit, workers, expected):
+    """A number of workers that the operator has set stays."""
+    monkeypatch.setattr(system, "visible_cores", lambda: 64)
+    monkeypatch.setattr(system, "cpu_limit", lambda: limit)
+    settings = ListenerSettings(bind="127.0.0.1:1", workers=workers)
+    assert (settings.worker_count, settings.connections_per_worker) == expected
