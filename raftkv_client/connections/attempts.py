@@ -1,4 +1,4 @@
-"""The retry rules of a call: which node to ask, when to ask again, and what a failure means.
+"""Executes a call: asks one node after another, for as long as `retry_rules.py` allows.
 
 A call is a generator of steps (`Exchange`, `Pause`). A driver executes them, and sends the answer back or throws
 an OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So both clients follow the same rules:
@@ -20,13 +20,14 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Generator, Mapping
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 from raftkv_client.connections.deadlines import NODE_TIMEOUT_S, PATIENCE, REFUSAL_S, retry_needs_s, with_deadline
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.local import CannotOpen
 from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
 from raftkv_client.connections.request_log import is_logging_requests, log_attempt
+from raftkv_client.connections.retry_rules import Failure, Verdict, decide_retry, retry_window_s
 from raftkv_client.connections.wire import NotSent, Request, Response, document
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
 from raftkv_client.system import clock
@@ -46,13 +47,6 @@ PAUSE_S: Final = 0.05
 PAUSE_MAX_S: Final = 1.0
 RATE_PAUSE_MAX_S: Final = 5.0
 """An admin may raise the limit meanwhile."""
-REFUSED_S: Final = 2.0
-"""A call without its own `timeout` fails after this long if it has tried all nodes, and none has ever answered.
-Most often the address is wrong, or no node runs.
-"""
-FIRST_WRITE_RETRY_S: Final = 300.0
-"""How long the first write under a client id may be retried. The store forgets ids after ten minutes, unless
-configured otherwise, and would then apply the write twice."""
 
 _FULL: Final = ("overloaded", "dedupe_full", "too_many_leases", "too_many_watches")
 
@@ -119,9 +113,7 @@ class Call(Generic[T]):
         """When the last attempt began, by the clock passed to `attempts`."""
 
 
-def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some microseconds per call
-    nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], float] = clock
-) -> Steps[T]:
+def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], float] = clock) -> Steps[T]:
     """Execute a call within `timeout` seconds, unless it has its own. Raises RequestError."""
     if nodes.local and sys.is_finalizing():
         raise Unavailable(f"{nodes} has ended with the program; use `atexit` for last calls", code="cannot_open")
@@ -130,104 +122,174 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
     # Releasing a lock lets others write, so it counts as a write here.
     if nodes.sequence_numbers.abandoned and (call.is_sequenced or call.request.method == "DELETE"):
         yield from settle(nodes, until - began, clock)
-    is_unknown = False
-    """Whether an earlier attempt may have been applied, or may still be."""
-    error: RequestError | None = None
-    sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
-    rivals = nodes.rivals
-    refusals = 0
-    patience = PATIENCE if call.needs_outcome else 1.0
-    needed_s = 0.0
-    """The least time for a further attempt, once a node has refused the write."""
+    progress = _Progress(nodes, call, clock, began, until)
     try:
         while True:
-            node = nodes.current
-            call.tried += 1
-            call.sent = clock()
-            left = min(ATTEMPT_MAX_S, max(until - call.sent, 0.001))
-            is_last = len(nodes.all) == 1 or left <= 1
-            attempt_timeout = left
-            if not is_last:
-                attempt_timeout = min(left, call.waits + max(needed_s, min(ATTEMPT_S, left / 2) * patience))
-            request = call.request
-            if attempt_timeout < REFUSAL_S and call.needs_outcome:
-                request = with_deadline(request, attempt_timeout)
-            head, refused_epochs = node.head, nodes.refused_epochs
-            exchange = node, request.encode(head + sequence.head if sequence else head), attempt_timeout, rivals
+            node, refused_epochs = nodes.current, nodes.refused_epochs
+            exchange = progress.begin_attempt(node)
             try:
                 if is_logging_requests():
-                    answer = yield from _exchange_and_log(exchange, request, call.tried + refusals)
+                    answer = yield from _exchange_and_log(exchange, progress.request, call.tried + progress.refusals)
                 else:
                     answer = yield exchange
                 if nodes.refused_epochs is not refused_epochs:
                     _drop_superseded(nodes, answer, refused_epochs)
             except Overtaken as raised:
-                nodes.leave(node, raised.winner, "slow to connect")
-                rivals = Rivals(rivals.nodes, rivals.after_s * 2)  # a distant node may be the only one that can serve
+                progress.follow_rival(raised.winner)
                 continue
             except OSError as raised:
-                rivals = rivals.without(node)  # a hung node still accepts connections
-                error = no_answer_error(node, raised, call)
+                answer, progress.error = None, no_answer_error(node, raised, call)
             else:
-                node.has_answered = True
-                if "raftkv-succeeds" in answer.headers:
-                    nodes.refuse_epoch(answer.headers["raftkv-succeeds"])
+                progress.note_answer(answer)
                 if answer.status < 300:
-                    if sequence:
-                        nodes.sequence_numbers.release(sequence)
-                    try:
-                        return call.read(answer)
-                    except (KeyError, TypeError, ValueError) as foreign:
-                        raise InvalidRequest(
-                            f"{node.url} does not answer like a RaftKV node", code="foreign_answer"
-                        ) from foreign
-                error = error_of(answer.status, bytes(answer.body))
-                if error.code in call.absent:
-                    return call.absent[error.code]
-                if error.code == "held":  # the node has already waited as long as requested
-                    raise error
-                if error.code == "unauthorized" and nodes.has_new_token(node, head):
-                    continue
-                # A store that has forgotten the id has applied no attempt since, and refuses any still under way.
-                if error.code == "turn_passed" and (not is_unknown or clock() - began < _dedupe_s(answer)):
-                    sequence, is_unknown = SequenceNumber(), False
-                    continue
-                if call.needs_outcome:
-                    needed_s = max(needed_s, retry_needs_s(request, clock() - call.sent))
-            if error.outcome == "unknown" and call.only_reads:  # a proxy's page; a read changes nothing
-                error = Unavailable(str(error), code=error.code, retryable=error.retryable)
-            is_unknown = is_unknown or error.outcome == "unknown"
-            if error.code == "rate_limited":
-                call.tried -= 1  # nothing has failed
-                refusals += 1
-                pause = min(error.details.get("retry_after_s", 1), RATE_PAUSE_MAX_S) + _pause(refusals - 2, 0, error)
-                if call.is_patient or nodes.is_patient:
-                    until += clock() - call.sent + pause
-            else:
-                if error.retryable:
-                    nodes.leave(node, reason=error.code)
-                pause = _pause(*divmod(call.tried, len(nodes.all)), error)
-            last = until if is_unknown else until - needed_s
-            if sequence and sequence.number == 1 and is_unknown:
-                last = min(until, began + FIRST_WRITE_RETRY_S)
-            elif error.code == "unreachable" and call.timeout is None and not nodes.have_answered:
-                last = min(until, began + REFUSED_S) if call.tried >= len(nodes.all) else until
-            if not error.retryable or clock() + pause >= last:
-                error = _last(error, is_unknown=is_unknown)
-                if sequence:
-                    nodes.sequence_numbers.release(sequence, error)
-                raise error from None  # its message includes that of the connection's error
-            if pause:
-                yield Pause(pause)
-            if call.with_wait is not None:
-                call.waits = max(0.001, call.waits - (clock() - call.sent))
-                call.request = call.with_wait(call.waits)
+                    return _read_answer(call, node, answer)
+                progress.error = error_of(answer.status, bytes(answer.body))
+                if progress.error.code in call.absent:
+                    return call.absent[progress.error.code]
+            yield from progress.prepare_retry(answer)
     except GeneratorExit:  # it was cancelled
-        if sequence:
-            nodes.sequence_numbers.abandoned.add(sequence)
+        progress.abandon()
         raise
-    finally:
-        error = None  # break the reference cycle with its traceback
+
+
+class _Progress:
+    """The state of one call between its attempts."""
+
+    error: RequestError
+    """The error of the last attempt, until `prepare_retry` has judged it."""
+    refusals = 0
+    """The attempts that were over the caller's rate."""
+    _may_be_applied = False
+    _answer_s = 0.0
+    """The least time for a further attempt, once a node has refused the write."""
+
+    def __init__(self, nodes: Nodes, call: Call[Any], clock: Callable[[], float], began: float, until: float) -> None:
+        self._nodes = nodes
+        self._call = call
+        self._clock = clock
+        self._began = began
+        self._until = until
+        self._rivals = nodes.rivals
+        self.sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
+
+    def begin_attempt(self, node: Node) -> Exchange:
+        """Encode the request. While there are other nodes to ask, this one gets only a part of the time."""
+        call = self._call
+        call.tried += 1
+        call.sent = self._clock()
+        timeout_s = min(ATTEMPT_MAX_S, max(self._until - call.sent, 0.001))
+        if len(self._nodes.all) > 1 and timeout_s > 1:
+            share_s = min(ATTEMPT_S, timeout_s / 2) * (PATIENCE if call.needs_outcome else 1.0)
+            timeout_s = min(timeout_s, call.waits + max(self._answer_s, share_s))
+        self._node, self._head, self.request = node, node.head, call.request
+        if timeout_s < REFUSAL_S and call.needs_outcome:
+            self.request = with_deadline(call.request, timeout_s)
+        head = self._head + self.sequence.head if self.sequence else self._head
+        return node, self.request.encode(head), timeout_s, self._rivals
+
+    def follow_rival(self, winner: Node) -> None:
+        """Go to the node that has accepted a connection first. Rivals then begin later, because a distant node may be
+        the only one that can serve."""
+        self._nodes.leave(self._node, winner, "slow to connect")
+        self._rivals = Rivals(self._rivals.nodes, self._rivals.after_s * 2)
+
+    def note_answer(self, answer: Response) -> None:
+        self._node.has_answered = True
+        if "raftkv-succeeds" in answer.headers:
+            self._nodes.refuse_epoch(answer.headers["raftkv-succeeds"])
+        if self.sequence and answer.status < 300:
+            self._nodes.sequence_numbers.release(self.sequence)
+
+    def abandon(self) -> None:
+        """Leave the write to `settle`, as it may still arrive."""
+        if self.sequence:
+            self._nodes.sequence_numbers.abandoned.add(self.sequence)
+
+    def prepare_retry(self, answer: Response | None) -> Steps[None]:
+        """Return when the request may be sent again after `error`, or raise the call's last error."""
+        try:
+            verdict = decide_retry(self._gather_facts(answer))
+            if verdict is Verdict.HELD:
+                raise self.error
+            if verdict is Verdict.NEW_CLIENT_ID:
+                self.sequence, self._may_be_applied = SequenceNumber(), False
+            elif verdict is not Verdict.NEW_TOKEN:
+                self._note_failure(is_answered=answer is not None)
+                if verdict is Verdict.GIVE_UP:
+                    self._give_up()
+                yield from self._wait(self._stay_for_rate() if verdict is Verdict.SAME_NODE else self._leave_node())
+        finally:
+            del self.error  # it would form a reference cycle with its traceback
+
+    def _gather_facts(self, answer: Response | None) -> Failure:
+        code = self.error.code
+        return Failure(
+            code,
+            self.error.retryable,
+            self._may_be_applied,
+            age_s=self._clock() - self._began,
+            remembered_s=_dedupe_s(answer) if answer is not None and code == "turn_passed" else 0.0,
+            has_new_token=code == "unauthorized" and self._nodes.has_new_token(self._node, self._head),
+        )
+
+    def _note_failure(self, *, is_answered: bool) -> None:
+        call, error = self._call, self.error
+        if not is_answered:
+            self._rivals = self._rivals.without(self._node)  # a hung node still accepts connections
+        elif call.needs_outcome:
+            self._answer_s = max(self._answer_s, retry_needs_s(self.request, self._clock() - call.sent))
+        if error.outcome == "unknown" and call.only_reads:  # a proxy's page; a read changes nothing
+            self.error = Unavailable(str(error), code=error.code, retryable=error.retryable)
+        elif error.outcome == "unknown":
+            self._may_be_applied = True
+
+    def _stay_for_rate(self) -> float:
+        """Return the pause until the caller is within its rate."""
+        call = self._call
+        call.tried -= 1  # nothing has failed
+        self.refusals += 1
+        asked_s: float = min(self.error.details.get("retry_after_s", 1), RATE_PAUSE_MAX_S)
+        pause_s = asked_s + _pause(self.refusals - 2, 0, self.error)
+        if call.is_patient or self._nodes.is_patient:
+            self._until += self._clock() - call.sent + pause_s
+        return pause_s
+
+    def _leave_node(self) -> float:
+        """Go to the next node, and return the pause before asking it."""
+        self._nodes.leave(self._node, reason=self.error.code)
+        return _pause(*divmod(self._call.tried, len(self._nodes.all)), self.error)
+
+    def _wait(self, pause_s: float) -> Steps[None]:
+        """Pause before the next attempt, or give up if that would begin too late."""
+        call, nodes = self._call, self._nodes
+        has_tried_all = self.error.code == "unreachable" and call.tried >= len(nodes.all)
+        window_s = retry_window_s(
+            self._until - self._began,
+            answer_s=self._answer_s,
+            may_be_applied=self._may_be_applied,
+            is_first_write=self.sequence is not None and self.sequence.number == 1,
+            finds_no_node=has_tried_all and call.timeout is None and not nodes.have_answered,
+        )
+        if self._clock() + pause_s >= self._began + window_s:
+            self._give_up()
+        if pause_s:
+            yield Pause(pause_s)
+        if call.with_wait is not None:
+            call.waits = max(0.001, call.waits - (self._clock() - call.sent))
+            call.request = call.with_wait(call.waits)
+
+    def _give_up(self) -> NoReturn:
+        self.error = _last(self.error, is_unknown=self._may_be_applied)
+        if self.sequence:
+            self._nodes.sequence_numbers.release(self.sequence, self.error)
+        raise self.error from None  # its message includes that of the connection's error
+
+
+def _read_answer(call: Call[T], node: Node, answer: Response) -> T:
+    try:
+        return call.read(answer)
+    except (KeyError, TypeError, ValueError) as foreign:
+        raise InvalidRequest(f"{node.url} does not answer like a RaftKV node", code="foreign_answer") from foreign
 
 
 def _exchange_and_log(exchange: Exchange, request: Request, attempt: int) -> Steps[Response]:

@@ -1,7 +1,7 @@
 """Converts commands of the first release, which a log may still contain, to today's form with the same effect.
 
 Entries of that release have format 1. Other differences in its data are handled where it is read: the state row and
-the settings in `meta`, and a data directory's identity in `process/datadir.py`.
+the settings in `meta`, and a data directory's identity in `process/datadir/`.
 """
 
 from __future__ import annotations

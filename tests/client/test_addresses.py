@@ -86,7 +86,7 @@ def test_a_distant_node_is_not_overtaken_for_ever() -> None:
 
 def test_a_new_client_tries_every_node_before_it_gives_up(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first may take long to fail, for example in a TLS handshake."""
-    monkeypatch.setattr(attempts, "REFUSED_S", 0.0)
+    monkeypatch.setattr("raftkv_client.connections.retry_rules.REFUSED_S", 0.0)
     ask(f"127.0.0.1:{REFUSING},127.0.0.1:{served.port}")
     assert served.store.asked
 
@@ -102,7 +102,7 @@ def test_the_error_says_that_all_addresses_refused(
     resolve: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The call does not wait for its timeout."""
-    monkeypatch.setattr(attempts, "REFUSED_S", 0.0)
+    monkeypatch.setattr("raftkv_client.connections.retry_rules.REFUSED_S", 0.0)
     resolve(REFUSING, REFUSING)
     with pytest.raises(Unavailable, match="refused"):
         ask("http://localhost:1")

@@ -276,7 +276,7 @@ def test_new_folders_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 def test_copies_of_its_locks_end_with_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A child has such copies if it was forked while the store opened, or has not run yet."""
     with ExitStack() as copies, Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
-        monkeypatch.setattr(datadir, "_write_pid", lambda number: copies.callback(os.close, os.dup(number)))
+        monkeypatch.setattr(datadir.lock, "write_pid", lambda number: copies.callback(os.close, os.dup(number)))
         db.add("count")
         db.close()
         assert db.add("count") == 2

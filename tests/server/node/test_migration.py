@@ -141,7 +141,7 @@ CRASHES = {
     "cluster": (migration, "begin_engine"),
     "the end": (DataDirectory, "end_migration"),
     "in the end": (DataDirectory, "_write_identity"),
-    "after the end": (datadir, "sync"),
+    "after the end": (datadir.directory, "sync"),
 }
 
 

@@ -18,6 +18,7 @@ from raftkv_core.interfaces.consensus import Member
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import NODE_ID_PATTERN
 from raftkv_transport_http_falcon.api.description import NO_CONTENT, Answer, document, manages, reports, writes
+from raftkv_transport_http_falcon.api.management.predecessors import Wait, is_observer, plan_join
 from raftkv_transport_http_falcon.api.messages import schemas
 from raftkv_transport_http_falcon.api.messages.answers import JSON, MSGPACK, respond
 from raftkv_transport_http_falcon.api.messages.documents import read_document
@@ -105,7 +106,8 @@ class MembersAdminResource(MembersResource):
         address = address or known.get(node_id) or known[old]
         check_member("node_id", node_id, "address", address)
         await _wait_for_leader(store)
-        await store.add_member(_with_role(node_id, address, role, found, [old]), timeout_s=timeout_s)
+        successor = Member(node_id, address, is_observer=is_observer(found, node_id, role, [old]))
+        await store.add_member(successor, timeout_s=timeout_s)
         if old in _addresses(await _members(store)):  # a repeated request may have removed it already
             if too_few := await _too_few_without(old, store):
                 raise Unavailable(
@@ -167,13 +169,6 @@ class UpgradeResource(Resource):
         resp.status = 204
 
 
-def _with_role(node_id: str, address: str, role: str, found: Members, former: Collection[str] = ()) -> Member:
-    """Without a `role`, a member keeps its own, and a new one takes that of the `former` members that it replaces."""
-    observes = {each["node_id"]: each["role"] == "observer" for each in found if each["role"] != "learner"}
-    inherited = observes.get(node_id, any(observes.get(each) for each in former))
-    return Member(node_id, address, is_observer=role == "observer" if role else inherited)
-
-
 def _no_member(node_id: str, known: Collection[str]) -> InvalidRequest:
     return InvalidRequest(f"{node_id} is not a member; the members are {', '.join(known)}", code="no_such_member")
 
@@ -181,7 +176,8 @@ def _no_member(node_id: str, known: Collection[str]) -> InvalidRequest:
 async def add_member(store: Store, node_id: str, address: str, role: str, *, timeout_s: float) -> None:
     """Add a member, or change its role. Raises InvalidRequest if another member has the same address, as only one of
     them could run, or if too few voters would be left."""
-    member = _with_role(node_id, address, role, found := await _members(store))
+    found = await _members(store)
+    member = Member(node_id, address, is_observer=is_observer(found, node_id, role))
     if member.is_observer and (too_few := await _too_few_without(node_id, store)):
         raise InvalidRequest(f"nothing was changed: {too_few}. Restart or remove them first", code="too_few_left")
     for each in found:
@@ -199,20 +195,15 @@ async def take_address(store: Store, node_id: str, address: str, role: str, *, t
     cluster's secret, so they are gone. An interrupted call can be repeated. Raises Unavailable, also while another
     address changes hands: its former member still counts for the majority."""
     await _wait_for_leader(store)
-    found = await _members(store)
-    # A learner stays in the list if it is lost together with the leader that was adding it.
-    counted = [each for each in found if each["role"] != "learner" or each["reachable"]]
-    addresses = [each["address"] for each in counted if each["address"] != address]
-    is_under_way = any(each["node_id"] == node_id for each in found)
-    if not is_under_way and (busy := [each for each in addresses if addresses.count(each) > 1]):
+    plan = plan_join(await _members(store), node_id, address, role)
+    if isinstance(plan, Wait):
         raise Unavailable(
-            f"nothing was changed: the member at {busy[0]} is being replaced. If that does not end, start its node, "
-            "or remove the former member with `raftkv members remove`"
+            f"nothing was changed: the member at {plan.address} is being replaced. If that does not end, start its "
+            "node, or remove the former member with `raftkv members remove`"
         )
-    former = {each["node_id"] for each in found if each["address"] == address} - {node_id}
-    await store.add_member(_with_role(node_id, address, role, found, former), timeout_s=timeout_s)
+    await store.add_member(Member(node_id, address, is_observer=plan.is_observer), timeout_s=timeout_s)
     for each in await _members(store):
-        if each["node_id"] in former:
+        if each["node_id"] in plan.predecessors:
             if each["reachable"]:
                 raise Unavailable(f"{each['node_id']} was not removed, as it still answers at {address}")
             await remove_member(store, each["node_id"], force=False, timeout_s=CHANGE_S)

@@ -1,0 +1,77 @@
+"""Decides whether a failed request may be sent again. `attempts.py` gathers the facts, and acts on the result.
+
+Sending a write again is safe while the store remembers its sequence number, and would thus not apply it twice.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+__all__ = ["Failure", "Verdict", "decide_retry", "retry_window_s"]
+
+REFUSED_S: Final = 2.0
+"""A call without its own `timeout` fails after this long if it has tried all nodes, and none has ever answered.
+Most often the address is wrong, or no node runs.
+"""
+FIRST_WRITE_RETRY_S: Final = 300.0
+"""How long the first write under a client id may be retried. The store forgets ids after ten minutes, unless
+configured otherwise, and would then apply the write twice."""
+
+
+class Failure(NamedTuple):
+    """The facts about a failed attempt."""
+
+    code: str
+    is_retryable: bool
+    may_be_applied: bool = False
+    """Whether an earlier attempt of the call may have been applied, or may still be."""
+    age_s: float = 0.0
+    """The time since the call began."""
+    remembered_s: float = 0.0
+    """How long the store remembers a client's id, if its answer says so."""
+    has_new_token: bool = False
+
+
+class Verdict(Enum):
+    HELD = auto()
+    """Another client holds the lock. The node has already waited as long as requested, so this is the result."""
+    NEW_TOKEN = auto()
+    """Send it again at once, as the token has changed."""
+    NEW_CLIENT_ID = auto()
+    """Send it again at once, under a new id. The store has applied no attempt, and refuses any still under way."""
+    SAME_NODE = auto()
+    """Wait until the caller is within its rate."""
+    NEXT_NODE = auto()
+    GIVE_UP = auto()
+
+
+def decide_retry(failure: Failure) -> Verdict:
+    """Decide how a call goes on. SAME_NODE and NEXT_NODE hold only within `retry_window_s`."""
+    if failure.code == "held":
+        return Verdict.HELD
+    if failure.code == "unauthorized" and failure.has_new_token:
+        return Verdict.NEW_TOKEN
+    if failure.code == "turn_passed":  # the store has forgotten the client's id
+        would_remember_an_attempt = failure.age_s < failure.remembered_s
+        if would_remember_an_attempt or not failure.may_be_applied:
+            return Verdict.NEW_CLIENT_ID
+    if not failure.is_retryable:
+        return Verdict.GIVE_UP
+    if failure.code == "rate_limited":
+        return Verdict.SAME_NODE
+    return Verdict.NEXT_NODE
+
+
+def retry_window_s(
+    timeout_s: float, *, answer_s: float, may_be_applied: bool, is_first_write: bool, finds_no_node: bool
+) -> float:
+    """Return how long after the start of a call its last attempt may begin. `answer_s` is the time that a node may
+    take to refuse a write."""
+    if may_be_applied and is_first_write:
+        return min(timeout_s, FIRST_WRITE_RETRY_S)
+    if finds_no_node:
+        return min(timeout_s, REFUSED_S)
+    if may_be_applied:
+        return timeout_s
+    return timeout_s - answer_s  # an attempt without an answer would turn "not applied" into "unknown"

@@ -1,0 +1,210 @@
+"""Opens a data directory for a node, and records the steps of its life there."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from raftkv_core._util.files import sync, write_file
+from raftkv_core.config import Config
+from raftkv_core.errors import DataDirectoryError, IdentityMismatch
+from raftkv_server.process import socketdir
+from raftkv_server.process.datadir.identity import (
+    DirectoryIdentity,
+    Migration,
+    describe_mismatch,
+    identify,
+    read_identity,
+    read_migration,
+)
+from raftkv_server.process.datadir.layout import Layout
+from raftkv_server.process.datadir.lock import DirectoryLock
+from raftkv_server.process.datadir.pid_files import note_pid
+
+__all__ = ["DataDirectory"]
+
+
+class DataDirectory(Layout):
+    """A data directory that belongs to this node and that this process has locked."""
+
+    def __init__(self, path: Path, lock: DirectoryLock, identity: DirectoryIdentity) -> None:
+        super().__init__(path)
+        self._lock: DirectoryLock | None = lock
+        self._socket = ""
+        """Path of the node socket, after `prepare_socket`."""
+        self.identity = identity
+
+    @classmethod
+    def open(
+        cls,
+        config: Config,
+        *,
+        environ: Mapping[str, str] = os.environ,
+        recovering: bool = False,
+        migrating: bool = False,
+        restoring: bool = False,
+    ) -> DataDirectory:
+        """Take the lock (or the supervisor's), check the directory's identity, and create its folders.
+
+        `recovering` and `migrating` also open a directory in which that operation was interrupted. `restoring` marks
+        a new directory as unrestored before it writes anything else.
+
+        Raises DirectoryLocked, IdentityMismatch, or DataDirectoryError if the directory is unusable.
+        """
+        layout = Layout(config.node.data_dir)
+        lock = DirectoryLock.inherit(layout, environ) or DirectoryLock.acquire(layout)
+        if restoring and layout.holds_data():
+            lock.close()
+            raise DataDirectoryError(
+                f"{layout.path} is no longer empty and was not changed; restore into an empty directory"
+            )
+        try:
+            identity = identify(layout, config)
+            if layout.recovery_file.exists() and not recovering:
+                raise DataDirectoryError(
+                    f"the recovery of data directory {layout.path} was interrupted; complete it with: raftkv "
+                    "recover --force-new-cluster --config CONFIG"
+                )
+            layout.refuse_if_overtaken()
+            if not migrating and (begun := read_migration(layout)):
+                raise DataDirectoryError(
+                    f"the change of engine in data directory {layout.path} was interrupted; complete it with: "
+                    f"raftkv migrate --config CONFIG --to {begun.to}"
+                )
+            for folder in (layout.log, layout.storage, layout.consensus, layout.streams, layout.run):
+                folder.mkdir(mode=0o700, exist_ok=True)
+            data = cls(layout.path, lock, identity)
+            if restoring:
+                data.mark_unrestored()
+            if config.node.auto_join and not layout.holds_data():
+                data.begin_joining()
+            if identity != read_identity(layout):
+                layout.with_room(layout.identity_file, data._write_identity)
+            layout.with_room(layout.pid_file, lambda: note_pid(layout.pid_file))
+        except BaseException:
+            if restoring:
+                layout.forget()
+            lock.close()
+            raise
+        return data
+
+    def adopt_cluster_id(self, cluster_id: str) -> None:
+        """Store the cluster's id (32 hex digits) durably. Once set, it can never change."""
+        known = self.identity.cluster_id
+        if known == cluster_id:
+            return
+        if known:
+            raise IdentityMismatch(describe_mismatch(self, "cluster", known, cluster_id))
+        self.identity.cluster_id = cluster_id
+        self._write_identity()
+
+    @property
+    def faulty(self) -> str:
+        """The reason not to trust the data here, or ""."""
+        return self.faulty_file.read_text(encoding="utf-8").strip() if self.faulty_file.exists() else ""
+
+    def mark_faulty(self, reason: str) -> None:
+        """Store the reason durably; only a repair removes it. Raises OSError."""
+        write_file(self.faulty_file, f"{reason}\n".encode())
+
+    def mark_unrestored(self) -> None:
+        """Mark the directory as empty until `raftkv restore` has loaded the cluster's initial data: before that, no
+        entry can be applied. Raises OSError."""
+        write_file(self.unrestored_file, b"raftkv restore\n")
+
+    def begin_joining(self) -> None:
+        """From now on, every start asks to join the cluster, until `end_joining`. Raises DirectoryFull or OSError."""
+        if not self.joining_file.exists():
+            self.write_running(self.joining_file, b"node.join_addr\n")
+
+    def end_joining(self) -> None:
+        """Stop asking, because this node is a member. If it is removed later, it does not ask again."""
+        if self.joining_file.exists():
+            _remove(self.joining_file)
+
+    def end_beginning(self) -> None:
+        """Drop the request of `ask_to_begin`, so that it acts only once."""
+        if self.beginning_file.exists():
+            _remove(self.beginning_file)
+
+    def mark_overtaken(self, address: str) -> None:
+        """Record that another cluster answers at `address`; see `refuse_if_overtaken`. Raises DirectoryFull or
+        OSError."""
+        self.write_running(self.overtaken_file, f"{address}\n".encode())
+
+    def begin_recovery(self) -> None:
+        """From now on, only a recovery can open this directory."""
+        write_file(self.recovery_file, b"raftkv recover --force-new-cluster\n")
+
+    def end_recovery(self) -> None:
+        _remove(self.recovery_file)
+
+    def begin_migration(self, migration: Migration) -> None:
+        """From now on, only `raftkv migrate` can open this directory."""
+        write_file(self.migration_file, _document(migration))
+
+    def end_migration(self, migration: Migration) -> None:
+        """Assign the directory to the new engine."""
+        self.identity.consensus = migration.to
+        self._write_identity()
+        _remove(self.migration_file)
+
+    def clear_engine(self) -> None:
+        """Remove the old engine's files and the log."""
+        for folder in (self.log, self.consensus):
+            shutil.rmtree(folder)
+            folder.mkdir(mode=0o700)
+
+    def prepare_socket(self) -> Path:
+        """Return a free path for the node socket, short even if this directory's path is long, and record it in
+        `run`.
+
+        A node that replaces a dead one gets the same path, so its workers can reconnect.
+        """
+        recorded = socketdir.read_record(self.socket_file)
+        socket = socketdir.reuse(recorded) or socketdir.create(self.run)
+        self._socket = str(socket)
+        if str(socket) != recorded:
+            self.write_running(self.socket_file, os.fsencode(socket) + b"\n")
+        return socket
+
+    def close(self, *, for_children: bool = False) -> None:
+        """Remove the socket and pid file, then release the lock. May be called twice."""
+        if self._lock is None:
+            return
+        with suppress(OSError):  # a failed disk has been reported already; the next start cleans up
+            if self._socket:
+                socketdir.remove(self._socket)
+                self.socket_file.unlink(missing_ok=True)
+            self.pid_file.unlink(missing_ok=True)
+        lock, self._lock = self._lock, None  # first, as another thread may fork
+        lock.close(for_children=for_children)
+
+    def leave_to_parent(self) -> None:
+        """Call this in a forked child, whose copy of the lock would outlast its parent."""
+        if self._lock is not None:
+            self._lock.leave_to_parent()
+            self._lock = None
+
+    def __enter__(self) -> DataDirectory:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _write_identity(self) -> None:
+        write_file(self.identity_file, _document(self.identity))
+
+
+def _document(content: msgspec.Struct) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(content), indent=2) + b"\n"
+
+
+def _remove(mark: Path) -> None:
+    mark.unlink()
+    sync(mark.parent)

@@ -1,0 +1,149 @@
+"""The files and folders of a data directory.
+
+DATA/identity.json    cluster id, node id, engines, format version
+DATA/lock             held while a node runs; contains the pid of the holder
+DATA/faulty           the reason, if this node's data once differed from the other members'
+DATA/damaged/         the store, while the node repairs it (`node/damage/files.py`)
+DATA/unrestored       exists until `raftkv restore` has loaded the cluster's initial data
+DATA/joining          exists while the node asks to join a cluster
+DATA/beginning        left by `raftkv begin`, until the node has begun a cluster
+DATA/overtaken        the address at which this restored node found another cluster; it starts no more
+DATA/recovering       exists while `raftkv recover` changes the directory
+DATA/migrating        exists while `raftkv migrate` changes the directory; holds the target (`Migration`)
+DATA/log/  DATA/storage/  DATA/consensus/  DATA/streams/
+DATA/run/             resolved.json, socket (path of the node socket), node.pid, crashes, hiding
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from raftkv_core._util.files import make_folder, write_file
+from raftkv_core.config.node_id import IDENTITY_FILE
+from raftkv_core.errors import DataDirectoryError, DirectoryFull, Unavailable
+from raftkv_server.process.datadir.pid_files import read_pid
+
+__all__ = ["Layout"]
+
+_NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
+
+
+class Layout:
+    """The paths in one data directory. Creates nothing."""
+
+    def __init__(self, path: Path | str) -> None:
+        self.path = Path(path)
+        self.identity_file = self.path / IDENTITY_FILE
+        self.lock_file = self.path / "lock"
+        self.faulty_file = self.path / "faulty"
+        self.damaged = self.path / "damaged"
+        self.unrestored_file = self.path / "unrestored"
+        self.joining_file = self.path / "joining"
+        self.beginning_file = self.path / "beginning"
+        self.overtaken_file = self.path / "overtaken"
+        self.recovery_file = self.path / "recovering"
+        self.migration_file = self.path / "migrating"
+        self.log = self.path / "log"
+        self.log_reserve = self.log / "reserve"
+        self.storage = self.path / "storage"
+        self.consensus = self.path / "consensus"
+        self.streams = self.path / "streams"
+        self.run = self.path / "run"
+        self.resolved_file = self.run / "resolved.json"
+        self.socket_file = self.run / "socket"
+        self.crashes_file = self.run / "crashes"
+        self.hiding_file = self.run / "hiding"
+        self.clock_file = self.run / "clock"
+        self.pid_file = self.run / "node.pid"
+        self.transfer_file = self.run / "transferred"
+
+    def node_socket(self) -> Path:
+        """Return the path of the node socket. Raises Unavailable if no node has recorded one."""
+        try:
+            return Path(os.fsdecode(self.socket_file.read_bytes()).strip())
+        except FileNotFoundError:
+            raise Unavailable(
+                f"no node runs on {self.path}; unless it is starting, run: raftkv serve CONFIG", code="node_away"
+            ) from None
+
+    def read_hiding(self) -> list[str]:
+        """Return the tables in which the node has found that damage hides rows."""
+        with suppress(FileNotFoundError):
+            return self.hiding_file.read_text("utf-8", "replace").split()
+        return []
+
+    def lock_holder(self) -> str:
+        """Return the pid of the last process that took the lock, or "unknown"."""
+        with suppress(OSError), self.lock_file.open("rb") as file:
+            return read_pid(file.fileno()) or "unknown"
+        return "unknown"
+
+    def require_store(self) -> None:
+        """Raise DataDirectoryError if the store is set aside for a repair."""
+        if self.damaged.exists():
+            raise DataDirectoryError(
+                f"the store in {self.path} is damaged and waits for its repair; start the node, use another "
+                "member, or export what is readable with `raftkv salvage`"
+            )
+
+    def write_running(self, path: Path, data: bytes) -> None:
+        """Write a small file. If the disk is full, release the log's reserve first. Raises DirectoryFull."""
+        self.with_room(path, lambda: write_file(path, data))
+
+    def with_room(self, path: Path, write: Callable[[], None]) -> None:
+        """Call `write` to create `path`; if the disk is full, release the log's reserve and try again."""
+        for is_last in (False, True):
+            try:
+                write()
+            except OSError as error:
+                if error.errno not in _NO_ROOM:
+                    raise
+                if is_last:
+                    raise DirectoryFull(
+                        f"no space left for {path}; free some space on its file system, then start again"
+                    ) from error
+                self.log_reserve.unlink(missing_ok=True)
+            else:
+                return
+
+    def holds_data(self) -> bool:
+        """Return whether a node has ever written here: an identity file, or anything in the data folders."""
+        return self.identity_file.exists() or any(
+            folder.is_dir() and any(folder.iterdir()) for folder in self._with_data
+        )
+
+    def has_joined(self) -> bool:
+        """Return whether the node has been a member. Only meaningful for one with `node.join_addr`."""
+        return self.holds_data() and not self.joining_file.exists()
+
+    def ask_to_begin(self) -> None:
+        """Let a node with `node.auto_join` begin a cluster, now or at its next start. Raises OSError."""
+        make_folder(self.path)
+        write_file(self.beginning_file, b"raftkv begin\n")
+
+    def refuse_if_overtaken(self) -> None:
+        """Raise DataDirectoryError if this restored node has ever found another cluster, which may now be down."""
+        if self.overtaken_file.exists():
+            address = self.overtaken_file.read_text("utf-8", "replace").strip()
+            raise DataDirectoryError(
+                f"a member of a cluster has answered at {address}, so this restored node begins no second one. To "
+                f"join that cluster, move {self.path} away. To keep the restored data, empty the other nodes, and "
+                f"then delete {self.overtaken_file}, or restore again into an empty directory"
+            )
+
+    def forget(self) -> None:
+        """Remove all data of a node whose creation failed. The `unrestored` mark goes last."""
+        for folder in self._with_data:
+            shutil.rmtree(folder, ignore_errors=True)
+        self.identity_file.unlink(missing_ok=True)
+        self.unrestored_file.unlink(missing_ok=True)
+
+    @property
+    def _with_data(self) -> Sequence[Path]:
+        return self.log, self.storage, self.consensus, self.streams

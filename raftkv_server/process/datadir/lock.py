@@ -1,0 +1,107 @@
+"""Keeps a second process out of a data directory.
+
+The lock is an `flock`, so the kernel releases it however the process ends. It is on the directory, which nobody takes
+for a leftover, and on the file, which is all that earlier releases lock. The supervisor takes it first and passes its
+descriptors to the node, so the directory stays locked while a dead node is restarted.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from typing import Final
+
+from raftkv_core import system
+from raftkv_core._util.files import make_folder
+from raftkv_core.errors import DataDirectoryError, DirectoryLocked
+from raftkv_server.process.datadir.layout import Layout
+from raftkv_server.process.datadir.pid_files import read_pid, write_pid
+from raftkv_server.process.owners import Owner, other_owner
+
+__all__ = ["LOCK_FD", "DirectoryLock"]
+
+LOCK_FD: Final = "RAFTKV_LOCK_FD"
+"""Environment variable of the node: the lock's descriptors, with commas, if the supervisor holds it already."""
+
+
+class DirectoryLock:
+    """Exclusive use of a data directory, until `close` or the end of every process that has the descriptors.
+
+    If root locks another user's directory, that user gets all that root has written there, at `close`.
+    """
+
+    def __init__(self, descriptors: Sequence[int], owner: Owner | None = None) -> None:
+        self.descriptors = descriptors
+        self._owner = owner
+
+    @classmethod
+    def acquire(cls, layout: Layout) -> DirectoryLock:
+        """Take the lock, creating the directory if necessary. Raises DirectoryLocked, which names the holder."""
+        with ExitStack() as undo:
+            try:
+                owner = other_owner(layout.path)
+                make_folder(layout.path)
+                undo.callback(os.close, file := system.open_file(layout.lock_file, os.O_RDWR | os.O_CREAT))
+                system.lock(file)
+                undo.callback(os.close, guard := system.guard_lock_file(layout.lock_file))
+            except BlockingIOError:
+                raise DirectoryLocked(
+                    f"data directory {layout.path} is in use by process {layout.lock_holder()}; "
+                    "stop that process or choose another directory"
+                ) from None
+            except OSError as error:
+                raise DataDirectoryError(
+                    f"data directory {layout.path} is unusable: {error.strerror}; "
+                    "make it writable for this user or choose another directory"
+                ) from error
+            lock = cls((guard, file), owner)
+            lock._give_back()  # now too, so that the next command still finds the owner if this one is killed
+            if layout.identity_file.exists() or read_pid(file) is not None:  # otherwise it is somebody's own file
+                layout.with_room(layout.lock_file, lambda: write_pid(file))
+            undo.pop_all()
+        return lock
+
+    @classmethod
+    def inherit(cls, layout: Layout, environ: Mapping[str, str]) -> DirectoryLock | None:
+        """Return the lock that the supervisor passed on, or None if there is none."""
+        numbers = environ.get(LOCK_FD)
+        if numbers is None:
+            return None
+        descriptors = [int(number) for number in numbers.split(",")]
+        for descriptor in descriptors:
+            os.set_inheritable(descriptor, False)
+        first = (
+            layout.path if len(descriptors) > 1 else layout.lock_file
+        )  # a supervisor of 0.1.5 passes only the file
+        if not os.path.samestat(os.fstat(descriptors[0]), first.stat()):
+            raise DataDirectoryError(f"{LOCK_FD} is not the lock of {layout.path}; start the node without it")
+        return cls(descriptors)
+
+    def close(self, *, for_children: bool = False) -> None:
+        """With `for_children`, their copies of the descriptors lose the lock too. Raises DataDirectoryError if root's
+        files cannot be left to the directory's owner."""
+        try:
+            self._give_back()
+        finally:
+            descriptors, self.descriptors = self.descriptors, ()  # first, as another thread may fork
+            for descriptor in descriptors:
+                if for_children:
+                    system.unlock_copies(descriptor)
+                os.close(descriptor)
+
+    def leave_to_parent(self) -> None:
+        """Call this in a forked child, whose copy of the lock would outlast its parent."""
+        self._owner = None
+        self.close()
+
+    def _give_back(self) -> None:
+        if (owner := self._owner) is None:
+            return
+        try:
+            owner.give_back()
+        except OSError as error:
+            raise DataDirectoryError(
+                f"{owner.top} belongs to user {owner.uid}, and root cannot leave its files to that user: "
+                f"{error.strerror}; run this as the owner"
+            ) from error
