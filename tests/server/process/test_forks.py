@@ -34,6 +34,22 @@ def test_the_parents_garbage_closes_no_descriptor_of_a_fork(tmp_path: Path) -> N
     assert ended.returncode == 0, ended.stderr
 
 
+ENDING_CHILD = """
+import atexit, threading
+atexit.register(print, "the child's handler")
+threading.Thread(target=lambda: (threading.main_thread().join(), print("the child's thread"))).start()
+"""
+
+
+def test_a_fork_ends_like_an_interpreter(tmp_path: Path) -> None:
+    """It waits for its threads, and runs only its own exit handlers. CPython has no public call for either."""
+    (tmp_path / "child").mkdir()
+    (tmp_path / "child" / "__main__.py").write_text(ENDING_CHILD)
+    parent = "import atexit; atexit.register(print, 'the parent')" + PARENT
+    said = subprocess.check_output([sys.executable, "-c", parent], cwd=tmp_path, text=True)
+    assert said.splitlines() == ["the child's thread", "the child's handler", "the parent"]
+
+
 def test_an_unknown_python_starts_new_interpreters(monkeypatch) -> None:
     """Its private calls may have changed."""
     monkeypatch.setattr(forks, "holds_more", lambda _own: False)
