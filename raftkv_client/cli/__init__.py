@@ -38,7 +38,7 @@ _BY_GROUP: Final = {
         ("status", "cluster.status:status", "Show the cluster: members, lag, releases, alarms."),
         ("doctor", "cluster.doctor:doctor", "Check every member, and say what to do."),
         ("top", "cluster.top:top", "Show live what each caller uses."),
-        ("token", "cluster.tokens:app", "Give callers names, rights and tokens."),
+        ("token", "cluster.tokens:app", "Manage users, their permissions and tokens."),
         ("role", "cluster.roles:app", "Give the same rules to several users."),
         ("quota", "cluster.quotas:app", "Limit the keys and bytes below a prefix."),
         ("members", "cluster.members:app", "Show the members of a cluster, and change them."),

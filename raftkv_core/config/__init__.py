@@ -286,12 +286,12 @@ class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Names and rights on this node, its audit log, and the alarm for its certificates."""
+    """Users and rights on this node, its audit log, and the alarm for its certificates."""
 
     cut_off_s: Annotated[
         float,
         Meta(
-            description="Seconds without contact to a leader after which this node refuses the tokens of names, "
+            description="Seconds without contact to a leader after which this node refuses the tokens of users, "
             "which may have been removed meanwhile. At least 5; 0: never refuse.",
             ge=0,
         ),

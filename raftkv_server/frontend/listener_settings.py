@@ -41,7 +41,7 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     access: Annotated[
         Literal["auto", "names"],
         Meta(
-            description="names: clients need a name's token or certificate, or a token of token_file; auto: only if "
+            description="names: clients need a user's token or certificate, or a token of token_file; auto: only if "
             "token_file is set"
         ),
     ] = "auto"

@@ -107,14 +107,14 @@ def _limited_names(names: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
 
     if not names:
         return
-    limits = GaugeMetricFamily("raftkv_name_limit", "A limit of a name", labels=["name", "kind"])
+    limits = GaugeMetricFamily("raftkv_name_limit", "A limit of a user", labels=["name", "kind"])
     for each in names:
         for kind, most in each["limits"].items():
             limits.add_metric([each["name"], kind], most)
     yield limits
     for field in [field for field in names[0] if field not in ("name", "limits")]:
         family = (CounterMetricFamily if field.endswith("_total") else GaugeMetricFamily)(
-            f"raftkv_name_{field}", f"{field} of a name with a limit", labels=["name"]
+            f"raftkv_name_{field}", f"{field} of a user with a limit", labels=["name"]
         )
         for each in names:
             family.add_metric([each["name"]], each[field])

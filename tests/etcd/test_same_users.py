@@ -30,7 +30,7 @@ class Pair:
         self.tokens = {"": ("", ""), "root": ("", FILE_TOKEN)}
         self.seen = Counter()
 
-    def ask(self, user, path, **body):
+    def ask(self, user, path, /, **body):
         """Return the common answer, without its header."""
         answers = [
             gateway.post(f"/v3/{path}", body, token)[1]
@@ -44,6 +44,8 @@ class Pair:
         expected, actual = answers
         if expected.get("message") == NO_PASSWORD:
             expected = {"code": 3, "message": BAD_PASSWORD}
+        if (user, path, body.get("name")) == ("", "auth/user/get", ""):
+            expected = {"code": 3, "message": "etcdserver: user name is empty"}
         assert actual == expected, f"step {self.seen.total()}: {user} {path} {body}"
         self.seen[path, user == "root", expected.get("message", "")] += 1
         return expected

@@ -15,7 +15,7 @@ DOCS = "docs/reference/http-api.md"
 _NEXT_CAUSE = re.compile(r"[;.] (?=`)")
 
 _RIGHTS = """\
-The column *right* says what a caller needs on a listener with [names](#names-and-rights): `open` needs no token, and
+The column *right* says what a caller needs on a listener with [users](#users-and-rights): `open` needs no token, and
 `any` a valid one."""
 
 

@@ -16,7 +16,7 @@ Algorithm = Literal["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256
 
 
 class Match(Struct, forbid_unknown_fields=True, frozen=True):
-    """A name, for the tokens that have all of these claims. A list gives a claim several accepted values."""
+    """A user, for the tokens that have all of these claims. A list gives a claim several accepted values."""
 
     name: Annotated[str, Meta(min_length=1)]
     claims: Annotated[dict[str, str | bool | int | list[str | int] | dict[str, object]], Meta(min_length=1)]
@@ -24,7 +24,7 @@ class Match(Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """Tokens of one issuer, and the names that they stand for."""
+    """Tokens of one issuer, and the users that they stand for."""
 
     issuer: Annotated[str, Meta(description="the exact `iss` of the tokens")] = ""
     audience: Annotated[str, Meta(description="a value that their `aud` must have")] = ""
@@ -37,7 +37,7 @@ class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     ] = ()
     claim: Annotated[str, Meta(description="the claim that is looked up in names", min_length=1)] = "sub"
     names: Annotated[
-        dict[str, str], Meta(description="after match: each accepted value of that claim, with its name in RaftKV")
+        dict[str, str], Meta(description="after match: each accepted value of that claim, with its user in RaftKV")
     ] = {}
     person_claim: Annotated[str, Meta(description="the claim that names the person in the audit log")] = "sub"
     exchange_s: Annotated[
@@ -66,7 +66,7 @@ class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
 
 
 class JwtSettings(IssuerSettings, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """Tokens of one or more issuers, and the names that they stand for."""
+    """Tokens of one or more issuers, and the users that they stand for."""
 
     issuers: Annotated[
         tuple[IssuerSettings, ...], Meta(description="further issuers, each with options of its own like those above")

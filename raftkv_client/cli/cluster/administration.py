@@ -37,7 +37,7 @@ _TIMEOUT_S: Final = 45.0
 Local = Callable[[Path, Callable[[Any], Awaitable[dict[str, Any]]]], Any]
 """Runs a call on the `Administration` of the node with this configuration, and returns its answer."""
 
-Name = Annotated[str, typer.Argument(help="The caller's name.", show_default=False)]
+Name = Annotated[str, typer.Argument(help="The user's name.", show_default=False)]
 Read = Annotated[
     list[str] | None,
     typer.Option("--read", help="The right to read a key, or a prefix with *; repeatable.", show_default=False),

@@ -1,4 +1,4 @@
-"""The limits of a name, as people type and read them."""
+"""The limits of a user, as people type and read them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raftkv token`: names, their rights, limits and tokens."""
+"""`raftkv token`: users, their rights, limits and tokens."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from raftkv_client.steps.operations import quoted
 
 __all__ = ["app"]
 
-app = typer.Typer(name="token", help="Give callers names, rights and tokens.", no_args_is_help=True)
+app = typer.Typer(name="token", help="Manage users, their permissions and tokens.", no_args_is_help=True)
 
 Admin = Annotated[bool, typer.Option("--admin", help="The right to do everything.")]
 Metrics = Annotated[bool, typer.Option("--metrics", help="The right to read /metrics and the cluster's health.")]
@@ -64,10 +64,10 @@ def add(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Create a name or add rights to it, and print a new token.
+    """Create a user or add rights to it, and print a new token.
 
     The token is shown only this once. Standard output has nothing else, so it can
-    go straight into a token file. The name's earlier tokens stay valid.
+    go straight into a token file. The user's earlier tokens stay valid.
     """
     given: dict[str, Any] = {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
     given |= {"admin": admin, "metrics": metrics, "subject": subject, "token": not no_token}
@@ -90,7 +90,7 @@ def add(
 @app.command("list")
 @management_command
 def list_names(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
-    """Show all names with their rights, and the ids of their tokens."""
+    """Show all users with their rights, and the ids of their tokens."""
     found = (
         local_runner(context)(config, lambda users: users.list()) if config else ask_node(connect, "GET", "/v1/names")
     )
@@ -99,7 +99,7 @@ def list_names(connect: Connect, context: typer.Context, *, config: Config = Non
     elif found["names"]:
         print_table([_row(each) for each in found["names"]], ("name", "rights", "tokens"))
     else:
-        typer.echo("there are no names yet; `raftkv token add` makes one", err=True)
+        typer.echo("there are no users yet; `raftkv token add` makes one", err=True)
 
 
 def _row(known: dict[str, Any]) -> tuple[str, str, str]:
@@ -142,16 +142,16 @@ def remove(
     admin: Admin = False,
     metrics: Metrics = False,
     backup: Backup = False,
-    subject: Annotated[bool, typer.Option("--subject", help="The name's certificate.")] = False,
+    subject: Annotated[bool, typer.Option("--subject", help="The user's certificate.")] = False,
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Remove a name with all its tokens, or only the parts that the options select.
+    """Remove a user with all its tokens, or only the parts that the options select.
 
     Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
     """
     if token_id == "":  # most likely an unset shell variable, which must not remove the whole name
-        raise InvalidRequest("--id is empty; give a token's id, or leave the option out to remove the whole name")
+        raise InvalidRequest("--id is empty; give a token's id, or leave the option out to remove the whole user")
     given: dict[str, Any] = {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
     given |= {"admin": admin, "metrics": metrics, "subject": subject} | ({"backup": True} if backup else {})
     if config:
@@ -179,7 +179,7 @@ def revoke(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """End all exchanged tokens of an issuer or a person, under every name.
+    """End all exchanged tokens of an issuer or a person, under every user.
 
     Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
     """
@@ -213,7 +213,7 @@ def limit(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Limit what a name may use. Limits that are not given stay as they are.
+    """Limit what a user may use. Limits that are not given stay as they are.
 
     Each node counts rates and watches for itself; leases count for the cluster. Admins are never limited.
     """
@@ -242,7 +242,7 @@ def can(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Say whether a name has a right, and by which rule. Exit code 1 if it does not."""
+    """Say whether a user has a right, and by which rule. Exit code 1 if it does not."""
     if config:
         found = local_runner(context)(config, lambda users: users.can(name, right, os.fsencode(key)))
     else:

@@ -33,7 +33,7 @@ def top(
 ) -> None:
     """Show what each caller uses in the whole cluster, and the busiest prefixes, live until Ctrl-C.
 
-    A figure after a slash is the name's limit; rates and watches may reach it at each node.
+    A figure after a slash is the user's limit; rates and watches may reach it at each node.
     Only admins see other callers.
     """
     with connect() as db:

@@ -157,10 +157,10 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`bad_target`: it is not valid HTTP; `check_refused`: a [write check](../extend/plugins.md#a-write-check) "
         "refuses a value, and the idempotency key is used up",
     ),
-    ((401,), "`unauthorized`: the token is missing, unknown or expired, or no name has the certificate's subject"),
+    ((401,), "`unauthorized`: the token is missing, unknown or expired, or no user has the certificate's subject"),
     (
         (403,),
-        "`forbidden`: the caller [lacks a right](#names-and-rights); `cross_origin`: a web page of another origin "
+        "`forbidden`: the caller [lacks a right](#users-and-rights); `cross_origin`: a web page of another origin "
         "tried to change something",
     ),
     (
@@ -216,7 +216,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`no_leader`: the node is [cut off](../use/consistency.md#watches), so wait at another node; "
         "`no_data`: the node is new or has lost its disk, so read at another; "
         "`superseded`: the node's epoch is in the request's `Raftkv-Refused-Epochs`; "
-        "`names_unconfirmed`: the node has no leader to confirm [names](#names-and-rights); "
+        "`names_unconfirmed`: the node has no leader to confirm [users](#users-and-rights); "
         "`check_late`: a write check did not answer in time; "
         "`read_too_long`: read less at once, or allow more time; `too_far_behind`: the node cannot confirm "
         "that it is within `max_lag_ms`; `too_many_connections`, `overloaded`: retry after `Retry-After`",

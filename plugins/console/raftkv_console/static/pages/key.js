@@ -36,7 +36,7 @@ function details(key, version, signal) {
   ];
   const about = facts([
     ["Changed", version.time ? when(version.time) : muted("time not recorded")],
-    ["Writer", version.writer ?? muted("no name")],
+    ["Writer", version.writer ?? muted("no user")],
     ["Size", size(version.value.length)],
     ["Content type", version.contentType],
     ["Lease", version.lease ? leaseOf(key, version, signal) : muted("none")],

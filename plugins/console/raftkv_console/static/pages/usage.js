@@ -84,7 +84,7 @@ function trafficCards(top, limit) {
   );
   const about = `${callers ? "All nodes" : "None"} in the last ${top.window_s} s`;
   return [
-    card("Traffic", [muted(about), me.admin && button("Limit a name", () => limit(), "chip")], callers, missing),
+    card("Traffic", [muted(about), me.admin && button("Limit a user", () => limit(), "chip")], callers, missing),
     prefixes && card("Busiest prefixes", null, prefixes),
   ];
 }

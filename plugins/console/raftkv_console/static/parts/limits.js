@@ -100,9 +100,9 @@ export function editQuota(prefix, quota) {
 export function editRates(caller) {
   const box = input({ required: true, placeholder: "red" });
   return edit({
-    title: caller ? `Limits of ${caller.name}` : "Limit a name",
+    title: caller ? `Limits of ${caller.name}` : "Limit a user",
     hint: `Each node counts for itself. Admins are never limited.${caller ? "" : " An empty field changes nothing."}`,
-    subject: !caller && labelled("Name", box),
+    subject: !caller && labelled("User", box),
     labels: RATE_LIMITS,
     limits: caller?.limits ?? {},
     save: (body) => request("PATCH", `/v1/limits/${percentEncoded(fromText(caller?.name ?? box.value))}`, { body }),

@@ -37,7 +37,7 @@ _FLAGS: Final = ("admin", "metrics", "backup", "subject")
 class UsersResource(Resource):
     """GET: list the users."""
 
-    @reads("[list names](#names-and-rights) with their rights", document(schemas.Names), right="admin")
+    @reads("[list users](#users-and-rights) with their rights", document(schemas.Names), right="admin")
     async def on_get(self, req: Request, resp: Response) -> None:
         req.query()
         respond(req, resp, await Administration(req.store).list())
@@ -49,7 +49,7 @@ class UserResource(Resource):
     """POST: create a user or add to it. DELETE: remove it, or parts of it."""
 
     @writes(
-        "create a name, or add rights or a token to it",
+        "create a user, or add rights or a token to it",
         document(schemas.NameChanged),
         body={JSON: schemas.Grant, MSGPACK: None},
         right="admin",
@@ -61,7 +61,7 @@ class UserResource(Resource):
         respond(req, resp, await Administration(req.store).add(_text(caller), **grant))
 
     @writes(
-        "remove a name, or parts of it", document(schemas.NameChanged), "id", "read", "write", *_FLAGS, right="admin"
+        "remove a user, or parts of it", document(schemas.NameChanged), "id", "read", "write", *_FLAGS, right="admin"
     )
     async def on_delete(self, req: Request, resp: Response, caller: bytes) -> None:
         wants_msgpack(req)  # raises 406 before anything is removed
@@ -71,7 +71,7 @@ class UserResource(Resource):
 class RolesResource(Resource):
     """GET: list the roles."""
 
-    @reads("[list roles](#names-and-rights) with their rules and holders", document(schemas.Roles), right="admin")
+    @reads("[list roles](#users-and-rights) with their rules and holders", document(schemas.Roles), right="admin")
     async def on_get(self, req: Request, resp: Response) -> None:
         req.query()
         respond(req, resp, await Administration(req.store).list_roles())
@@ -135,7 +135,7 @@ class LimitsResource(Resource):
     """PATCH: change a user's limits. The clients' listener has it too, for the console."""
 
     @writes(
-        "[set or lift a name's limits](../run/limits.md#rates)",
+        "[set or lift a user's limits](../run/limits.md#rates)",
         document(schemas.Limited),
         body={JSON: schemas.LimitChanges, MSGPACK: None},
         right="admin",
@@ -153,7 +153,7 @@ class CanResource(Resource):
     """GET: whether a user has a right."""
 
     @reads(
-        "whether a name has a right",
+        "whether a user has a right",
         document(schemas.Allowed),
         "name.caller",
         "right",
@@ -172,7 +172,7 @@ class CanResource(Resource):
 class WhoamiResource(Resource):
     """GET: the caller's own name and rights."""
 
-    @reports("[the caller's own name and rules](#names-and-rights)", document(schemas.Caller), right="any")
+    @reports("[the caller's own name and rules](#users-and-rights)", document(schemas.Caller), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         req.query()
         respond(req, resp, req.store.whoami())

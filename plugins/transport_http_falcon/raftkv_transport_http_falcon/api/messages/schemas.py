@@ -401,8 +401,8 @@ class Settings(Struct, kw_only=True):
 
 
 class Rights(Struct, kw_only=True, forbid_unknown_fields=True):
-    """The rights of a name. A rule is a key, or a prefix followed by `*`. `subject` is the common name of the client
-    certificate that leads to the name."""
+    """The rights of a user. A rule is a key, or a prefix followed by `*`. `subject` is the common name of the client
+    certificate that leads to the user."""
 
     read: list[str] = []
     write: list[str] = []
@@ -413,14 +413,14 @@ class Rights(Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class Grant(Rights, kw_only=True):
-    """Rights to add to a name, and whether it gets a new token. With `ttl_s`, that token expires."""
+    """Rights to add to a user, and whether it gets a new token. With `ttl_s`, that token expires."""
 
     token: bool = True
     ttl_s: int | None = None
 
 
 class Token(Struct, kw_only=True):
-    """A token of a name, without its secret. `created` and `expires` are in seconds since 1970."""
+    """A token of a user, without its secret. `created` and `expires` are in seconds since 1970."""
 
     id: str
     created: Number
@@ -442,7 +442,7 @@ Count = Annotated[int, Meta(ge=0, le=1 << 40)]
 
 
 class LimitChanges(Struct, kw_only=True, forbid_unknown_fields=True):
-    """One or more limits of a name; `null` lifts one. The first three are for each second."""
+    """One or more limits of a user; `null` lifts one. The first three are for each second."""
 
     writes: Rate | UnsetType | None = UNSET
     write_bytes: Rate | UnsetType | None = UNSET
@@ -452,7 +452,7 @@ class LimitChanges(Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class Limited(Struct, kw_only=True):
-    """All limits of a name. None applies to an `admin`. Members in `unconfirmed` may not enforce them yet."""
+    """All limits of a user. None applies to an `admin`. Members in `unconfirmed` may not enforce them yet."""
 
     name: str
     limits: Limits
@@ -469,7 +469,7 @@ class Traffic(Struct, kw_only=True):
 
 
 class CallerTraffic(Traffic, kw_only=True):
-    """A name, or an address without one. The row with neither sums the callers that did not fit."""
+    """A user, or an address without one. The row with neither sums the callers that did not fit."""
 
     name: str
     address: str
@@ -504,7 +504,7 @@ class Top(Struct, kw_only=True):
 
 
 class Name(Rights, kw_only=True):
-    """A name with its rights and tokens."""
+    """A user with its rights and tokens."""
 
     name: str
     tokens: list[Token]
@@ -513,13 +513,13 @@ class Name(Rights, kw_only=True):
 
 
 class Names(Struct, kw_only=True):
-    """All names."""
+    """All users."""
 
     names: list[Name]
 
 
 class NameChanged(Struct, kw_only=True):
-    """A changed name, with its new token if it got one. Members in `unconfirmed` may not enforce it yet."""
+    """A changed user, with its new token if it got one. Members in `unconfirmed` may not enforce it yet."""
 
     name: str
     token: str | UnsetType = UNSET
@@ -558,7 +558,7 @@ class RoleChanged(Struct, kw_only=True):
 
 
 class Exchanged(Struct, kw_only=True):
-    """A token of the caller's name. `expires`: its end, in seconds since 1970."""
+    """A token of the caller's user. `expires`: its end, in seconds since 1970."""
 
     name: str
     token: str
@@ -587,7 +587,7 @@ class Caller(Struct, kw_only=True):
 
 
 class Allowed(Struct, kw_only=True):
-    """Whether a name has a right, and by which rule."""
+    """Whether a user has a right, and by which rule."""
 
     allowed: bool
     rule: str
