@@ -24,7 +24,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv_core._util.cgroups import cpu_limit
+from raftkv_core._cgroups import cpu_limit
 from raftkv_core.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -1,6 +1,7 @@
 # docs/run/kubernetes.md in RaftKV's repository explains the chart. No value holds a secret.
 
 # The name of the cluster and of its objects. Empty: the release's. It cannot be changed later.
+# A parent chart should set it, or a Service here takes the name of the parent's own.
 name: ""
 
 image:
@@ -38,7 +39,7 @@ backup:
   target: ""
   # Public keys of age. Keep the private key outside Kubernetes.
   recipients: []
-  # A Secret whose key backup.env has lines such as AWS_REGION=eu-west-1.
+  # A Secret whose key backup.env has lines such as AWS_REGION=eu-west-1. Empty: the pod's cloud identity.
   credentialsSecret: ""
   # A PersistentVolumeClaim that all pods can mount (ReadWriteMany), at /backups.
   claim: ""
@@ -57,7 +58,8 @@ tls:
 # Further Secrets, whose keys become files in /etc/raftkv, for options that name a file.
 extraSecrets: []
 
-# Kubernetes does not let an upgrade change these two.
+# An upgrade cannot change these two; follow "Larger volumes" in the manual. Do not let Helm make the StatefulSet anew,
+# as after its deletion or with --force: it would have one pod at first, and the cluster would stop.
 storage:
   size: 10Gi
   # Empty: the default class.
@@ -74,10 +76,52 @@ spread:
 nodeSelector: {}
 tolerations: []
 
-# A change restarts the pods, one at a time.
+# For all objects and pods. No label from the values enters a selector or a volume's claim.
+commonLabels: {}
+# For the nodes. A change restarts them, one at a time.
+podLabels: {}
 podAnnotations: {}
+# Variables of the nodes and of the Job that checks their options, as in a container's `env`.
+extraEnv: []
+
+# These three are for the nodes and the Jobs.
+priorityClassName: ""
+podSecurityContext:
+  runAsNonRoot: true
+  # On OpenShift, set these three to null.
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# The nodes' account, such as for a cloud identity. The Jobs keep their own.
+serviceAccount:
+  create: false
+  # Empty: NAME with `create`, otherwise the namespace's default.
+  name: ""
+  annotations: {}
+  # Whether the nodes get a token for Kubernetes' API.
+  automount: false
+
+service:
+  # NodePort or LoadBalancer adds the Service NAME-external, with only the clients' ports. See also tls.extraHosts.
+  type: ClusterIP
+  # For that Service, or else for NAME.
+  annotations: {}
 
 jobs:
+  annotations: {}
+  # Also for the pod of `helm test`. Keep a mesh's sidecar out with these, unless it ends with the Job.
+  podAnnotations: {}
+  podLabels: {}
+  serviceAccount:
+    # For NAME-rollout, which reads backup.target before it bootstraps a cluster.
+    annotations: {}
   resources:
     requests: {cpu: 50m, memory: 128Mi}
     limits: {cpu: "1", memory: 256Mi}

@@ -138,15 +138,15 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
                 progress.follow_rival(raised.winner)
                 continue
             except OSError as raised:
-                answer, progress.error = None, no_answer_error(node, raised, call)
+                refusal, progress.error = None, no_answer_error(node, raised, call)
             else:
                 progress.note_answer(answer)
                 if answer.status < 300:
                     return _read_answer(call, node, answer)
-                progress.error = error_of(answer.status, bytes(answer.body))
+                refusal, progress.error = answer, error_of(answer.status, bytes(answer.body))
                 if progress.error.code in call.absent:
                     return call.absent[progress.error.code]
-            yield from progress.prepare_retry(answer)
+            yield from progress.prepare_retry(refusal)
     except GeneratorExit:  # it was cancelled
         progress.abandon()
         raise

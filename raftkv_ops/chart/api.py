@@ -8,13 +8,13 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import ssl
 import time
 from http import HTTPStatus
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, Final
 
+from raftkv_core.authorities import client_context
 from raftkv_ops.deploy.pod import Namespace
 from raftkv_ops.deploy.rollout import POLL_INTERVAL_S, CommandFailed
 
@@ -37,7 +37,7 @@ class OwnNamespace(Namespace):
 
     def __init__(self) -> None:
         super().__init__((_ACCOUNT / "namespace").read_text().strip())
-        self._tls = ssl.create_default_context(cafile=_ACCOUNT / "ca.crt")
+        self._tls = client_context(_ACCOUNT / "ca.crt")
 
     def get(self, name: str) -> dict[str, Any]:
         return dict(json.loads(self._request("GET", self._path(name)) or "{}"))

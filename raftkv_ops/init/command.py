@@ -114,7 +114,12 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
             help="Add these names or IP addresses, such as a proxy's, to all nodes' certificates. Also with --renew.",
         ),
     ] = "",
-    kubernetes: Annotated[bool, typer.Option("--kubernetes", help="Begin a cluster as a StatefulSet.")] = False,
+    kubernetes: Annotated[
+        bool,
+        typer.Option(
+            "--kubernetes", help="Begin a cluster as a StatefulSet. The Helm chart does more: docs/run/kubernetes.md."
+        ),
+    ] = False,
     nodes: Annotated[int, typer.Option(help="With --kubernetes: the number of pods.", min=1, max=9)] = 3,
     namespace: Annotated[str, typer.Option(help="With --kubernetes: the namespace of all objects.")] = "default",
     image: Annotated[

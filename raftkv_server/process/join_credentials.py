@@ -38,11 +38,11 @@ def join_tls(node: NodeSettings) -> SSLContext | None:
     """Return the TLS context for the connection to the member, or None without TLS."""
     if not (node.join_ca_file or node.join_cert_file):
         return None
-    import ssl  # noqa: PLC0415  (slow to import, and rarely needed)
+    from raftkv_core.authorities import client_context  # noqa: PLC0415  (slow to import, and rarely needed)
 
     key, path = "join_ca_file", node.join_ca_file
     try:
-        context = ssl.create_default_context(cafile=path or None)
+        context = client_context(path)
         if node.join_cert_file:
             key, path = "join_cert_file", node.join_cert_file
             context.load_cert_chain(path, password="")

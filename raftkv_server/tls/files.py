@@ -30,6 +30,8 @@ def load_into(context: SSLContext, files: TlsFiles, keys: TlsFiles) -> None:
     ConfigError."""
     import ssl  # noqa: PLC0415  (slow to import, and rarely needed)
 
+    from raftkv_core.authorities import trust_as_named  # noqa: PLC0415
+
     for key, path in zip(keys, files, strict=True):
         try:
             if path:
@@ -58,3 +60,4 @@ def load_into(context: SSLContext, files: TlsFiles, keys: TlsFiles) -> None:
                 f"{keys.authority} {files.authority} is unusable: {error}; expected PEM certificates"
             ) from error
         context.verify_mode = ssl.CERT_REQUIRED
+        trust_as_named(context)

@@ -76,7 +76,6 @@ class MemberTlsSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only
         contexts = MemberContexts(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         for context in contexts:
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in Go, an authority need not be a root
             load_into(context, self.tls_files, MEMBER_KEYS)
         contexts.server.num_tickets = 0  # a resumed session would skip the check of the certificate
         contexts.client.hostname_checks_common_name = False

@@ -18,13 +18,26 @@ app.kubernetes.io/name: raftkv-job
 app.kubernetes.io/instance: {{ include "raftkv.name" . | quote }}
 {{- end -}}
 
+{{/* Takes the context, the template with the labels that select, and further labels. Those that select win. */}}
+{{- define "raftkv.allLabels" -}}
+{{- $ := index . 0 -}}
+{{- merge (include (index . 1) $ | fromYaml) (index . 2 | default dict) ($.Values.commonLabels | default dict) | toYaml -}}
+{{- end -}}
+
+{{/* Takes annotations, and writes each value as text. Helm would write a large number as 1e+09. */}}
+{{- define "raftkv.annotations" -}}
+{{- range $key, $value := . }}
+{{ quote $key }}: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
+{{- end }}
+{{- end -}}
+
 {{/* Takes the context, and what follows the cluster's name. */}}
 {{- define "raftkv.metadata" -}}
 {{- $ := first . -}}
 name: {{ printf "%s%s" (include "raftkv.name" $) (last .) | quote }}
 namespace: {{ $.Release.Namespace | quote }}
 labels:
-  {{- include "raftkv.labels" $ | nindent 2 }}
+  {{- include "raftkv.allLabels" (list $ "raftkv.labels" dict) | nindent 2 }}
 {{- end -}}
 
 {{/* Ends the names of Jobs, which Kubernetes does not let `kubectl apply` change. */}}
@@ -36,16 +49,42 @@ labels:
 {{- .Values.tls.existingSecret | default (printf "%s-tls" (include "raftkv.name" .)) | quote -}}
 {{- end -}}
 
-{{/* The part of a pod's spec that nodes and Jobs share. */}}
+{{/* The labels and annotations of a pod that is no node. Takes the context, and the chart's own annotations. */}}
+{{- define "raftkv.jobPodMetadata" -}}
+{{- $ := first . -}}
+labels:
+  {{- include "raftkv.allLabels" (list $ "raftkv.jobLabels" $.Values.jobs.podLabels) | nindent 2 }}
+{{- with merge (last .) ($.Values.jobs.podAnnotations | default dict) }}
+annotations:
+  {{- include "raftkv.annotations" . | indent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* The nodes' service account; empty for the namespace's default. */}}
+{{- define "raftkv.nodeAccount" -}}
+{{- with .Values.serviceAccount -}}
+{{- .name | default (empty .create | ternary "" (include "raftkv.name" $)) -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The part of a pod's spec that nodes and Jobs share. `--reuse-values` from an older chart brings no defaults for
+newer values, so the security contexts repeat theirs here. */}}
 {{- define "raftkv.pod" -}}
 enableServiceLinks: false # a node refuses RAFTKV_ variables that it does not know
 securityContext:
+  {{- with .Values.podSecurityContext }}
+  {{- toYaml . | nindent 2 }}
+  {{- else }}
   runAsNonRoot: true
   runAsUser: 10001
   runAsGroup: 10001
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
+  {{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}
@@ -66,9 +105,13 @@ image: {{ printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVers
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
+  {{- with .Values.securityContext }}
+  {{- toYaml . | nindent 2 }}
+  {{- else }}
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
+  {{- end }}
 {{- end -}}
 
 {{/* Takes the context, and the host that commands such as `raftkv status` ask. */}}
@@ -94,6 +137,9 @@ securityContext:
 - {name: RAFTKV_MANAGEMENT_URL, value: "https://{{ last . }}:6000"}
 - {name: RAFTKV_CA_FILE, value: /etc/raftkv/ca.pem}
 - {name: RAFTKV_TOKEN_FILE, value: /etc/raftkv/admin.token}
+{{- range $.Values.extraEnv }}
+- {{ toJson . }}
+{{- end }}
 {{- end -}}
 
 {{- define "raftkv.volumeMounts" -}}
@@ -137,13 +183,15 @@ securityContext:
 {{- end }}
 {{- end -}}
 
-{{/* Takes the weight among Helm's hooks. ArgoCD would run those only once all pods are ready. */}}
+{{/* Takes the weight among Helm's hooks. No pod gets ready without the Jobs, so ArgoCD must run them in the pods' own
+phase and wave; it would otherwise take both from Helm's annotations. */}}
 {{- define "raftkv.hook" -}}
 helm.sh/hook: post-install,post-upgrade,post-rollback
 helm.sh/hook-weight: {{ quote . }}
 helm.sh/hook-delete-policy: before-hook-creation
 helm.sh/hook-output-log-policy: hook-failed
 argocd.argoproj.io/hook: Sync
+argocd.argoproj.io/sync-wave: "0"
 argocd.argoproj.io/hook-delete-policy: BeforeHookCreation
 {{- end -}}
 
@@ -158,7 +206,7 @@ podFailurePolicy:
       onPodConditions: [{type: DisruptionTarget, status: "True"}]
 {{- end -}}
 
-{{/* A service account with the Role of its name. Takes the context, and what follows the cluster's name. */}}
+{{/* A service account with the Role of its name. Takes the context, what follows the cluster's name, and annotations. */}}
 {{- define "raftkv.account" -}}
 {{- $ := index . 0 -}}
 {{- $metadata := include "raftkv.metadata" (list $ (index . 1)) -}}
@@ -167,6 +215,10 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- $metadata | nindent 2 }}
+  {{- with index . 2 }}
+  annotations:
+    {{- include "raftkv.annotations" . | indent 4 }}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -12,16 +12,13 @@ kind: Job
 metadata:
   {{- include "raftkv.metadata" (list . $suffix) | nindent 2 }}
   annotations:
+    {{- include "raftkv.annotations" .Values.jobs.annotations | indent 4 }}
     {{- include "raftkv.hook" 2 | nindent 4 }}
 spec:
   {{- include "raftkv.job" . | nindent 2 }}
   template:
     metadata:
-      labels:
-        {{- include "raftkv.jobLabels" . | nindent 8 }}
-      annotations:
-        raftkv/config: |
-          {{- include "raftkv.config" . | nindent 10 }}
+      {{- include "raftkv.jobPodMetadata" (list . (dict "raftkv/config" (include "raftkv.config" .))) | nindent 6 }}
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}-rollout
@@ -46,7 +43,7 @@ spec:
         - name: data
           emptyDir: {}
 ---
-{{ include "raftkv.account" (list . "-rollout") }}
+{{ include "raftkv.account" (list . "-rollout" (.Values.jobs.serviceAccount).annotations) }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

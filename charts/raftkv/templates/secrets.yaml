@@ -2,8 +2,7 @@
 {{- include "raftkv.job" . }}
 template:
   metadata:
-    labels:
-      {{- include "raftkv.jobLabels" . | nindent 6 }}
+    {{- include "raftkv.jobPodMetadata" (list . dict) | nindent 4 }}
   spec:
     {{- include "raftkv.pod" . | nindent 4 }}
     serviceAccountName: {{ include "raftkv.name" . }}-secrets
@@ -45,11 +44,12 @@ kind: Job
 metadata:
   {{- include "raftkv.metadata" (list . (printf "-secrets-%s" (include "raftkv.hash" .))) | nindent 2 }}
   annotations:
+    {{- include "raftkv.annotations" .Values.jobs.annotations | indent 4 }}
     {{- include "raftkv.hook" 1 | nindent 4 }}
 spec:
   {{- include "raftkv.secretsJob" . | nindent 2 }}
 ---
-{{ include "raftkv.account" (list . "-secrets") }}
+{{ include "raftkv.account" (list . "-secrets" dict) }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

@@ -16,16 +16,17 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "raftkv.labels" . | nindent 8 }}
+        {{- include "raftkv.allLabels" (list . "raftkv.labels" .Values.podLabels) | nindent 8 }}
       annotations:
-        {{- range $key, $value := .Values.podAnnotations }}
-        {{ quote $key }}: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} {{- /* a large number would become 1e+09 */}}
-        {{- end }}
+        {{- include "raftkv.annotations" .Values.podAnnotations | indent 8 }}
         raftkv/config: |
           {{- include "raftkv.config" . | nindent 10 }}
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
-      automountServiceAccountToken: false
+      {{- with include "raftkv.nodeAccount" . }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
+      automountServiceAccountToken: {{ (.Values.serviceAccount).automount | default false }}
       terminationGracePeriodSeconds: 60
       {{- $peers := dict "matchLabels" (include "raftkv.labels" . | fromYaml) }}
       {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $peers | toJson }}
@@ -47,15 +48,7 @@ spec:
           command: [sh, -c]
           args:
             - |
-              trap exit TERM
-              [ ! -e /data/hold ] || echo "waiting until /data/hold is removed"
-              while [ -e /data/hold ]; do sleep 1; done
-              # A volume from `raftkv init --kubernetes` has its node in a numbered folder.
-              numbered=`ls -dv /data/node[0-9]*/ 2>/dev/null | tail -n 1`
-              [ -e /data/node ] || [ -z "$numbered" ] || ln -s "$numbered" /data/node
-              [ "${FIRST_NODE%-*}" != "$POD" ] || raftkv begin --config /etc/raftkv/raftkv.toml --node "$FIRST_NODE" --yes
-              [ -e /data/node/beginning ] || unset RAFTKV_NODE__JOIN_ADDR
-              exec raftkv serve /etc/raftkv/raftkv.toml
+              {{- .Files.Get "files/run.sh" | trim | nindent 14 }}
           env:
             {{- include "raftkv.env" (list . "localhost") | nindent 12 }}
             # Before a cluster begins, each pod is asked: the Service does not lead to a survivor without a majority.

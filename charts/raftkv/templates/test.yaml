@@ -4,11 +4,7 @@ kind: Pod
 metadata:
   name: {{ include "raftkv.name" . }}-test-{{ include "raftkv.hash" . }}
   namespace: {{ .Release.Namespace | quote }}
-  labels:
-    {{- include "raftkv.jobLabels" . | nindent 4 }}
-  annotations:
-    helm.sh/hook: test
-    raftkv/config: ""
+  {{- include "raftkv.jobPodMetadata" (list . (dict "helm.sh/hook" "test" "raftkv/config" "")) | nindent 2 }}
 spec:
   {{- include "raftkv.pod" . | nindent 2 }}
   automountServiceAccountToken: false

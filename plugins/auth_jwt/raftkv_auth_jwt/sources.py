@@ -13,6 +13,7 @@ from urllib.error import HTTPError
 from raftkv_auth_jwt.keys import RSA_BITS_MIN, Key, parse_keys
 from raftkv_auth_jwt.settings import IssuerSettings, check_url, is_local
 from raftkv_core import ConfigError, __version__
+from raftkv_core.authorities import client_context
 from raftkv_core.config import read_tokens
 
 __all__ = ["FETCH_TIMEOUT_S", "check_files", "no_keys", "read_keys"]
@@ -86,7 +87,7 @@ def _fetch(settings: IssuerSettings, url: str) -> bytes:
 
 def _context(settings: IssuerSettings) -> ssl.SSLContext:
     try:
-        return ssl.create_default_context(cafile=settings.jwks_ca_file or None)
+        return client_context(settings.jwks_ca_file)
     except OSError as error:
         raise ConfigError(f"jwks_ca_file {settings.jwks_ca_file} is not a file of certificates: {error}") from None
 

@@ -88,6 +88,49 @@ def test_scaling_leaves_the_pods_as_they_are():
 
 
 @needs_helm
+def test_the_pods_can_be_fitted_to_a_platform():
+    """No label enters a selector or a claim, Jobs keep their accounts, and the management port stays inside."""
+    values = {
+        "enabled": True,
+        "commonLabels": {"team": "red", "app.kubernetes.io/name": "other"},
+        "podLabels": {"tier": "data"},
+        "podSecurityContext": dict.fromkeys(("runAsUser", "runAsGroup", "fsGroup")),
+        "priorityClassName": "high",
+        "extraEnv": [{"name": "AWS_REGION", "value": "eu-west-1"}],
+        "serviceAccount": {"create": True, "annotations": {"role": "writer"}},
+        "service": {"type": "LoadBalancer", "annotations": {"internal": True}},
+        "jobs": {"podAnnotations": {"inject": False}, "serviceAccount": {"annotations": {"role": "reader"}}},
+    }
+    objects, usual = render(values), render({})
+    nodes = objects["StatefulSet"][0]["spec"].pop("template")
+    del usual["StatefulSet"][0]["spec"]["template"]
+    assert objects["StatefulSet"][0]["spec"] == usual["StatefulSet"][0]["spec"]
+    selected = usual["Service"][0]["spec"]["selector"]
+    assert nodes["metadata"]["labels"] == {**selected, "team": "red", "tier": "data"}
+    assert values["extraEnv"][0] in nodes["spec"]["containers"][0]["env"]
+    jobs = [each["spec"]["template"] for each in (*objects["Job"], objects["CronJob"][0]["spec"]["jobTemplate"])]
+    for pod in (nodes, *jobs, *objects["Pod"]):
+        assert "10001" not in json.dumps(pod)
+        assert pod["spec"]["priorityClassName"] == "high"
+        assert pod["metadata"]["annotations"].get("inject") == (None if pod is nodes else "false")
+    accounts = {each["metadata"]["name"]: each["metadata"].get("annotations") for each in objects["ServiceAccount"]}
+    assert accounts == {"store": {"role": "writer"}, "store-rollout": {"role": "reader"}, "store-secrets": None}
+    assert {each["spec"]["serviceAccountName"] for each in jobs} == {"store-rollout", "store-secrets"}
+    [external] = [each for each in objects["Service"] if "type" in each["spec"]]
+    assert (external["spec"]["selector"], external["spec"]["ports"]) == (selected, [{"name": "https", "port": 8080}])
+
+
+@needs_helm
+def test_values_of_an_older_chart_give_the_same_pods():
+    """`--reuse-values` leaves the newer ones out."""
+    newer = (
+        "commonLabels podLabels extraEnv priorityClassName podSecurityContext securityContext serviceAccount service"
+    )
+    jobs = dict.fromkeys(("annotations", "podAnnotations", "podLabels", "serviceAccount"))
+    assert pod_template({**dict.fromkeys(newer.split()), "jobs": jobs}) == pod_template({})
+
+
+@needs_helm
 def test_a_number_in_an_annotation_keeps_its_digits():
     """Helm reuses a time from `--set` as a float, and another spelling would restart all pods."""
     assert pod_template({"podAnnotations": {"at": 1798629795}}) == pod_template(

@@ -6,6 +6,8 @@ import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftkv_core.authorities import client_context
+
 __all__ = ["Credentials"]
 
 
@@ -24,8 +26,7 @@ class Credentials:
         return [file.read_bytes() if file else None for file in files]
 
     def for_https(self) -> ssl.SSLContext:
-        context = ssl.create_default_context(cafile=self.ca_file)
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # accept the same certificates as gRPC
+        context = client_context(self.ca_file)
         if self.cert_file:
             context.load_cert_chain(self.cert_file, self.key_file)
         return context

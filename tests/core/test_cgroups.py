@@ -5,7 +5,7 @@ from math import inf
 import pytest
 
 from raftkv_core import system
-from raftkv_core._util.cgroups import cpu_limit
+from raftkv_core._cgroups import cpu_limit
 from raftkv_server.frontend.listener_settings import ListenerSettings
 
 PERIOD = {"cpu.cfs_period_us": "100000"}
