@@ -89,7 +89,7 @@ class NodeMachine:
         self._others = self._digest_index = 0
         self.role: tuple[Role, int, str | None] = ("starting", 0, None)
         self.leader_changes = 0
-        self._alone = False
+        self.is_alone = False
         self.on_acknowledged: Callable[[int], None] = lambda _index: None
         """Called before outcomes are sent, while this node decides alone, with the index that they reach; called with
         0 when it no longer does."""
@@ -140,7 +140,7 @@ class NodeMachine:
         except Exception as error:  # noqa: BLE001 - reported or raised again
             self._fail(error)
             return
-        if self._alone:
+        if self.is_alone:
             self.on_acknowledged(machine.applied.index)
         self._proposer.applied(results, machine.applied)
         if machine.steps is not None:
@@ -209,7 +209,7 @@ class NodeMachine:
         machine = self._machine
         if (applied := machine.resume()) is None:
             return
-        if self._alone:
+        if self.is_alone:
             self.on_acknowledged(machine.applied.index)
         self._proposer.applied((applied,), machine.applied)
         if self._watched.ranges:
@@ -379,7 +379,7 @@ class NodeMachine:
         self._on_role(role, term, leader)
 
     def on_alone(self, alone: bool) -> None:
-        self._alone = alone
+        self.is_alone = alone
         self.on_acknowledged(self.applied.index if alone else 0)
 
     def fatal(self, reason: str, error: BaseException | None = None) -> None:

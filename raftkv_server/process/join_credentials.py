@@ -46,6 +46,6 @@ def join_tls(node: NodeSettings) -> SSLContext | None:
         if node.join_cert_file:
             key, path = "join_cert_file", node.join_cert_file
             context.load_cert_chain(path, password="")
-    except (OSError, ssl.SSLError) as error:
+    except OSError as error:
         raise ConfigError(f"node.{key} {path}: {error}; expected unencrypted PEM") from error
     return context

@@ -292,8 +292,7 @@ class ReadScheduler:
         reached.add_done_callback(partial(self._reached, level, reads, began))
 
     def _ask_barrier(self, level: Level, timeout_s: float, reads: list[_Read]) -> asyncio.Future[Any]:
-        """Ask for an overlay if possible. A node without peers rather commits: later reads then need no barrier."""
-        if self._overlay_barrier is not None and not self._acknowledged() and (places := _places_of(reads)):
+        if self._overlay_barrier is not None and (places := _places_of(reads)):
             return self._overlay_barrier(level, timeout_s, places)
         return self._barrier(level, timeout_s)
 

@@ -190,10 +190,8 @@ def test_a_mirror_copies_and_follows(etcdctl: Etcdctl, tmp_path: Path) -> None:
         ("member remove 1", "raftkv members"),
         ("member update 1 --peer-urls=http://127.0.0.1:1", "raftkv members"),
         ("member promote 1", "raftkv members"),
-        ("user add name:password", "raftkv token"),
-        ("role add name", "raftkv token"),
-        ("auth enable", "raftkv token"),
-        ("auth disable", "raftkv token"),
+        ("auth enable", "access"),
+        ("auth disable", "access"),
     ],
 )
 def test_what_is_not_served_names_the_remedy(etcdctl: Etcdctl, command: str, remedy: str) -> None:

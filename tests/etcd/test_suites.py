@@ -23,7 +23,7 @@ from tests.etcd.third_party import HERE, concurrency_tests
 pytestmark = [pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.timeout(1_200)]
 
 SIGNALS = "not run: it stops other processes, which it finds by name"
-USERS = "not run: it manages users with etcdctl; RaftKV has `raftkv token`"
+USERS = "not run: it turns logins on and off with etcdctl; here only the configuration does"
 SNAPSHOT = "it opens the snapshot as a file of bbolt; test_etcdctl.py restores one"
 ALARMS = "clients cannot raise alarms"
 THREE_MEMBERS = "it wants three members with certain names; test_etcdctl.py lists the members of a cluster"

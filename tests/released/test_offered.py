@@ -229,14 +229,16 @@ def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
         now = talk_etcd(node)
     quota = now["49 maintenance/status"][-1][0]["dbSizeQuota"]
     assert int(quota) > 0
+    new_calls = {"57 auth/user/add": now["57 auth/user/add"]}  # these releases refused it as unimplemented
+    assert [status for status, *_rest in new_calls.values()] == [200]
     for release in ("format-8", "format-7", "format-6", "format-5"):
         then = json.loads((HERE / release / "etcd-conversation.json").read_text())
         then["49 maintenance/status"][-1][0].update(dbSizeQuota=quota)
-        assert now == then, release
+        assert now == then | new_calls, release
     then = json.loads((HERE / "format-4/etcd-conversation.json").read_text())
     then["49 maintenance/status"][-1][0].update(
         version="3.6.11", storageVersion="3.6.0", dbSizeQuota=quota, downgradeInfo={}
     )
     then["52 maintenance/hashkv"][-1][0].update(hash_revision="13")
     then["/version"][-1].update(etcdserver="3.6.11", etcdcluster="3.6.0", storage="3.6.0")
-    assert now == then
+    assert now == then | new_calls

@@ -155,7 +155,7 @@ def test_a_bad_message_ends_a_stream(etcd, body, code):
     ("method", "remedy"),
     [
         ("Cluster/MemberAdd", "raftkv members"),
-        ("Auth/UserAdd", "raftkv token"),
+        ("Auth/AuthDisable", "access"),
         ("Maintenance/Downgrade", "raftkv restore"),
         ("KV/Nothing", "unknown service or method"),
     ],

@@ -117,7 +117,7 @@ def add_random_login(server):
     """Store a token for ann as release 0.1.6 does."""
     now_s = int(time.time())
     token = make_token(end_s := now_s + logins.LOGIN_S) + b"_"
-    origin = {"issuer": "", "person": users.LOGIN}
+    origin = {"issuer": "", "person": logins.LOGIN}
     server.apply(commands.name_add_exchanged("ann", digest=digest_of(token), now_s=now_s, expires_s=end_s, **origin))
     return token.decode()
 

@@ -39,6 +39,8 @@ class Row(NamedTuple):
     method: str
     needs: int
     fields: dict
+    error: str = ""
+    """For callers that have the right. All rows share their users, so none may change these."""
 
 
 def txn(**parts):
@@ -48,6 +50,18 @@ def txn(**parts):
 ROWS = [
     Row("KV/Range", READER, {"key": b"app/a"}),
     Row("Move/Propose", ADMIN, {}),
+    *(Row(f"Auth/{method}", ADMIN, {}) for method in ("AuthEnable", "UserList", "RoleList")),
+    Row("Auth/UserAdd", ADMIN, {"options": {"no_password": True}}, "user name is empty"),
+    *(
+        Row(f"Auth/User{action}", ADMIN, {}, "user name not found")
+        for action in ("Get", "Delete", "ChangePassword", "GrantRole", "RevokeRole")
+    ),
+    Row("Auth/RoleAdd", ADMIN, {}, "role name is empty"),
+    *(
+        Row(f"Auth/Role{action}", ADMIN, {}, "role name not found")
+        for action in ("Get", "Delete", "RevokePermission")
+    ),
+    Row("Auth/RoleGrantPermission", ADMIN, {"perm": MINE}, "role name not found"),
     Row("KV/Range", READER, {**MINE, "count_only": True}),
     Row("KV/Range", ADMIN, {"key": b"app"}),
     Row("KV/Range", ADMIN, {**BEYOND, "limit": 1}),
@@ -182,7 +196,7 @@ def test_each_caller_is_served_or_refused(shared_teams, row, way):
             assert said == (unknown or DENIED), caller
             assert (store.revision, store.record(b"app/e/5")) == before, caller
         elif store.revision == before[0]:
-            assert said is None, caller
+            assert (said[1].removeprefix("etcdserver: ") if said else "") == row.error, caller
         else:
             assert said not in (DENIED, *(each for _may, each in CALLERS.values() if each)), caller
 

@@ -45,7 +45,9 @@ class ReadParts:
             logger=env.logger,
         )
         self.barrier = ReadBarrier(self._read_index, state.committer.visible)
-        self.buffered = BufferedReads(machine, state.committer, state.watched, self.make_apply_barrier())
+        self.buffered = BufferedReads(
+            machine, state.committer, state.watched, self.make_apply_barrier(), lambda: node_machine.is_alone
+        )
         has_read_index = {"replicated", "linearizable_reads"} <= consensus.capabilities
         self.lag_monitor = LagMonitor(machine, consensus.engine, env.clock, alone=not has_read_index)
         self.hang_monitor = HangMonitor(config, lambda: state.committer.job, consensus.engine, env.clock, env.logger)

@@ -29,12 +29,18 @@ Answer = int | Overlay | RequestError
 
 class BufferedReads:
     def __init__(
-        self, machine: StateMachine, committer: Committer, watched: WatchRegistry, barrier: ReadBarrier
+        self,
+        machine: StateMachine,
+        committer: Committer,
+        watched: WatchRegistry,
+        barrier: ReadBarrier,
+        is_alone: Callable[[], bool],
     ) -> None:
         """`barrier` must wait only for apply."""
         self._machine = machine
         self._committer = committer
         self._watched = watched
+        self._is_alone = is_alone
         self.barrier = barrier
 
     def ask(self, level: Level, timeout_s: float, places: Sequence[Place], reply: Callable[[Answer], None]) -> None:
@@ -71,6 +77,8 @@ class BufferedReads:
     def _make_overlay(self, places: Sequence[Place]) -> Overlay | None:
         """Return the changes of these places; None if their readers must wait for a commit."""
         machine, buffer = self._machine, self._machine.buffer
+        if self._is_alone():
+            return None  # after a commit, the reads of a node without peers need no barrier at all
         if not machine.is_between_entries:
             return None
         if not machine.visible_revision or machine.compacted > machine.visible_revision:

@@ -27,6 +27,7 @@ ARGUMENTS = {
     "lock": ["a"],
     "elect": ["a"],
     "lease": ["a", "1", "true"],
+    "role": ["list"],
     "token": ["list"],
     "quota": ["list"],
     "settings": ["tick_ms=100"],

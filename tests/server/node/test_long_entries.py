@@ -105,7 +105,7 @@ def test_a_fault_after_a_pause_stops_the_node(
     async def work() -> None:
         bench = Bench(tmp_path)
         bench.apply(tape.genesis(), tape.entry(LOAD), tape.entry(DELETE))
-        monkeypatch.setattr(bench.state, "remove", broken)
+        monkeypatch.setattr(bench.state.keys, "remove", broken)
         await bench.machine.restored()
         (fault,) = bench.faults
         assert "the disk is gone" in fault

@@ -142,7 +142,7 @@ def test_a_stale_read_fails_rather_than_go_back_while_the_node_is_away(run: Any,
             assert [key for key, _record in (await store.range(b"", None, level="stale", revision=1)).rows] == [
                 b"first"
             ]
-            await at.node.store.get_many([])  # commits
+            await at.node.store.get(b"a")
             assert (await store.get(b"a", level="stale"))[0].value == b"1"
 
     run(work())

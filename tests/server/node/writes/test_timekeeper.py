@@ -124,7 +124,7 @@ def test_a_new_cluster_gets_format_9_when_all_members_have_reported(new: Leader)
     assert new.proposed == []
     new.report("b", OURS)
     new.wait(2)
-    assert (new.node.machine.state.form, new.times()) == (8, [None, 1_060_250])
+    assert (new.node.machine.state.form, new.times()) == (9, [None, 1_060_250])
 
 
 @pytest.mark.parametrize("form", [5, 6, 7])
