@@ -13,6 +13,7 @@ import pytest
 from raftkv_backup.api import make_key
 
 from raftkv_testing.deployment import wait_for
+from tests.hosts import argocd
 from tests.hosts.kubernetes import lose_volume, start_kubernetes
 from tests.hosts.lab import HERE, MARKS, PATIENT, Lab
 from tests.hosts.wheels import prepare_image
@@ -187,6 +188,58 @@ def test_the_cluster_serves_through_every_change(site: Lab) -> None:
             print(step.__name__, flush=True)
             step(site)
             check(site)
+
+
+def larger_volumes(lab: Lab) -> None:
+    """No pod stops, later upgrades work, and a replaced volume has the new size."""
+    before = pods(lab)
+    follow(lab, "Larger volumes")
+    lab.run(UPGRADE)
+    assert pods(lab) == before
+    lost_volume(lab)
+    assert lab.read("kubectl get pvc data-store-1 -o jsonpath={.spec.resources.requests.storage}") == "20Gi"
+
+
+def hold_a_failing_pod(lab: Lab) -> None:
+    def logs(text: str) -> None:
+        wait_for(lambda: text in lab.run("kubectl logs store-2 || true"), text, PATIENCE_S)
+
+    inside = "kubectl exec store-2 --"
+    lab.run(f"{inside} mv /data/node/identity.json /data; kubectl delete pod store-2")
+    logs("has ended with status")
+    lab.run(f"{inside} touch /data/hold")
+    logs("waiting until /data/hold is removed")
+    lab.run(f"{inside} mv /data/identity.json /data/node; {inside} rm /data/hold")
+
+
+def test_volumes_grow_and_a_failing_pod_is_held(site: Lab) -> None:
+    """A writer sees no failure. The pods run as a user that the image does not know, as on OpenShift."""
+    user = {"runAsUser": 1000680000, "runAsGroup": None, "fsGroup": 1000680000}
+    (site.home / "small.yaml").write_text(f"{SMALL}podSecurityContext: {json.dumps(user)}\n")
+    follow(site, "Kubernetes")
+    with writing(site):
+        for step in (larger_volumes, hold_a_failing_pod):
+            print(step.__name__, flush=True)
+            step(site)
+            check(site)
+
+
+def test_argocd_installs_upgrades_and_resizes(site: Lab) -> None:
+    """Each sync ends, and a writer sees no failure."""
+
+    def sync(options: str = "") -> None:
+        argocd.sync(site, site.read(f"helm template store charts/raftkv {IMAGE} -f small.yaml {options}"), PATIENCE_S)
+
+    sync("--set networkPolicy.enabled=true")
+    site.run("kubectl exec store-0 -- raftkv put hello world")
+    before = pods(site)
+    with writing(site):
+        sync("--set replicas=5")
+        check(site, 5)
+        sync("--set etcd.enabled=true")
+        check(site)
+    assert replaced(site, before) == [*before]
+    assert not site.read("kubectl get networkpolicy -o name")
 
 
 def reinstall(lab: Lab) -> None:
