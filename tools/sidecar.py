@@ -26,7 +26,7 @@ from pathlib import Path
 
 from plugins.consensus_sidecar_grpc import packing
 from tools.go.licenses import licenses
-from tools.go.programs import BUILT, FLAGS, ROOT, Go, GoProgram, build, find_go, go_here, run_go
+from tools.go.programs import BUILT, ROOT, Go, GoProgram, build, find_go, go_environ, go_here, run_go
 
 __all__ = ["BINARY", "PROGRAM", "faults", "generate", "install", "install_if_possible"]
 
@@ -155,12 +155,12 @@ def test(*, race: bool) -> int:
 
 
 def _run_tests(go: Go, *, race: bool, short: bool) -> tuple[Counter[str], dict[str, list[str]], str]:
-    own = {"GOFLAGS": FLAGS, "GOTOOLCHAIN": "local", "CGO_ENABLED": str(int(race))}
+    environ = {**go_environ(), "CGO_ENABLED": str(int(race))}
     options = ["-json", "-count=1", "-timeout", "600s", "-parallel", "4"]  # most tests wait for elections
     options.append("-vet=off")  # `test` has run all of vet's checks
     command = [str(go.path), "test", *options, f"-race={race}", f"-short={short}", "./..."]
     done = subprocess.run(  # noqa: S603 - our own command line
-        command, cwd=MODULE, env={**os.environ, **own}, capture_output=True, text=True, check=False
+        command, cwd=MODULE, env=environ, capture_output=True, text=True, check=False
     )
     counts: Counter[str] = Counter()
     names: dict[str, list[str]] = defaultdict(list)

@@ -32,13 +32,13 @@ from tools.progress import show_progress
 
 __all__ = [
     "BUILT",
-    "FLAGS",
     "ROOT",
     "Go",
     "GoProgram",
     "build",
     "built_path",
     "find_go",
+    "go_environ",
     "go_here",
     "run_go",
     "run_program",
@@ -145,8 +145,12 @@ def run_go(
 ) -> str:
     """Run Go and return its output. With a `title`, show progress. Raises RuntimeError with the output if it
     fails."""
-    own = {"GOFLAGS": FLAGS, "GOTOOLCHAIN": "local", "CGO_ENABLED": "0", **(environ or {})}
-    return _run([str(go.path), *arguments], cwd=module, env={**os.environ, **own}, title=title)
+    return _run([str(go.path), *arguments], cwd=module, env={**go_environ(), **(environ or {})}, title=title)
+
+
+def go_environ() -> dict[str, str]:
+    """Return the variables for running Go. With fewer garbage collections, a build takes a quarter less time."""
+    return {"GOGC": "400", **os.environ, "GOFLAGS": FLAGS, "GOTOOLCHAIN": "local", "CGO_ENABLED": "0"}
 
 
 def run_program(program: GoProgram, arguments: Sequence[str | Path]) -> str:
@@ -234,14 +238,19 @@ def go_here(module: Path) -> Go | None:
     asked = _asked_version(module)
     own = str(Path(sys.executable).parent)
     fetched = str(FETCHED / "go" / "bin")  # the launcher in bin/ looks for its package elsewhere
-    # Skip the active environment: it comes first in PATH, and its own Go would make all programs build once more.
+    # Try virtual environments after the machine, or their Go would make all programs build once more. They come
+    # first in PATH, where tox also puts the one that it runs from.
     places = [Path(each).absolute() for each in os.environ.get("PATH", "").split(os.pathsep) if each]
-    machine = os.pathsep.join(str(each) for each in places if str(each) != own)
-    for folders in (machine, own, fetched):
-        found = _usable(shutil.which("go", path=folders), asked)
+    places.sort(key=_is_in_virtual_environment)
+    for folder in (*places, own, fetched):
+        found = _usable(shutil.which("go", path=folder), asked)
         if found is not None:
             return found
     return None
+
+
+def _is_in_virtual_environment(folder: Path) -> bool:
+    return os.access(folder.parent / "pyvenv.cfg", os.F_OK)  # `exists` raises for a folder that is closed to us
 
 
 def _usable(path: str | None, asked: Version) -> Go | None:

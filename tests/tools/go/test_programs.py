@@ -193,19 +193,21 @@ def test_the_machines_go_is_taken_before_a_wheels(
     program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """All environments then use the same Go and share its builds. The wheel's Go is only the fallback."""
-    for folder in ("wheel", "machine"):
-        (tmp_path / folder).mkdir()
-        go = tmp_path / folder / "go"
-        go.write_text("#!/bin/sh\necho go version go1.25.0 linux/amd64\n")
-        go.chmod(0o755)
-    monkeypatch.setattr(sys, "executable", str(tmp_path / "wheel" / "python"))
-    monkeypatch.setenv("PATH", f"{tmp_path / 'wheel'}:{tmp_path / 'machine'}")
-    assert find_go(program.module).path == tmp_path / "machine" / "go"
+    active, of_tox, machine = folders = [tmp_path / name / "bin" for name in ("active", "tox", "machine")]
+    for folder in folders:
+        folder.mkdir(parents=True)
+        (folder / "go").write_text("#!/bin/sh\necho go version go1.25.0 linux/amd64\n")
+        (folder / "go").chmod(0o755)
+    for folder in (active, of_tox):
+        folder.with_name("pyvenv.cfg").touch()
+    monkeypatch.setattr(sys, "executable", str(active / "python"))
+    monkeypatch.setenv("PATH", f"{active}:{of_tox}:{machine}")
+    assert find_go(program.module).path == machine / "go"
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PATH", "wheel:machine")
-    assert find_go(program.module).path == tmp_path / "machine" / "go", "it is run in other folders"
-    monkeypatch.setenv("PATH", str(tmp_path / "wheel"))
-    assert find_go(program.module).path == tmp_path / "wheel" / "go"
+    monkeypatch.setenv("PATH", "active/bin:machine/bin")
+    assert find_go(program.module).path == machine / "go", "it is run in other folders"
+    monkeypatch.setenv("PATH", "")
+    assert find_go(program.module).path == active / "go"
 
 
 @pytest.mark.needs("go")
