@@ -45,7 +45,7 @@ def find_interpreters(environ: Mapping[str, str]) -> list[Interpreter]:
     for directory in _directories(environ):
         for version in SUPPORTED:
             path = directory / f"python{dotted(version)}"
-            if version not in found and path.is_file() and (interpreter := _ask(path)):
+            if version not in found and os.access(path, os.X_OK) and (interpreter := _ask(path)):
                 found.setdefault(interpreter.version, interpreter)
     return sorted(found.values())
 
@@ -87,8 +87,9 @@ def _directories(environ: Mapping[str, str]) -> Iterator[Path]:
             yield Path(directory)
     home = Path(environ.get("HOME") or "/")
     pyenv = Path(environ.get("PYENV_ROOT") or home / ".pyenv")
-    yield from sorted(pyenv.glob("versions/*/bin"), reverse=True)
-    yield from sorted(home.glob(".local/share/uv/python/*/bin"), reverse=True)
+    for versions in (pyenv / "versions", home / ".local/share/uv/python"):
+        if os.access(versions, os.R_OK):  # after `su`, the variables may name another user's folders
+            yield from sorted(versions.glob("*/bin"), reverse=True)
 
 
 def _ask(path: Path) -> Interpreter | None:

@@ -63,3 +63,9 @@ def test_a_missing_version_is_fetched_once(tmp_path: Path) -> None:
     conda.unlink()
     assert fetch_interpreter((3, 14), environ).path == path
     assert find_interpreters(environ) == []
+
+
+def test_folder_that_cannot_be_read_is_passed_over(tmp_path: Path) -> None:
+    """A folder such as root's after `su` raises no error. Here its name is too long, which stops root too."""
+    closed = str(tmp_path / ("x" * 300))
+    assert find_interpreters({"PATH": closed, "HOME": closed}) == []
