@@ -2,7 +2,8 @@
 
     python -m tools.testing.plugin_matrix lmdb-sidecar [PYTEST-OPTION...]
 
-The name may have further parts, as in `py312-lmdb-sidecar`.
+The name may begin with a Python, as in `py312-lmdb-sidecar`. For a kind that it leaves out, as `py312` does, the
+plugin is that of `raftkv up`.
 """
 
 from __future__ import annotations
@@ -16,10 +17,11 @@ from tools.testing.needs import PLUGINS
 __all__ = ["find_tests"]
 
 OPTIONS: Final = ("--hypothesis-profile=short", "-m", "not long or plugin_matrix")
+DEFAULTS: Final = {"storage": "lmdb", "consensus": "pysyncobj"}
 
 
 def find_tests(environment: str) -> list[str]:
-    """Return pytest's arguments for the plugins in an environment's name. Exits unless it names one of each kind."""
+    """Return pytest's arguments for the plugins in an environment's name. Exits if it names two of one kind."""
     storage, consensus = _find_plugin("storage", environment), _find_plugin("consensus", environment)
     contracts = [f"{PLUGINS[name].directory}/tests/test_contract.py" for name in (storage, consensus, "http")]
     return [*contracts, f"tests/integration/test_plugin_matrix.py::test_plugins_serve[{storage}-{consensus}]"]
@@ -28,9 +30,9 @@ def find_tests(environment: str) -> list[str]:
 def _find_plugin(kind: str, environment: str) -> str:
     known = [name for name, plugin in PLUGINS.items() if plugin.directory.startswith(f"plugins/{kind}_")]
     named = [part for part in environment.split("-") if part in known]
-    if len(named) != 1:
+    if len(named) > 1:
         sys.exit(f"error: {environment} must name one {kind} plugin of {', '.join(known)}, as lmdb-sidecar does")
-    return named[0]
+    return named[0] if named else DEFAULTS[kind]
 
 
 if __name__ == "__main__":

@@ -1,0 +1,34 @@
+"""Each environment of bare `tox` starts pytest on the tests of its plugins."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tools.testing.matrix import ROOT
+from tools.testing.plugin_matrix import find_tests
+
+
+def test_launcher_finds_the_tests_of_its_plugins() -> None:
+    """Started as tox starts it, it collects three contracts and the real requests of its pair, which are long."""
+    command = [sys.executable, "-m", "tools.testing.plugin_matrix", "py312-memory-solo", "--collect-only", "-qq"]
+    environ = {**os.environ, "TEST_REPORT": ""}  # the report belongs to the run of this test
+    done = subprocess.run(command, cwd=ROOT, env=environ, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    for folder in ("storage_memory", "consensus_solo", "transport_http_falcon"):
+        assert f"plugins/{folder}/tests/test_contract.py: " in done.stdout
+    assert "tests/integration/test_plugin_matrix.py: 1\n" in done.stdout
+
+
+def test_name_of_a_python_alone_tests_the_default_plugins() -> None:
+    """`tox -e py312` does not pass without a test."""
+    assert find_tests("py312") == find_tests("lmdb-pysyncobj")
+
+
+def test_two_plugins_of_one_kind_are_refused() -> None:
+    """The message names the kind."""
+    with pytest.raises(SystemExit, match="must name one storage plugin"):
+        find_tests("lmdb-memory-solo")
