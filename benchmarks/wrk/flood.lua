@@ -1,4 +1,4 @@
--- One kind of request of the team `red`, for benchmarks/neighbour.py. Arguments: the kind, a token and a lease.
+-- One kind of request of the team `red`, for benchmarks/profilers/neighbour.py. Arguments: the kind, a token and a lease.
 local small, large = string.rep("v", 256), string.rep("v", 256 * 1024)
 local kind, lease
 function init(args)
