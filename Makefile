@@ -17,6 +17,9 @@ RUN_TOX = $(VENV)/bin/python -m tox run --quiet --skip-missing-interpreters fals
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 
+# Many container images set this. Each start of pip and tox would then compile all their modules again.
+unexport PYTHONDONTWRITEBYTECODE
+
 # Ignore the stamps if their interpreter is gone, for example after an upgrade.
 ifeq ($(shell test -x $(VENV)/bin/python && echo present),)
 .PHONY: $(INSTALLED) $(TOX) $(DEV) $(ADMIN)
@@ -91,8 +94,9 @@ $(ADMIN): pyproject.toml $(PINS) tools/venv.sh
 	@PYTHON="$(PYTHON)" tools/venv.sh $(VENV) --group admin
 	@touch $@
 
+# Not `--group tox`, for which pip would have to be upgraded first.
 $(TOX): pyproject.toml $(PINS) tools/venv.sh
-	@PYTHON="$(PYTHON)" tools/venv.sh $(VENV) --no-compile --group tox
+	@PYTHON="$(PYTHON)" tools/venv.sh $(VENV) --no-compile tox tox-uv
 	@touch $@
 
 $(DEV): pyproject.toml $(PINS) tools/venv.sh

@@ -29,7 +29,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import FrameType
@@ -52,6 +52,8 @@ CHECKS = (
 """Checks of the matrix, the longest first, so that it does not end up running alone."""
 GATE_CHECKS = ("go", "types", "lint")
 SHORT_SUITES = ("quick", "rest", "gate", "mid")
+WITHOUT_PROJECT = ("go", "lint")
+"""Checks that install nothing from this tree, so they can run while the other environments are made."""
 ENVIRONMENT_TIMEOUT_S = 7200.0
 
 Scope = Literal["quick", "rest", "all"]
@@ -71,6 +73,17 @@ def plan(interpreters: Sequence[Interpreter], scope: Scope) -> list[str]:
 def uses(environments: Iterable[str], version: tuple[int, int]) -> bool:
     """Whether one of the environments names this version of Python."""
     return any(name.startswith(prefix_of(version)) for name in environments)
+
+
+def find_host(environment: str) -> tuple[str, list[str]]:
+    """Return the environment of tox that runs this one, and the arguments for it.
+
+    `quick` and `rest` both run in `gate`, so that its packages are installed and compiled only once.
+    """
+    python, dash, suite = environment.rpartition("-")
+    if suite in ("quick", "rest"):
+        return f"{python}{dash}gate", ["--", "--suite", suite]
+    return environment, []
 
 
 class Tox:
@@ -98,7 +111,8 @@ class Tox:
         report = REPORTS / f"{environment}.json"
         report.unlink(missing_ok=True)
         began = time.monotonic()
-        code = self._tox(["-e", environment], log, {"TEST_REPORT": str(report)})
+        host, arguments = find_host(environment)
+        code = self._tox(["-e", host, *arguments], log, {"TEST_REPORT": str(report)})
         result = read_result(environment, report, code, time.monotonic() - began)
         self.passed.note(result)
         return result
@@ -172,7 +186,8 @@ def make_environments(tox: Tox, environments: Sequence[str]) -> None:
     projects = ("pyproject.toml", "raftkv_client/VERSION", "docs/examples/*/pyproject.toml")
     files = [path for pattern in projects for path in sorted(ROOT.glob(pattern))]
     digest = hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()
-    stamps = {name: WORK / name / "projects.sha256" for name in environments}
+    hosts = [find_host(name)[0] for name in environments if name not in WITHOUT_PROJECT]
+    stamps = {name: WORK / name / "projects.sha256" for name in hosts}
     stale = [name for name, stamp in stamps.items() if not stamp.exists() or stamp.read_text() != digest]
     tox.create(stale)
     for stamp in (stamps[name] for name in stale):
@@ -180,13 +195,24 @@ def make_environments(tox: Tox, environments: Sequence[str]) -> None:
             stamp.write_text(digest)
 
 
+def set_up(tox: Tox, environments: Sequence[str]) -> None:
+    """Make the environments, and build the sidecar meanwhile. Exits if that build fails."""
+    with ThreadPoolExecutor(1) as builder, show_progress("making environments"):
+        program = builder.submit(sidecar.install)
+        make_environments(tox, environments)
+    try:
+        program.result()
+    except RuntimeError as error:
+        sys.exit(f"error: {error}")
+
+
 def runs_in_parallel(environment: str) -> bool:
     """Whether an environment runs beside another one: the checks, `mid` with its single test, and the whole gate."""
     return environment in CHECKS or environment.partition("-")[2] in SHORT_SUITES
 
 
-def run_two_at_a_time(tox: Tox, environments: Sequence[str]) -> list[Result]:
-    """Run environments in pairs. Shows the output only of those that failed."""
+def run_two_at_a_time(tox: Tox, environments: Sequence[str], prepare: Callable[[], None]) -> list[Result]:
+    """Run environments in pairs, after `prepare` if they need the project. Shows only the output of failures."""
     running: dict[str, Path] = {}
 
     def check(environment: str) -> Result:
@@ -198,10 +224,15 @@ def run_two_at_a_time(tox: Tox, environments: Sequence[str]) -> list[Result]:
             print(log.read_text(errors="replace"), flush=True)
         return result
 
-    with show_progress("running", lambda: describe_progress(dict(running))), ThreadPoolExecutor(2) as pool:
+    with ThreadPoolExecutor(2) as pool:
         try:
-            return list(pool.map(check, environments))
-        except KeyboardInterrupt:
+            runs = [pool.submit(check, name) for name in environments if name in WITHOUT_PROJECT]
+            prepare()
+            runs += [pool.submit(check, name) for name in environments if name not in WITHOUT_PROJECT]
+            with show_progress("running", lambda: describe_progress(dict(running))):
+                return [run.result() for run in runs]
+        except BaseException:
+            pool.shutdown(wait=False, cancel_futures=True)
             tox.stop()
             raise
 
@@ -241,23 +272,15 @@ def main() -> int:
     print(f"Environments: {' '.join(environments)}", flush=True)
 
     REPORTS.mkdir(parents=True, exist_ok=True)
-    with ThreadPoolExecutor(1) as builder, show_progress("making environments"):
-        program = builder.submit(sidecar.install)
+    with show_progress("looking for a package index"):
         tox = Tox(interpreters, installer_options())
-        results = [*filter(None, map(tox.passed.find, environments))] if everything else []
-        for result in results:
-            print(over_progress(f"    {result.environment}: has passed on this commit"), flush=True)
-            environments.remove(result.environment)
-        make_environments(tox, environments)
-    try:
-        program.result()
-    except RuntimeError as error:
-        sys.exit(f"error: {error}")
+    results = [*filter(None, map(tox.passed.find, environments))] if everything else []
+    for result in results:
+        print(f"    {result.environment}: has passed on this commit", flush=True)
+        environments.remove(result.environment)
 
     together = [name for name in environments if runs_in_parallel(name)]
-    if together:
-        print(f"==> {', '.join(together)}", flush=True)
-        results += run_two_at_a_time(tox, together)
+    results += run_two_at_a_time(tox, together, lambda: set_up(tox, environments))
     alone = [name for name in environments if name not in together]
     for number, name in enumerate(alone, 1):
         print(f"==> {name} ({number} of {len(alone)})", flush=True)

@@ -24,6 +24,22 @@ def test_the_gate_runs_everything_once() -> None:
     assert plan(PYTHONS[:1], "rest") == ["py310-rest", "go", "types", "lint"]
 
 
+def test_both_suites_share_one_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is made once, and each run names its suite. A check without the project makes its own environment."""
+    monkeypatch.setattr(test_matrix, "WORK", tmp_path)
+    monkeypatch.setattr(test_matrix, "REPORTS", tmp_path)
+    monkeypatch.setattr(test_matrix.Tox, "_tox", started := Mock(return_value=0))
+    tox = test_matrix.Tox(PYTHONS, [])
+    test_matrix.make_environments(tox, ["py312-quick", "py312-rest", "types", "go"])
+    tox.run("py312-quick")
+    tox.run("py312-rest")
+    assert [" ".join(call.args[0]) for call in started.call_args_list] == [
+        "--notest --recreate -e py312-gate,types",
+        "-e py312-gate -- --suite quick",
+        "-e py312-gate -- --suite rest",
+    ]
+
+
 def test_the_matrix_runs_everything_at_both_ends() -> None:
     """The oldest and newest Python run everything. Those in between only need to install and start."""
     assert plan(PYTHONS, "all") == [*CHECKS, "py310-brief", "py311-mid", "py312-full"]
