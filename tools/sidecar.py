@@ -92,7 +92,7 @@ def generate(into: Path) -> None:
     (into / LICENSES).write_text(licenses(go, MODULE, PROGRAM.package))
     tools = BUILT / "protoc-gen"
     for generator in GENERATORS:
-        run_go(go, ["install", generator], MODULE, environ={"GOFLAGS": "-trimpath", "GOBIN": str(tools)})
+        run_go(go, ["install", generator], MODULE, environ={"GOBIN": str(tools)})
     plugins = [f"--plugin={tools / name}" for name in ("protoc-gen-go", "protoc-gen-go-grpc")]
     outputs = [
         f"--{kind}_{what}" for kind in ("go", "go-grpc") for what in (f"out={into}", "opt=module=raftkv/sidecar")
