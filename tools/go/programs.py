@@ -237,8 +237,8 @@ def _fetch_go(module: Path) -> Go:
 def go_here(module: Path) -> Go | None:
     """Like `find_go`, but without a download; None if there is none."""
     asked = _asked_version(module)
-    own = str(Path(sys.executable).parent)
-    fetched = str(FETCHED / "go" / "bin")  # the launcher in bin/ looks for its package elsewhere
+    own = Path(sys.executable).parent
+    fetched = FETCHED / "go" / "bin"  # the launcher in bin/ looks for its package elsewhere
     # Try virtual environments after the machine, or their Go would make all programs build once more. They come
     # first in PATH, where tox also puts the one that it runs from.
     places = [Path(each).absolute() for each in os.environ.get("PATH", "").split(os.pathsep) if each]
