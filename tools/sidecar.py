@@ -26,7 +26,7 @@ from pathlib import Path
 
 from plugins.consensus_sidecar_grpc import packing
 from tools.go.licenses import licenses
-from tools.go.programs import BUILT, FLAGS, ROOT, Go, GoProgram, build, find_go, go_here, run_go
+from tools.go.programs import BUILT, ROOT, Go, GoProgram, build, find_go, go_environ, go_here, run_go
 
 __all__ = ["BINARY", "PROGRAM", "faults", "generate", "install", "install_if_possible"]
 
@@ -92,7 +92,7 @@ def generate(into: Path) -> None:
     (into / LICENSES).write_text(licenses(go, MODULE, PROGRAM.package))
     tools = BUILT / "protoc-gen"
     for generator in GENERATORS:
-        run_go(go, ["install", generator], MODULE, environ={"GOFLAGS": "-trimpath", "GOBIN": str(tools)})
+        run_go(go, ["install", generator], MODULE, environ={"GOBIN": str(tools)})
     plugins = [f"--plugin={tools / name}" for name in ("protoc-gen-go", "protoc-gen-go-grpc")]
     outputs = [
         f"--{kind}_{what}" for kind in ("go", "go-grpc") for what in (f"out={into}", "opt=module=raftkv/sidecar")
@@ -155,12 +155,12 @@ def test(*, race: bool) -> int:
 
 
 def _run_tests(go: Go, *, race: bool, short: bool) -> tuple[Counter[str], dict[str, list[str]], str]:
-    own = {"GOFLAGS": FLAGS, "GOTOOLCHAIN": "local", "CGO_ENABLED": str(int(race))}
+    environ = {**go_environ(), "CGO_ENABLED": str(int(race))}
     options = ["-json", "-count=1", "-timeout", "600s", "-parallel", "4"]  # most tests wait for elections
     options.append("-vet=off")  # `test` has run all of vet's checks
     command = [str(go.path), "test", *options, f"-race={race}", f"-short={short}", "./..."]
     done = subprocess.run(  # noqa: S603 - our own command line
-        command, cwd=MODULE, env={**os.environ, **own}, capture_output=True, text=True, check=False
+        command, cwd=MODULE, env=environ, capture_output=True, text=True, check=False
     )
     counts: Counter[str] = Counter()
     names: dict[str, list[str]] = defaultdict(list)
