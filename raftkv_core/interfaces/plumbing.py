@@ -26,7 +26,7 @@ class LeaderMonitor(Protocol):
 
     def raise_if_cut_off(self) -> None:
         """Raise Unavailable (`no_leader`) if the node has had no leader for longer than an election takes, or
-        with `node_away` if its process hangs."""
+        with `node_away` if its process or its storage hangs."""
 
     def guard(self) -> AbstractContextManager[None]:
         """Return a context that raises like `raise_if_cut_off`: on entry, on exit, and by interrupting its task."""

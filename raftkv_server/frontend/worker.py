@@ -222,7 +222,7 @@ class WorkerStore:
         await self._client.start(CONNECT_WAIT_S)
 
     def start_beating(self) -> None:
-        self._beating = asyncio.create_task(keep_beating(self._client.set_node_silent))
+        self._beating = asyncio.create_task(keep_beating(self._client.set_node_silent, self._client.set_node_stuck))
 
     async def recall(self, command: bytes) -> Outcome | None:
         return await self._call(calls.RecallCall(command))

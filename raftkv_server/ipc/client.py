@@ -116,6 +116,7 @@ class NodeClient:
         self._protocol: _NodeProtocol | None = None
         self._disconnect_reason = "no connection yet"
         self._is_node_silent = False
+        self._is_node_stuck = False
         self._changed = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._next_id = 1
@@ -130,7 +131,7 @@ class NodeClient:
         self.feed = Feed(self._watch, self.news.hurry, check=self._check_connected)
         self.node_pid = 0
         self.standing = Standing()
-        self.leader_monitor = Monitor(self._check_heard)
+        self.leader_monitor = Monitor(self._check_not_hung)
 
     # ---------------------------------------------------------------- life
 
@@ -155,11 +156,12 @@ class NodeClient:
         return self._protocol is not None
 
     def _check_connected(self) -> None:
-        if self._protocol is None or self._is_node_silent:
+        if self._protocol is None:
             raise self.unavailable()
+        self._check_not_hung()
 
-    def _check_heard(self) -> None:
-        if self._is_node_silent:
+    def _check_not_hung(self) -> None:
+        if self._is_node_silent or self._is_node_stuck:
             raise self.unavailable()
 
     def set_node_silent(self, is_silent: bool) -> None:
@@ -173,6 +175,14 @@ class NodeClient:
             self.leader_monitor.review_guards()
             self._end_waits()
 
+    def set_node_stuck(self, is_stuck: bool) -> None:
+        """While the node's storage hangs, end watches and waits: they may see no further change. Other requests still
+        go to the node, whose status names the cause."""
+        self._is_node_stuck = is_stuck
+        if is_stuck:
+            self.leader_monitor.review_guards()
+            self._end_waits()
+
     def _end_waits(self) -> None:
         self.news.fail(self.unavailable())
         self.feed.fail(self.unavailable(), also_patient=False)
@@ -181,6 +191,8 @@ class NodeClient:
         """Make the error for requests that cannot be sent now."""
         if self._is_node_silent:
             return Unavailable("the node process does not respond; use another node, or retry", code="node_away")
+        if self._is_node_stuck:
+            return Unavailable("the node's storage hangs; use another node, or retry", code="node_away")
         return Unavailable(f"not connected to the node ({self._disconnect_reason}); retry", code="node_away")
 
     async def _wait_connected(self) -> None:
@@ -224,6 +236,7 @@ class NodeClient:
             return
         self._protocol = None
         self._disconnect_reason = reason
+        self._is_node_stuck = False
         self._generation = 0  # after a repair, another store may have the same number
         self.seen.end()
         self.leader_monitor.update(LeaderState.PRESENT)  # requests now fail with `node_away`

@@ -51,9 +51,12 @@ def set_stuck(is_stuck: bool) -> None:
         table.is_stuck = is_stuck
 
 
-async def keep_beating(note_node: Callable[[bool], None] = lambda _is_silent: None) -> None:
-    """Beat until cancelled, and tell `note_node` each time whether the node process is silent. A process that has
-    not called `start_heartbeat` is watched only meanwhile."""
+async def keep_beating(
+    note_node: Callable[[bool], None] = lambda _is_silent: None,
+    note_stuck: Callable[[bool], None] = lambda _is_stuck: None,
+) -> None:
+    """Beat until cancelled. Each time, tell `note_node` whether the node process is silent, and `note_stuck` whether
+    its storage hangs. A process that has not called `start_heartbeat` is watched only meanwhile."""
     if (table := _table(os.getpid())) is None:
         return
     ended = threading.Event()
@@ -63,6 +66,7 @@ async def keep_beating(note_node: Callable[[bool], None] = lambda _is_silent: No
         while True:
             table.beat()  # at once, as the watchdog takes an endless loop before the first beat for a long start
             note_node(table.silence_s(Kind.NODE) > NODE_SILENCE_S)
+            note_stuck(any(each.kind == Kind.NODE for each in table.stuck.values()))
             await asyncio.sleep(INTERVAL_S)
     finally:
         if is_temporary:

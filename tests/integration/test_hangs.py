@@ -6,7 +6,7 @@ import http.client
 import os
 import signal
 import socket
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -31,19 +31,24 @@ def probe(node, path):
     return {node.request("GET", path, port=port).status for port in (node.port, node.etcd_port)}
 
 
+@contextmanager
+def watching(node):
+    """Yield a running watch on each port."""
+    ours, etcds = (http.client.HTTPConnection("127.0.0.1", each, DEADLINE_S) for each in (node.port, node.etcd_port))
+    with closing(ours), closing(etcds):
+        ours.request("GET", "/v1/watch?prefix=a")
+        etcds.request("POST", "/v3/watch", b'{"create_request": {"key": "YQ=="}}')
+        streams = ours.getresponse(), etcds.getresponse()
+        assert all(each.status == 200 and each.readline() for each in streams)
+        yield streams
+
+
 @pytest.mark.long
 def test_a_hung_node_ends_watches_and_recovers(tmp_path):
     """Watches on both ports end, writes are refused as not applied, and the node is alive but not ready."""
     with EtcdNode(tmp_path, environ={TIMEOUT: "0"}).started() as node:
         assert node.served("PUT", "/v1/kv/a", b"1").status < 300
-        ours, etcds = (
-            http.client.HTTPConnection("127.0.0.1", each, DEADLINE_S) for each in (node.port, node.etcd_port)
-        )
-        with closing(ours), closing(etcds):
-            ours.request("GET", "/v1/watch?prefix=a")
-            etcds.request("POST", "/v3/watch", b'{"create_request": {"key": "YQ=="}}')
-            streams = ours.getresponse(), etcds.getresponse()
-            assert all(each.status == 200 and each.readline() for each in streams)
+        with watching(node) as streams:
             (pid,) = node.pids("node")
             os.kill(pid, signal.SIGSTOP)
             assert all(b"does not respond" in each.read() for each in streams)
@@ -158,3 +163,21 @@ def test_a_leader_with_a_stuck_store_hands_over_and_is_replaced(tmp_path, engine
         node.wait_ready()
         assert node.served("GET", "/v1/kv/a").body == b"1"
         assert "write_or_hang" in node.output()
+
+
+@pytest.mark.long
+def test_a_stuck_store_ends_watches(tmp_path):
+    """Watches on both ports end with the reason, and the node's next process takes new ones."""
+    (tmp_path / "sitecustomize.py").write_text(STUCK_COMMIT)
+    with EtcdNode(tmp_path, environ={TIMEOUT: "10", "PYTHONPATH": str(tmp_path)}).started() as node:
+        assert node.served("PUT", "/v1/kv/a", b"1").status < 300
+        (pid,) = node.pids("node")
+        with watching(node) as streams:
+            (tmp_path / f"stuck-{pid}").touch()
+            assert node.served("PUT", "/v1/kv/a", b"2").status < 300
+            assert all(b"storage hangs" in each.read() for each in streams)
+        assert probe(node, "/livez") == {200}
+        wait_for(lambda: pid not in node.pids("node"), "the end of the process")
+        node.wait_ready()
+        with watching(node):
+            assert node.served("GET", "/v1/kv/a").body == b"2"
