@@ -144,3 +144,26 @@ func TestAMemberVotesBeforeItKnowsOfItsPromotion(t *testing.T) {
 	unaware.again()
 	agree(t, []*member{fresh, unaware}, "newest")
 }
+
+// Three of four voters elect a leader, although the last one failed while it removed one of them.
+func TestAnUnfinishedRemovalBlocksNoElection(t *testing.T) {
+	testnode.Long(t)
+	t.Parallel()
+	c := begin(t, 4, patiently)
+	leader := c.leader()
+	leader.mustSubmit("kept")
+	agree(t, c.members, "kept")
+	rest := c.others(leader)
+	leaving, unaware := rest[0], rest[1:]
+	for _, m := range unaware {
+		m.stop()
+	}
+	if answer := leader.change(removeOf(leaving)); answer.GetOutcome() == pb.Outcome_OUTCOME_DONE {
+		t.Fatal(answer)
+	}
+	leader.stop()
+	for _, m := range unaware {
+		m.again()
+	}
+	leaderOf(t, rest).mustSubmit("later")
+}

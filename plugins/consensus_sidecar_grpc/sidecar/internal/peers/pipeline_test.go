@@ -163,6 +163,7 @@ func TestDeposedLeaderPipesNothing(t *testing.T) {
 func TestUnusualMessagesGoAlone(t *testing.T) {
 	full, change := entry(9, 1), entry(9, 1)
 	full.Entries, change.Entries[0].Type = full.Entries[:1:1], raft.LogConfiguration
+	change.Entries[0].Term-- // a change of this term may wait for its commit
 	for _, request := range []*raft.AppendEntriesRequest{entry(9, 1<<20), full, change} {
 		l := distant(t)
 		l.send(entry(8, 1))

@@ -75,6 +75,8 @@ type Standing struct {
 	Leads func(term uint64) bool
 	// Last returns the last index of the log.
 	Last func() uint64
+	// Committed returns the commit index.
+	Committed func() uint64
 	// Has reports whether another node is a member.
 	Has func(id raft.ServerID) bool
 	// Voters returns the members with a vote.
@@ -91,7 +93,8 @@ func StandingOf(member *raft.Raft) Standing {
 		Leads: func(term uint64) bool { // the role first, then the term: terms only grow
 			return member.State() == raft.Leader && member.CurrentTerm() == term
 		},
-		Last: member.LastIndex,
+		Last:      member.LastIndex,
+		Committed: member.CommitIndex,
 		Has: func(id raft.ServerID) bool {
 			servers := member.GetConfiguration().Configuration().Servers
 			return slices.ContainsFunc(servers, func(server raft.Server) bool { return server.ID == id })
@@ -218,6 +221,9 @@ func (t *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 		t.await(id)
 	}
 	if err := t.ctx.Err(); err != nil {
+		return err
+	}
+	if err := t.awaitChanges(id, request); err != nil {
 		return err
 	}
 	began := time.Now()
