@@ -31,7 +31,7 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
         if any((each["check"], each["severity"]) == ("rolled_back", "critical") for each in told):
             remedy = "Start the members that are not refused. A refused member has lost acknowledged writes"
         elif _other_nodes(survey):
-            remedy = f"Run {listed(away)} on their own volumes. Nothing acknowledged is lost"
+            remedy = "Other nodes answer at members' addresses, and may have newer data: run `raftkv doctor` there"
         else:
             remedy = f"Start {listed(away)}, or repair the network. Nothing acknowledged is lost"
         noun, last_resort = "members", "stop a surviving node and run `raftkv recover` there"

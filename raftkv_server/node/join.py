@@ -19,14 +19,17 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
+import msgspec
+
 from raftkv_core.addresses import Address
 from raftkv_core.config import Config, NodeSettings
 from raftkv_core.errors import ConfigError
+from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_server.fsm.sizes import largest
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.join_credentials import join_tls, join_token
 
-__all__ = ["Joiner", "find_member"]
+__all__ = ["Joiner", "find_member", "find_serving_members"]
 
 RETRY_INTERVAL_S: Final = 2.0
 CONNECT_S: Final = 5.0
@@ -52,6 +55,10 @@ class _Answer(NamedTuple):
     headers: dict[str, str]
     """By name, in lower case."""
     text: str
+
+
+class _Members(msgspec.Struct):
+    members: list[MemberStatus]
 
 
 class Joiner:
@@ -171,6 +178,20 @@ async def find_member(node: NodeSettings) -> str:
         if any(each["node_id"] != node.id for each in members):
             return address
     return ""
+
+
+async def find_serving_members(node: NodeSettings) -> list[str]:
+    """Return the ids of the members at the first address in `node.join_addr` that has a leader; none if no such node
+    answers."""
+    for address in node.join_addresses:
+        try:
+            answer = await asyncio.wait_for(_request(node, address, "/v1/members"), CONNECT_S)
+            members = msgspec.json.decode(answer.text, type=_Members).members if answer.status == DONE else []
+        except (OSError, EOFError, asyncio.TimeoutError, ValueError, msgspec.DecodeError, ConfigError):
+            continue
+        if any(each.role == "leader" for each in members):
+            return [each.node_id for each in members]
+    return []
 
 
 async def _ask_for_members(node: NodeSettings, address: str) -> _Answer:

@@ -1,6 +1,7 @@
 """Finds out whether this node was removed from its cluster.
 
 A removed node gets no more entries, so its own log may never show that. While it knows no leader, it asks the others.
+With `auto_join`, all of them may have been replaced too; it then asks at `join_addr`.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import Final
 from raftkv_core.config import NodeSettings
 from raftkv_core.interfaces.consensus import Clock, Consensus
 from raftkv_core.values import Finding
+from raftkv_server.node.join import find_serving_members
 from raftkv_server.node.survey import ask_others, member_ids
 
 __all__ = ["RemovalCheck"]
@@ -27,6 +29,8 @@ class RemovalCheck:
         self._clock = clock
         self._newer_members: list[str] = []
         """The members at a peer that has applied all that this node knows of; empty if none has answered."""
+        self._serving_members: list[str] = []
+        """The members at `join_addr`, while no peer answers. They may be those of a restored or a new cluster."""
 
     async def run(self) -> None:
         while True:
@@ -35,7 +39,7 @@ class RemovalCheck:
 
     async def check(self) -> None:
         if self._engine.status().leader is not None:
-            self._newer_members = []
+            self._newer_members, self._serving_members = [], []
             return
         others = [each for each in member_ids(self._engine) if each != self._node.id]
         statuses = [each for each in (await ask_others(self._engine, others)).values() if each]
@@ -43,17 +47,27 @@ class RemovalCheck:
         # A peer that is behind may not know yet that this node was added.
         if newest is not None and newest["applied_index"] >= self._engine.status().last_index:
             self._newer_members = [member["node_id"] for member in newest["members"]]
+        asks_further = self._node.auto_join and others and not statuses
+        self._serving_members = await find_serving_members(self._node) if asks_further else []
 
     def findings(self) -> Iterator[Finding]:
         """Call this only while no leader is known. A member stays listed until its removal is committed."""
         members = self._newer_members or [member.node_id for member in self._engine.member_statuses()]
-        if not members or self._node.id in members:
-            return
+        if members and self._node.id not in members:
+            yield self._finding(f"it was removed; the members are {', '.join(members)}")
+        elif self._serving_members and self._node.id not in self._serving_members:
+            yield self._finding(
+                "it was removed, or its cluster was replaced; the members at node.join_addr are "
+                + ", ".join(self._serving_members)
+            )
+
+    def _finding(self, summary: str) -> Finding:
         if self._node.auto_join:
             remedy = (
-                "To rejoin, it needs an empty data directory and a leader among the others. If a member has run here "
-                "since, give the node that member's volume instead"
+                "To rejoin, it needs an empty data directory and a leader among the others; keep the old directory "
+                "until you have checked the cluster's data. If a member has run here since, give the node that "
+                "member's volume instead"
             )
         else:
             remedy = "Stop it for good, and have a new node join with an empty data directory and another node id"
-        yield Finding("removed", "critical", f"it was removed; the members are {', '.join(members)}", remedy)
+        return Finding("removed", "critical", summary, remedy)

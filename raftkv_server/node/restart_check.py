@@ -151,7 +151,7 @@ class RestartCheck:
         for member in sorted(members & self._unreached.keys()):
             reason = self._unreached[member]
             if other := re.search(r"refused: this is node ([\w.-]+)", reason):
-                yield _other_node(member, other[1], is_member=other[1] in member_ids(self._engine))
+                yield _other_node(member, other[1], self._engine)
             remedy = f"Restart no node until this is mended. {_mend_link(reason)}"
             yield Finding("links", "warning", f"a new connection to {member} fails ({reason})", remedy, member=member)
 
@@ -206,10 +206,16 @@ class RestartCheck:
         return unreached
 
 
-def _other_node(member: str, other: str, *, is_member: bool) -> Finding:
+def _other_node(member: str, other: str, engine: Consensus) -> Finding:
     summary = f"{other} answers at the address of {member}"
-    if is_member:
+    if other in member_ids(engine):
         remedy = "Unless it is replacing that member, give each node its own volume, or correct cluster.members"
+    elif engine.status().leader is None:  # this node's own list may be the outdated one
+        remedy = (
+            f"Run `raftkv doctor` at {other}. If that node was removed or has yet to join, give it the volume of "
+            f"{member}. Otherwise keep all volumes: of the two nodes, the one at the higher revision has the "
+            "newer data"
+        )
     else:
         summary += ", and was removed or has yet to join"
         remedy = (

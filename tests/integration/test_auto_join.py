@@ -232,6 +232,28 @@ def test_a_returned_volume_is_known_as_removed(three: list[ClusterNode], tmp_pat
 
 @pytest.mark.long
 @pytest.mark.parametrize("three", ENGINES, indirect=True)
+def test_a_returned_volume_that_knows_no_member(three: list[ClusterNode], tmp_path: Path) -> None:
+    """All nodes have replaced themselves. The first old volume is known as removed; and while `join_addr` shows no
+    leader, the doctor does not advise emptying the members' volumes."""
+    node, *others = three
+    assert begin(node).returncode == 0
+    start(*three)
+    node.stop()
+    volume = node.data.rename(tmp_path / "volume")
+    start(node)
+    for each in others:
+        lose(each)
+        start(each)
+    lose(node)
+    volume.rename(node.data)
+    node.start(wait=False)
+    wait_for_doctor(node, "it was removed")
+    others[0].stop()
+    assert "empty data directory" not in wait_for_doctor(node, "keep all volumes")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("three", ENGINES, indirect=True)
 def test_nodes_with_swapped_volumes_wait_until_they_are_listed(three: list[ClusterNode], tmp_path: Path) -> None:
     """Both name the remedy, and `cluster.members` carries it out without a leader."""
     first, one, other = three
