@@ -74,7 +74,10 @@ class ClusterSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     ] = ""
     members: Annotated[
         dict[str, str],
-        Meta(description="The first members: node id to Raft address (host:port). Empty: this node alone."),
+        Meta(
+            description="The first members: node id to Raft address (host:port). Empty: this node alone. Later, an "
+            "address here overrides the one that a member joined with."
+        ),
     ] = msgspec.field(default_factory=dict)
     secret_file: Annotated[
         str,

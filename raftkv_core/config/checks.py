@@ -212,6 +212,7 @@ def _members(config: Config, where: Where) -> str:
         return (
             f"node.id = {config.node.id!r}{where('node.id')} is not in cluster.members"
             f"{where('cluster.members')}: {', '.join(sorted(members))}.{did_you_mean(config.node.id, members)} "
+            "If this node is a member already, add it with its address. "
             "To join a running cluster or replace a member, leave cluster.members out"
         )
     for first, second in combinations(sorted(members), 2):

@@ -80,7 +80,7 @@ class Places:
             "critical",
             f"it runs at {named} on the data of the member at {self.displaced_from}, so it waits",
             f'Stop it if it is a copy, or give it its own volume. If the member has moved, set "{self._me}" = '
-            f'"{named}" in cluster.members of every node, and restart them',
+            f'"{named}" in cluster.members of every node, beside the other members, and restart them',
         )
 
     def findings(self) -> Iterator[Finding]:
@@ -92,8 +92,8 @@ class Places:
                     "unlisted_address",
                     "warning",
                     f"has met {node_id} at {address}, but lists it at {listed}",
-                    f'If the member has moved, set "{node_id}" = "{address}" in cluster.members of every node, and '
-                    "restart them one by one. Otherwise stop that copy",
+                    f'If the member has moved, set "{node_id}" = "{address}" in cluster.members of every node, '
+                    "beside the other members, and restart them one by one. Otherwise stop that copy",
                 )
 
 

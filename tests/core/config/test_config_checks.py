@@ -80,6 +80,7 @@ def test_a_member_is_among_the_members(tmp_path: Path) -> None:
     text = MEMBERS + RAFT + "node.id = 'node3'"
     said = refusal(tmp_path, text)
     assert "node.id = 'node3' (FILE:3) is not in cluster.members (FILE:1): node1, node2." in said
+    assert "a member already, add it with its address" in said
     assert said.endswith("leave cluster.members out")
     assert resolve(tmp_path, text + "\nnode.join_addr = 'a:6000'")
 

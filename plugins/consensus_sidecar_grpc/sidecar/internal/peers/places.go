@@ -125,7 +125,7 @@ func (p *Port) wrongAddress(listed string) *pb.Finding {
 		Check: "wrong_address", Critical: true,
 		Summary: fmt.Sprintf("it runs at %s on the data of the member at %s, so it waits", p.config.Advertise, listed),
 		Remedy: fmt.Sprintf("Stop it if it is a copy, or give it its own volume. If the member has moved, set %q = %q in "+
-			"cluster.members of every node, and restart them", p.config.NodeID, p.config.Advertise),
+			"cluster.members of every node, beside the other members, and restart them", p.config.NodeID, p.config.Advertise),
 	}
 }
 
@@ -142,8 +142,8 @@ func (p *Port) addressFindings() (found []*pb.Finding) {
 			found = append(found, &pb.Finding{
 				Check:   "unlisted_address",
 				Summary: fmt.Sprintf("has met %s at %s, but lists it at %s", nodeID, address, listed),
-				Remedy: fmt.Sprintf("If the member has moved, set %q = %q in cluster.members of every node, and restart "+
-					"them one by one. Otherwise stop that copy", nodeID, address),
+				Remedy: fmt.Sprintf("If the member has moved, set %q = %q in cluster.members of every node, beside the "+
+					"other members, and restart them one by one. Otherwise stop that copy", nodeID, address),
 			})
 		}
 	}
