@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/anishathalye/porcupine"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/tests/v3/robustness/model"
 	"go.etcd.io/etcd/tests/v3/robustness/report"
 	"go.etcd.io/etcd/tests/v3/robustness/validate"
@@ -21,6 +22,7 @@ var errUndecided = errors.New("the framework came to no verdict")
 type history struct {
 	clients            []report.ClientReport
 	changes            map[int64][]model.Event // the journal's, by revision
+	lists              []*clientv3.GetResponse // the serializable reads
 	hasUniqueRevisions bool                    // each revision changes one key
 }
 
@@ -44,10 +46,17 @@ func isFailedWrite(call *porcupine.Operation) bool {
 	return answerOf(call).Error != "" && !request.IsRead()
 }
 
-// judge returns nil only if all three validations have run and passed. It leaves the history as it is.
+// judge returns nil only if our checks and all three of the framework's have run and passed. It leaves the history as
+// it is.
 func judge(h history, logger *zap.Logger) error {
+	if err := checkReasons(h); err != nil {
+		return err
+	}
 	found, err := findOrder(h)
 	if err != nil {
+		return err
+	}
+	if err := checkLists(h.lists, model.NewReplay(found.requests)); err != nil {
 		return err
 	}
 	clients := slices.Clone(h.clients)

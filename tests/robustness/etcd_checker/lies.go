@@ -6,15 +6,18 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/anishathalye/porcupine"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/tests/v3/robustness/model"
 	"go.uber.org/zap"
 )
 
 func missedLies(h history) (missed []string) {
-	present, past, message := findRead(h, false), findRead(h, true), findMessage(h)
-	if present == nil || past == nil || message == nil {
+	read, pastRead, message, list := findRead(h, false), findRead(h, true), findMessage(h), findList(h)
+	if read == nil || pastRead == nil || message == nil || list == nil {
 		return []string{"all, as the history is too short"}
 	}
+	present, past := &answerOf(read).Range.KVs[0], &answerOf(pastRead).Range.KVs[0]
 	try := func(name string, undo func()) {
 		defer undo()
 		if err := judge(h, zap.NewNop()); err == nil || errors.Is(err, errUndecided) {
@@ -30,6 +33,11 @@ func missedLies(h history) (missed []string) {
 	early := model.WatchResponse{Events: message.Events, IsProgressNotify: true, Revision: int64(len(h.changes))}
 	try("an early progress report", plant(message, early))
 	try("a write that nobody sent", plant(&h.changes[emptyRevision+1][0].Value.Value, "lie"))
+	try("a serializable read that lacks a key", plant(&list.Kvs, list.Kvs[1:]))
+	try("a read that is told compacted", plant[any](&read.Output, model.MaybeEtcdResponse{Error: compactedText}))
+	try("a read that is told future", plant[any](&read.Output, model.MaybeEtcdResponse{Error: futureText}))
+	try("a watch that is told compacted", plant(&message.Error, compactedText))
+	try("a missing previous value", plant(&message.Events[0].PrevValue, nil))
 	return missed
 }
 
@@ -39,30 +47,45 @@ func plant[T any](place *T, lie T) (undo func()) {
 	return func() { *place = truth }
 }
 
-// findRead returns a key that was read at the present revision, or at a past one.
-func findRead(h history, isPast bool) *model.KeyValue {
+// findRead returns a read that found a key at the present revision, or at a past one.
+func findRead(h history, isPast bool) *porcupine.Operation {
 	for _, call := range h.calls() {
 		answer := answerOf(call)
 		if answer.Range == nil || len(answer.Range.KVs) == 0 {
 			continue
 		}
 		if revision := requestOf(call).Range.Revision; isPast == (revision != 0) && revision < answer.Revision {
-			return &answer.Range.KVs[0]
+			return call
 		}
 	}
 	return nil
 }
 
-// findMessage returns a message between two others with events, whose first event has a previous value.
+// findMessage returns a message between two others with events, whose first event has a previous value that
+// was not compacted.
 func findMessage(h history) *model.WatchResponse {
+	calls := timeline(h.calls())
 	for _, client := range h.clients {
 		for _, watch := range client.Watch {
 			for i := 1; i+1 < len(watch.Responses); i++ {
 				before, events, after := watch.Responses[i-1].Events, watch.Responses[i].Events, watch.Responses[i+1].Events
-				if min(len(before), len(events), len(after)) > 0 && events[0].PrevValue != nil {
+				if min(len(before), len(events), len(after)) == 0 || events[0].PrevValue == nil {
+					continue
+				}
+				if !calls.mayBeCompacted(events[0].Revision-1, int64(watch.Responses[i].Time)) {
 					return &watch.Responses[i]
 				}
 			}
+		}
+	}
+	return nil
+}
+
+// findList returns a serializable read that found a key.
+func findList(h history) *clientv3.GetResponse {
+	for _, list := range h.lists {
+		if len(list.Kvs) > 0 {
+			return list
 		}
 	}
 	return nil

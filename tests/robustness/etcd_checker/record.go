@@ -4,10 +4,12 @@ package main
 
 import (
 	"context"
+	"slices"
 	"strconv"
 	"sync"
 	"time"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/tests/v3/robustness/client"
 	"go.etcd.io/etcd/tests/v3/robustness/identity"
 	"go.etcd.io/etcd/tests/v3/robustness/traffic"
@@ -57,6 +59,10 @@ func record(mix traffic.Traffic, endpoints []string, finish <-chan struct{}) his
 		traffic.RunWatchLoopParam{
 			Config: traffic.WatchDefault, QPSLimiter: pace, KeyStore: keys, Storage: objects, Finish: finish, Logger: zap.NewNop(),
 		}))
+	lists := make([][]*clientv3.GetResponse, len(endpoints))
+	for i, endpoint := range endpoints {
+		running.Go(func() { lists[i] = listSerializably(endpoint, finish) })
+	}
 	complete.compactBehind(newClient(), finish)
 	running.Wait()
 
@@ -67,7 +73,10 @@ func record(mix traffic.Traffic, endpoints []string, finish <-chan struct{}) his
 	<-watched
 	// Abandoned writes may still arrive. The journal must have every one that a watcher has seen.
 	changes := complete.endAt(writeMarker(closer, ids))
-	return history{clients: clients.Reports(), changes: changes, hasUniqueRevisions: mix.ExpectUniqueRevision()}
+	return history{
+		clients: clients.Reports(), changes: changes, lists: slices.Concat(lists...),
+		hasUniqueRevisions: mix.ExpectUniqueRevision(),
+	}
 }
 
 // writeMarker returns the revision of a new write.
