@@ -126,7 +126,10 @@ class AsyncLease(Handle[AsyncFlag]):
 
     async def _leave(self, block: FrameType | None, raised: type[BaseException] | None) -> None:
         if turn := self._remove_turn(block):
-            was_kept = await self._release(turn, raised if block else sys.exc_info()[0])  # as in `finally`
+            failure = raised if block else sys.exc_info()[0]  # as in `finally`
+            if failure:
+                self._note_failure(turn)
+            was_kept = await self._release(turn, failure)
             if raised is None and not was_kept:
                 raise turn.lost_error()
 

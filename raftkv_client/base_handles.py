@@ -44,6 +44,14 @@ class Turn(Generic[F]):
         self.lost = lost
         self.caller = _NOBODY
         self.renewer: Renewer | None = None
+        self.resumes: Turn[F] | None = None
+        """The turn of a `with` block that has called `release`, and takes the lock again with this one."""
+        self.resumed_by: Turn[F] | None = None
+
+    @property
+    def current(self) -> Turn[F]:
+        """The turn that this one's block has now."""
+        return self.resumed_by or self
 
     def end(self) -> bool:
         """Stop renewing, and return whether the hold was lost before. It remains to be released in the store."""
@@ -77,6 +85,8 @@ class Handle(Generic[F]):
         self._pinned: Turn[F] | None = None
         """The turn that this object stands for, if it is a copy that `_admit` made."""
         self._released_in_block: WeakKeyDictionary[_Caller, Turn[F]] = WeakKeyDictionary()
+        self._failed: WeakKeyDictionary[_Caller, Turn[F]] = WeakKeyDictionary()
+        """The turns that tasks left by an exception. Their subtasks and their calls of `to_thread` may still run."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.lease or 'not held'}>"
@@ -89,17 +99,18 @@ class Handle(Generic[F]):
     @property
     def lost(self) -> F:
         """A flag that becomes true once the lease or lock is no longer held."""
-        return self._find_turn().lost
+        return self._find_turn_to_read().lost
 
     @property
     def _hold(self) -> Hold:
-        return self._find_turn().hold
+        return self._find_turn_to_read().hold
 
     def _begin(self, turn: Turn[F], runner: object, *, blocking: bool) -> None:
         """Give a new turn to a thread or task. For a re-entry, raises RuntimeError, or without `blocking`, Held."""
         turn.caller = _CALLER.get(_NOBODY)
+        self._failed.pop(turn.caller, None)
         if turn.hold.block is None:  # a block may take its lock again through a subtask, as `wait_for` makes one
-            self._released_in_block.pop(turn.caller, None)
+            turn.resumes = self._released_in_block.get(turn.caller)
         if turn.caller.runner() is not runner:
             turn.caller = _Caller(runner)
             _CALLER.set(turn.caller)
@@ -112,12 +123,13 @@ class Handle(Generic[F]):
             raise Held(message, code="held")
 
     def _admit(self: H, turn: Turn[Any]) -> H:
-        """Record a granted turn, and return an object that means this turn on any thread."""
-        self._released_in_block.pop(turn.caller, None)
+        """Record a granted turn, and return an object that means this turn on any thread, also after its end."""
+        if turn.resumes and turn.resumes.current not in self._turns:
+            turn.resumes.resumed_by = turn
         self._turns.append(turn)
-        self._last, self._pinned = turn, None
-        if self._own_turns()[:1] == [turn]:
-            return self
+        self._last = turn
+        if self._pinned is not turn.resumes:  # the program uses this copy as a lock object of its own
+            self._pinned = None
         pinned = object.__new__(type(self))
         vars(pinned).update(vars(self), _pinned=turn)
         return pinned
@@ -126,43 +138,65 @@ class Handle(Generic[F]):
         """Return the turns of this process."""
         return [turn for turn in self._turns.copy() if not turn.hold.is_inherited]
 
-    def _find_turn(self, block: FrameType | None = None) -> Turn[F]:
-        """Return the turn of a `with` block, or else the caller's, or else the oldest. That is the safe guess: if an
-        exclusive lock has several turns, the oldest is lost."""
+    def _find_known_turn(self) -> Turn[F] | None:
+        """Return the turn that this object stands for, or else the caller's."""
+        if self._pinned is not None:
+            return self._pinned.current
+        caller = _CALLER.get(_NOBODY)
+        for turn in reversed(self._own_turns() or self._turns.copy()):
+            if turn.caller is caller:
+                return turn
+        released = self._released_in_block.get(caller)
+        return released.current if released else None
+
+    def _guess_turn(self) -> Turn[F]:
+        """Return the oldest turn. That is the safe guess: if an exclusive lock has several, the oldest is lost."""
+        turns = self._own_turns() or self._turns.copy()
+        return turns[0] if turns else self._last
+
+    def _find_turn_to_read(self) -> Turn[F]:
+        return self._find_known_turn() or self._failed.get(_CALLER.get(_NOBODY)) or self._guess_turn()
+
+    def _find_turn_to_release(self, block: FrameType | None) -> Turn[F]:
+        """Return the turn of a `with` block, or else the caller's. Failing that, `release` gets a turn that came from
+        `acquire`, and the end of a block gets one that came from `with`."""
         if block is not None:
             for turn in self._turns[::-1]:
                 if turn.hold.block is block:
                     return turn
-        if self._pinned is not None:
-            return self._pinned
-        caller = _CALLER.get(_NOBODY)
-        turns = self._own_turns() or self._turns.copy()
-        for turn in turns[::-1]:
-            if turn.caller is caller:
+        if known := self._find_known_turn():
+            return known
+        for turn in self._own_turns():
+            if (turn.hold.block is None) == (block is None):
                 return turn
-        if released := self._released_in_block.get(caller):
-            return released
-        return turns[0] if turns else self._last
+        return self._guess_turn()
 
     def _remove_turn(self, block: FrameType | None) -> Turn[F] | None:
         """Take out the turn that the end of a block releases, or without `block`, a call of `release`.
 
         Returns None for the turn of a parent process. Raises RuntimeError if there is nothing to release.
         """
-        turn = self._find_turn(block)
+        turn = self._find_turn_to_release(block)
         if turn.hold.is_inherited:
             return None
         try:
             self._turns.remove(turn)
         except ValueError:
-            if self._find_turn(block) is not turn:  # another thread chose the same place of a semaphore
+            if self._find_turn_to_release(block) is not turn:  # another thread chose the same place of a semaphore
                 return self._remove_turn(block)
-            if block is not None:
-                self._released_in_block.pop(turn.caller, None)
             raise RuntimeError(f"{turn.hold.what} is not held; release it once for each time it is taken") from None
+        finally:
+            first = turn.resumes or turn
+            if block is not None and self._released_in_block.get(first.caller) is first:
+                self._released_in_block.pop(first.caller, None)
         if block is None and turn.hold.block is not None:
             self._released_in_block[turn.caller] = turn
         return turn
+
+    def _note_failure(self, turn: Turn[F]) -> None:
+        """Keep the helpers that a task leaves behind from the fence of its successor."""
+        if turn.caller is _CALLER.get(_NOBODY):
+            self._failed[turn.caller] = Turn(turn.hold, turn.lost)  # `turn` would keep its own key alive
 
 
 class FencedHandle(Handle[F]):

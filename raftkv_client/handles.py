@@ -138,7 +138,13 @@ class Lease(Handle[Flag]):
     def _take(self: L, *, blocking: bool, block: FrameType | None = None) -> L:
         hold = self._template.copy_for(threading.get_ident(), block)
         turn = Turn(hold, Flag(hold, Latch()))
-        self._begin(turn, threading.current_thread(), blocking=blocking)
+        task = _find_running_task()
+        self._begin(turn, task or threading.current_thread(), blocking=blocking)
+        if task and blocking and any(each.hold.owner == hold.owner for each in self._own_turns()):
+            raise RuntimeError(
+                f"{hold.what} is already in use on this thread, and waiting would block its event loop for ever; "
+                "tasks can share only the locks of an AsyncClient"
+            )
         try:
             self._pool.run(hold.acquire(blocking=blocking))
             turn.renewer = self._renewers.keep(os.getpid(), hold, turn.lost)
@@ -204,3 +210,12 @@ class Lock(FencedHandle[Flag], Lease):
     def locked(self) -> bool:
         """Ask the store whether anybody holds it, this program included. Raises RequestError."""
         return self._pool.run(self._template.is_locked())
+
+
+def _find_running_task() -> object:
+    """Return the task that calls this, or None. Importing asyncio would slow down every start."""
+    current_task = getattr(sys.modules.get("asyncio"), "current_task", None)
+    try:
+        return current_task() if current_task else None
+    except RuntimeError:  # no event loop runs on this thread
+        return None

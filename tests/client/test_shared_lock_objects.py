@@ -7,7 +7,7 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from contextvars import Context
+from contextvars import Context, copy_context
 
 import pytest
 
@@ -71,7 +71,7 @@ def test_another_thread_can_check_and_release(db):
     """A thread that waited in vain still sees the holder's fence, and can release the lock once."""
     lock = db.lock("a", ttl=TTL_S, wait=0.01)
     with ThreadPoolExecutor(1) as thread:
-        assert thread.submit(lock.acquire).result() is lock
+        thread.submit(lock.acquire).result()
     with pytest.raises(Held):
         lock.acquire()
     assert not lock.lost
@@ -138,3 +138,100 @@ def test_a_child_takes_and_releases_only_its_own_place(db):
                 os._exit(holders)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2
         assert [entry.lease for entry in db.range()] == [places.lease]
+
+
+@pytest.mark.parametrize("ending", ["with", "finally"])
+def test_work_that_outlives_its_task_is_fenced_off(db, store_url, ending):
+    """A cancellation does not end `to_thread`. That thread must not write with the next holder's fence."""
+    left_behind = []
+
+    async def work(held):
+        left_behind.extend([held, copy_context()])
+        asyncio.current_task().cancel()
+        await asyncio.Event().wait()
+
+    async def request(lock):
+        if ending == "with":
+            async with lock as held:
+                await work(held)
+        else:
+            held = await lock.acquire()
+            try:
+                await work(held)
+            finally:
+                await lock.release()
+
+    async def main():
+        async with AsyncClient(store_url, timeout=DEADLINE_S) as client:
+            lock = client.lock("a", ttl=TTL_S)
+            await asyncio.wait([asyncio.create_task(request(lock))])
+            held, context = left_behind
+            async with lock:
+                fences = held.fence, context.run(lambda: lock.fence), lock.fence
+                assert [db.txn([fence]).succeeded for fence in fences] == [False, False, True]
+                assert held.lost
+
+    asyncio.run(main())
+
+
+def test_a_worker_does_not_release_the_place_of_a_block(db):
+    """`with` and `acquire` may be mixed on one semaphore, and leave no place taken."""
+    places = db.semaphore("a", 2, ttl=TTL_S)
+    with places, ThreadPoolExecutor(1) as producer, ThreadPoolExecutor(1) as worker:
+        producer.submit(Context().run, places.acquire).result()
+        worker.submit(Context().run, places.release).result()
+        assert [entry.lease for entry in db.range()] == [places.lease]
+    assert list(db.range()) == []
+
+
+def test_a_block_may_release_its_lock_and_take_it_again(db):
+    """The result of `with` follows the block's new claim, but not that of a later use."""
+    lock = db.lock("a", ttl=TTL_S)
+    with lock as held:
+        for each in (lock, lock, held):
+            each.release()
+            each.acquire()
+            assert db.txn([held.fence, lock.fence]).succeeded
+    lock.acquire()
+    assert held.lost
+    lock.release()
+
+
+def test_a_block_that_cannot_take_its_lock_again_leaves_the_holder_alone(db):
+    """The end of the block does not release the claim of the thread that came between."""
+    lock = db.lock("a", ttl=TTL_S)
+    with ThreadPoolExecutor(1) as thread:
+        with pytest.raises(RuntimeError, match="not held"), lock:  # noqa: PT012 - what is in the block matters
+            lock.release()
+            successor = thread.submit(Context().run, lock.acquire).result()
+            assert not lock.acquire(blocking=False)
+        assert db.txn([successor.fence]).succeeded
+        successor.release()
+
+
+def test_a_blocking_lock_does_not_wait_for_a_task_of_its_own_loop(db):
+    """The second task gets an error, as the first could never continue."""
+    lock = db.lock("a", ttl=TTL_S, wait=0.01)
+
+    async def request():
+        with lock:
+            await asyncio.sleep(0)
+
+    async def main():
+        return await asyncio.gather(request(), request(), return_exceptions=True)
+
+    first, second = Context().run(asyncio.run, main())
+    assert (first, type(second)) == (None, RuntimeError)
+    assert "AsyncClient" in str(second)
+
+
+def test_a_task_keeps_its_turn_across_a_lock_of_the_other_client(db, store_url):
+    """Re-entry still raises after the task has used a blocking lock."""
+
+    async def main():
+        async with AsyncClient(store_url) as client, client.lock("a", ttl=TTL_S, wait=0.01) as lock:
+            db.lock("b", ttl=TTL_S).acquire().release()
+            with pytest.raises(RuntimeError, match="not reentrant"):
+                await lock.acquire()
+
+    asyncio.run(main())
