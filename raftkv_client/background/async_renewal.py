@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from raftkv_client.background.renewal import renew_on_thread
@@ -69,10 +71,16 @@ class _Heartbeat:
             hold.stall_s = stall_s
         if holds and stall_s > ttl and not self._has_warned:
             self._has_warned = True
-            logging.getLogger("raftkv_client").warning(
-                "the event loop that holds %s has been blocked for about %.1f s, longer than the ttl of %g s; move "
-                "blocking calls to `asyncio.to_thread`",
-                holds[0].what,
-                stall_s,
-                ttl,
-            )
+            # On a thread of its own: the loop may be stuck in a log handler, whose mutex would stop the renewals.
+            with suppress(RuntimeError):  # the program is ending
+                threading.Thread(target=_warn, args=(holds[0].what, stall_s, ttl), daemon=False).start()
+
+
+def _warn(what: str, stall_s: float, ttl: float) -> None:
+    logging.getLogger("raftkv_client").warning(
+        "the event loop that holds %s has been blocked for about %.1f s, longer than the ttl of %g s; move blocking "
+        "calls to `asyncio.to_thread`",
+        what,
+        stall_s,
+        ttl,
+    )

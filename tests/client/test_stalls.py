@@ -22,14 +22,15 @@ TTL_S = 600
 
 @pytest.mark.parametrize("kind", [("lock", "a"), ("semaphore", "a", 2)], ids=["lock", "semaphore"])
 def test_a_blocked_loop_keeps_its_lock(served, store_url, monkeypatch, caplog, kind):
-    """Renewals go on, and one warning comes while the loop is still blocked."""
+    """Renewals go on, even if the loop is stuck in a log handler. One warning comes while it is still blocked."""
     monkeypatch.setattr(keepalive, "RENEWALS", 20_000)
 
     async def main():
         async with AsyncClient(store_url) as db, getattr(db, kind[0])(*kind[1:], ttl=TTL_S) as held:
-            monkeypatch.setattr(async_renewal, "clock", lambda: clock() + TTL_S)
             renewal = commands.lease_keepalive([int(held.lease, 16)])
-            wait_for(lambda: served.store.commands.count(renewal) >= 2, "two renewals")
+            with caplog.handler.lock:
+                monkeypatch.setattr(async_renewal, "clock", lambda: clock() + TTL_S)
+                wait_for(lambda: served.store.commands.count(renewal) >= 3, "three renewals")
             wait_for(lambda: "event loop" in caplog.text, "the warning")
 
     asyncio.run(main())
