@@ -39,13 +39,17 @@ class Host:
         self._closing, self._closed = Latch(), Latch()
         folder.check_may_open()
         self._lock = DirectoryLock.acquire(folder.host)
+        node = None
         try:
-            self.node: Final = _start_node(folder, registry)
-        except BaseException:
+            node = _start_node(folder, registry)
+            self.node: Final = node
+            self.folder_id: Final = folder.identify()
+            threading.Thread(target=self._watch, name="raftkv-host", daemon=True).start()
+        except BaseException:  # Ctrl-C too: without its thread, a host would keep the folder for ever
+            if node is not None:
+                node.stop()
             self._lock.close(for_children=True)
             raise
-        self.folder_id: Final = folder.identify()
-        threading.Thread(target=self._watch, name="raftkv-host", daemon=True).start()
 
     @property
     def is_serving(self) -> bool:

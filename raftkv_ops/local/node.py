@@ -100,19 +100,21 @@ class NodeThread:
         self.has_ended: Final = Latch()
         """For the program's threads: Ctrl-C in a method of a future can leave its mutex taken."""
         self._started = Latch()
+        self._has_thread = False
+        """Set by the thread itself: after Ctrl-C in `Thread.start`, it may never run."""
         self._stopping: Future[None] = Future()
         load_selected(config, registry)
         thread = threading.Thread(target=self._run, args=(config, registry, listens), name="raftkv-node", daemon=True)
         try:
             thread.start()
             self._started.wait()
+            if self.has_ended.is_set():
+                self.ended.result()
         except BaseException:
             self._stopping.cancel()
-            if thread.ident is not None:
+            if self._has_thread:
                 self.has_ended.wait()
             raise
-        if self.has_ended.is_set():
-            self.ended.result()
 
     def connect(self) -> socket.socket:
         """Return a new connection to the node. If that has ended, so has the connection. Any thread may call this."""
@@ -143,6 +145,10 @@ class NodeThread:
         return True
 
     def _run(self, config: Config, registry: Registry, listens: bool) -> None:
+        self._has_thread = True
+        if self._stopping.cancelled():
+            self.has_ended.set()
+            return
         try:
             system.block_sigpipe()
             self._loop = system.new_event_loop()  # on Windows' main thread, this would take over signals

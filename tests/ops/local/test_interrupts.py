@@ -50,3 +50,24 @@ def test_an_interrupted_connect_leaves_no_mutex_taken(tmp_path):
             assert connected.acquire(timeout=DEADLINE_S)
             number += 1
         assert number > 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("thread_name", ["raftkv-node", "raftkv-host"])
+def test_an_interrupted_opening_leaves_the_folder_free(tmp_path, monkeypatch, thread_name):
+    """Ctrl-C in `Thread.start` can leave a thread that has an id, but never runs. The next call opens the store."""
+    start = threading.Thread.start
+
+    def interrupt_start(thread):
+        if thread.name == thread_name:
+            thread.run = lambda: None
+        start(thread)
+        if thread.name == thread_name:
+            raise KeyboardInterrupt
+
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", interrupt_start)
+            with pytest.raises(KeyboardInterrupt):
+                db.get("a")
+        assert db.add("a") == 1
