@@ -95,7 +95,8 @@ class Runs:
     def give_back(self, job: DueJob) -> None:
         """Undo the record of a run that has not started, unless the job was changed since."""
         try:
-            self._client.put(job.replaced.key, job.replaced.value, if_revision=job.revision)
+            with background_work():
+                self._client.put(job.replaced.key, job.replaced.value, if_revision=job.revision)
         except ClientError as error:
             log.error("a run of the job %r may be lost, as its scheduler stopped: %s", job.replaced.key, error)
 

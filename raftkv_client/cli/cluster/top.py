@@ -13,7 +13,9 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftkv_client.cli.asking import CliClient, Connect, Json, client_command, document
+from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_table, printable
+from raftkv_client.connections.local import background_work
 from raftkv_client.errors import Unavailable
 from raftkv_client.health import size
 
@@ -36,14 +38,15 @@ def top(
     A figure after a slash is the name's limit; rates and watches may reach it at each node.
     Only admins see other callers.
     """
-    with connect() as db:
+    is_live = sys.stdout.isatty() and not (once or as_json)
+    with connect(if_missing=IfMissing.CREATE_AND_WARN if is_live else IfMissing.READ_EMPTY) as db:
         found = _ask(db)
         if as_json:
             typer.echo(json.dumps(found, indent=2))
-        elif once or not sys.stdout.isatty():
+        elif not is_live:
             _show(found, sys.maxsize)
         else:
-            with suppress(KeyboardInterrupt):
+            with suppress(KeyboardInterrupt), background_work():
                 _show_live(db, found)
 
 

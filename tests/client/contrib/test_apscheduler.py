@@ -389,3 +389,24 @@ def test_a_leader_that_fails_hands_over(start: Start, runs: Queue[Any], error: t
     second.add_job(JOB, id="job")
     second.turn()
     assert [*runs.queue] == [(second, "job")]
+
+
+@pytest.mark.long
+@pytest.mark.lmdb
+@pytest.mark.solo
+def test_a_scheduler_leaves_a_removed_folder_away(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Neither a turn, nor a run that is given back, nor the shutdown creates a store."""
+    folder = tmp_path / "store"
+    with Client(f"file:{folder}", timeout=DEADLINE_S) as db:
+        store = JobStore("jobs/", db, ttl=600)
+        scheduler = ByHand(jobstores={"default": store}, timezone=timezone.utc)
+        scheduler.start()
+        scheduler.add_job(JOB, "interval", hours=1, id="a", next_run_time=now())
+        (job,) = store._runs.take_due(now())
+        folder.rename(tmp_path / "away")
+        db.close()
+        assert list(store.get_due_jobs(now() + 2 * HOUR)) == []
+        store._runs.give_back(job)
+        scheduler.shutdown()
+    assert "creates no store" in caplog.text
+    assert not folder.exists()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, timezone
+from pathlib import Path
 from typing import Any
 from unittest.mock import ANY, MagicMock, patch
 from zoneinfo import ZoneInfo
@@ -15,6 +16,7 @@ from celery.schedules import crontab
 from raftkv_client import Client, Forbidden, Unavailable
 from raftkv_client.contrib.celery import Scheduler
 from raftkv_client.contrib.job_records import read_summary
+from raftkv_testing.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.http
 
@@ -255,3 +257,25 @@ def test_wrong_entries_fail_alone(hosts: Hosts, caplog: pytest.LogCaptureFixture
         hosts.tick(minutes, beat, beat)
     assert (hosts.sent, hosts.db.get(RECORD).json()["total_run_count"]) == ([beat], 1)
     assert [name for name in wrong if f"the task {name!r}" not in caplog.text] == []
+
+
+@pytest.mark.long
+@pytest.mark.lmdb
+@pytest.mark.solo
+def test_beat_leaves_a_removed_folder_away(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Beat creates its store at the start, but not again, and sends the due task once the folder is back."""
+    folder = tmp_path / "store"
+    with Client(f"file:{folder}", timeout=DEADLINE_S) as db:
+        hosts = Hosts(db)
+        beat = hosts.start()
+        hosts.tick(0, beat)
+        beat.close()
+        db.close()
+        away = folder.rename(tmp_path / "away")
+        hosts.tick(61, beat)
+        assert "creates no store" in caplog.text
+        assert (hosts.sent, folder.exists()) == ([], False)
+        away.rename(folder)
+        hosts.tick(62, beat)
+        beat.close()
+    assert hosts.sent == [beat]
