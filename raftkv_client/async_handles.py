@@ -9,12 +9,15 @@ from collections import deque
 from collections.abc import AsyncIterator
 from types import FrameType, TracebackType
 from typing import Any, Final, Generic, Literal, TypeVar, overload
+from weakref import WeakValueDictionary
 
 from raftkv_client.background.abandoned import release_later
 from raftkv_client.base_handles import FencedHandle, Handle, Turn
 from raftkv_client.connections.async_pool import AsyncPool
+from raftkv_client.connections.attempts import clock
 from raftkv_client.connections.local import background_work
-from raftkv_client.errors import Held
+from raftkv_client.connections.semaphore import FifoSemaphore
+from raftkv_client.errors import Held, Unavailable
 from raftkv_client.latch import Latch
 from raftkv_client.steps.batches import Batches
 from raftkv_client.steps.keepalive import Renewers
@@ -28,6 +31,13 @@ L = TypeVar("L", bound="AsyncLease")
 S = TypeVar("S", bound="AsyncStream[Any]")
 CANCEL_GRACE_S: Final = 0.1
 """How long a cancelled task waits for its release. With a healthy store, the lock is then free when the task ends."""
+WAITERS_MAX: Final = 16
+"""How many tasks of one lock object wait in the store. Each takes a connection, so thousands would leave none for the
+holder."""
+_QUEUES: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, Hold, str], FifoSemaphore]] = (
+    WeakValueDictionary()
+)
+"""Where the others wait, by event loop, lock object and purpose."""
 
 
 class AsyncStream(Generic[T]):
@@ -111,12 +121,30 @@ class AsyncLease(Handle[AsyncFlag]):
         turn = Turn(hold, AsyncFlag(hold, _LoopLatch()))
         self._begin(turn, task or hold, blocking=blocking)
         try:
-            await self._pool.run(hold.acquire(blocking=blocking))
+            await self._acquire(hold, blocking=blocking)
             turn.renewer = self._renewers.keep((os.getpid(), asyncio.get_running_loop()), hold, turn.lost)
         except BaseException as error:
             await self._release(turn, type(error))
             raise
         return self._admit(turn)
+
+    async def _acquire(self, hold: Hold, *, blocking: bool) -> None:
+        """Wait here until few other tasks ask the store. If `wait` ends first, ask once, as the lock may be free."""
+        until = clock() + (hold.wait if blocking else 0.0)
+        queue = self._find_queue("wait")
+        if not await queue.acquire(until - clock()):
+            queue, until = self._find_queue("ask once"), clock()
+            if not await queue.acquire(hold.operations.timeout):
+                message = f"the store is too slow for all tasks that ask for {hold.what}; retry later"
+                raise Unavailable(message, code="unreachable", retryable=True)
+        try:
+            hold.wait = max(0.0, until - clock())
+            await self._pool.run(hold.acquire())
+        finally:
+            queue.release()
+
+    def _find_queue(self, purpose: str) -> FifoSemaphore:
+        return _QUEUES.setdefault((asyncio.get_running_loop(), self._template, purpose), FifoSemaphore(WAITERS_MAX))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -48,6 +48,8 @@ class Hold:
 
     places = 1
     """More than one in a semaphore."""
+    wait = 0.0
+    """Seconds that a claim waits for other holders."""
     shows_liveness = True
     """Whether it tells others that the program works, and so must end when the program's event loop hangs."""
 
@@ -229,7 +231,7 @@ class Claim(Hold):
         self._prefix = f"{kind}/{name.replace('%', '%25').replace('/', '%2F')}/"
         self._holder = holder
         self._terms = {"holders": holders, "shared": "true" if shared else None}
-        self._wait = math.inf if wait is None else seconds(wait)
+        self.wait = math.inf if wait is None else seconds(wait)
         self._pending_key = ""
         """The idempotency key of a request that is not answered yet."""
         self._own_key = 0, 0, "", ""
@@ -249,7 +251,7 @@ class Claim(Hold):
 
     def acquire(self, *, blocking: bool = True) -> Steps[None]:
         """Return once the claim is held. Raises Held after its time to wait, or without `blocking` at once."""
-        wait = self._wait if blocking else 0.0
+        wait = self.wait if blocking else 0.0
         nodes = self.operations.nodes
         store = nodes.local.address if nodes.local else str(nodes)
         key = self._own_key = os.getpid(), self.owner, store, self._path

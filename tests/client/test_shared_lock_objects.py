@@ -11,7 +11,8 @@ from contextvars import Context, copy_context
 
 import pytest
 
-from raftkv_client import AsyncClient, Held, Lost
+from raftkv_client import AsyncClient, Held, Lost, async_handles
+from raftkv_client.connections.async_pool import AsyncPool
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.http
@@ -234,4 +235,47 @@ def test_a_task_keeps_its_turn_across_a_lock_of_the_other_client(db, store_url):
             with pytest.raises(RuntimeError, match="not reentrant"):
                 await lock.acquire()
 
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("wait", [None, 0.01, 0])
+def test_a_crowd_of_tasks_takes_few_connections(store_url, run_loop, monkeypatch, wait):
+    """All enter a shared lock together, however short their `wait`, and only two at a time wait in the store."""
+    exchange, open_claims, counts = AsyncPool._exchange, set(), []
+
+    async def count_claims(pool, node, data, *rest):
+        if data.startswith(b"POST /v1/locks"):
+            open_claims.add(data)
+            counts.append(len(open_claims))
+        answer = await exchange(pool, node, data, *rest)
+        open_claims.discard(data)
+        return answer
+
+    async def main():
+        async with AsyncClient(store_url, timeout=DEADLINE_S) as db:
+            lock = db.lock("a", ttl=TTL_S, shared=True, wait=wait)
+            holders = await asyncio.gather(*(lock.acquire() for _ in range(8)))
+            assert len((await db.line("a")).holders) == 8
+            for held in holders:
+                await held.release()
+
+    monkeypatch.setattr(async_handles, "WAITERS_MAX", 2)
+    monkeypatch.setattr(AsyncPool, "_exchange", count_claims)
+    run_loop(main())
+    assert max(counts) <= (2 if wait is None else 4)  # two more may ask without waiting
+
+
+def test_tasks_that_queue_in_the_program_give_up_too(db, store_url, monkeypatch):
+    """Each gets `Held` after its `wait`, and later tasks can take the lock."""
+
+    async def main():
+        async with AsyncClient(store_url, timeout=DEADLINE_S) as client:
+            lock = client.lock("a", ttl=TTL_S, wait=0.02)
+            async with client.lock("a", ttl=TTL_S):
+                errors = await asyncio.gather(*(lock.acquire() for _ in range(4)), return_exceptions=True)
+            assert [type(error) for error in errors] == [Held] * 4
+            await asyncio.to_thread(wait_for, lambda: not list(db.range()), "the end of all claims")
+            await (await lock.acquire()).release()
+
+    monkeypatch.setattr(async_handles, "WAITERS_MAX", 1)
     asyncio.run(main())
