@@ -123,13 +123,16 @@ class Handle(Generic[F]):
             raise Held(message, code="held")
 
     def _admit(self: H, turn: Turn[Any]) -> H:
-        """Record a granted turn, and return an object that means this turn on any thread, also after its end."""
+        """Record a granted turn, and return an object that means this turn on any thread. That of a `with` block
+        still does after its end; `acquire` returns the lock object itself if nobody else is inside."""
         if turn.resumes and turn.resumes.current not in self._turns:
             turn.resumes.resumed_by = turn
         self._turns.append(turn)
         self._last = turn
         if self._pinned is not turn.resumes:  # the program uses this copy as a lock object of its own
             self._pinned = None
+        if turn.hold.block is None and self._own_turns()[:1] == [turn]:
+            return self
         pinned = object.__new__(type(self))
         vars(pinned).update(vars(self), _pinned=turn)
         return pinned

@@ -72,7 +72,7 @@ def test_another_thread_can_check_and_release(db):
     """A thread that waited in vain still sees the holder's fence, and can release the lock once."""
     lock = db.lock("a", ttl=TTL_S, wait=0.01)
     with ThreadPoolExecutor(1) as thread:
-        thread.submit(lock.acquire).result()
+        assert thread.submit(lock.acquire).result() is lock
     with pytest.raises(Held):
         lock.acquire()
     assert not lock.lost
@@ -168,9 +168,11 @@ def test_work_that_outlives_its_task_is_fenced_off(db, store_url, ending):
             await asyncio.wait([asyncio.create_task(request(lock))])
             held, context = left_behind
             async with lock:
-                fences = held.fence, context.run(lambda: lock.fence), lock.fence
-                assert [db.txn([fence]).succeeded for fence in fences] == [False, False, True]
-                assert held.lost
+                assert db.txn([lock.fence]).succeeded
+                assert not db.txn([context.run(lambda: lock.fence)]).succeeded
+                assert context.run(lambda: held.lost)
+                if ending == "with":  # also on a thread without the task's context
+                    assert not db.txn([held.fence]).succeeded
 
     asyncio.run(main())
 
