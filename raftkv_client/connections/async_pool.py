@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 
 from raftkv_client.connections.addresses import Addresses, Race
 from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Pause, Steps
+from raftkv_client.connections.diagnosis import speaks_tls
 from raftkv_client.connections.nodes import Node, Rivals
 from raftkv_client.connections.semaphore import FifoSemaphore
 from raftkv_client.connections.sockets import IDLE_S, set_socket_options
@@ -144,11 +145,8 @@ class AsyncPool:
             try:
                 answer = await self._ask(connection, data, until - time.monotonic())
             except ConnectionError as error:
-                if node.may_want_tls(connection.answer):
-                    from raftkv_client.connections.diagnosis import speaks_tls  # noqa: PLC0415 - only failures pay for the import
-
-                    if await in_own_thread(node, speaks_tls, node, timeout):
-                        raise SpeaksTls from error
+                if node.may_want_tls(connection.answer) and await in_own_thread(node, speaks_tls, node, timeout):
+                    raise SpeaksTls from error
                 raise
             if answer.is_reusable:
                 connection.since = time.monotonic()

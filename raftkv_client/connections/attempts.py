@@ -23,6 +23,7 @@ from collections.abc import Callable, Generator, Mapping
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from raftkv_client.connections.deadlines import NODE_TIMEOUT_S, PATIENCE, REFUSAL_S, retry_needs_s, with_deadline
+from raftkv_client.connections.diagnosis import diagnose
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.local import CannotOpen
 from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
@@ -286,8 +287,6 @@ def _dedupe_s(answer: Response) -> float:
 
 def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestError:
     """Return the error for a request without an answer."""
-    from raftkv_client.connections.diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
-
     if isinstance(raised, CannotOpen):
         return Unavailable(str(raised), code="cannot_open", retryable=raised.is_timeout)
     if why := diagnose(node, raised):

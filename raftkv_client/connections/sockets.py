@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 from raftkv_client import system
 from raftkv_client.connections.addresses import Addresses, Race
 from raftkv_client.connections.attempts import Pause, Steps
+from raftkv_client.connections.diagnosis import speaks_tls
 from raftkv_client.connections.nodes import NO_RIVALS, Node, Nodes, Overtaken, Rivals
 from raftkv_client.connections.wire import NotSent, Response, SpeaksTls
 
@@ -175,11 +176,9 @@ class BlockingPool:
             self.round_trip(connection, data, answer, timeout, until)
         except BaseException as error:  # closing the connection withdraws a claim that still waits
             connection.close()
-            if isinstance(error, ConnectionError) and node.may_want_tls(answer) and not self._is_stopped:
-                from raftkv_client.connections.diagnosis import speaks_tls  # noqa: PLC0415 - only failures pay for the import
-
-                if speaks_tls(node, timeout):
-                    raise SpeaksTls from error
+            may_want_tls = isinstance(error, ConnectionError) and node.may_want_tls(answer)
+            if may_want_tls and not self._is_stopped and speaks_tls(node, timeout):
+                raise SpeaksTls from error
             raise
         finally:
             self._used.discard(connection)

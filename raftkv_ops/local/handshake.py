@@ -51,7 +51,7 @@ class Purpose(Enum):
     CHECK_CODE = b"C"
     """The server sends `OUTDATED` if its code was removed or changed. A server of 0.1.6 sends nothing."""
     RETIRE = b"R"
-    """An outdated server ends, and this connection with it. Any other closes the connection and goes on."""
+    """An outdated server frees the folder, and then closes the connection. Any other closes it and goes on."""
 
 
 _Secret = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
@@ -151,7 +151,7 @@ def is_outdated(folder: StoreFolder, timeout_s: float = _PROBE_TIMEOUT_S) -> boo
 
 
 def retire_server(folder: StoreFolder, timeout_s: float) -> None:
-    """Have an outdated server end, and wait for that. Raises like `dial`."""
+    """Have an outdated server free the folder, and wait for that. Raises like `dial`."""
     _ask(folder, Purpose.RETIRE, timeout_s)
 
 

@@ -1,8 +1,8 @@
 """The background process that runs a `file:` store while several programs use it; `launch.py` starts it.
 
 It imports all that it needs before it listens. The program that hosts the store then notices it and closes the store,
-so the store is away only for one stop and one start. The server ends with its last session, or when it has
-outlived its environment and a successor is ready.
+so the store is away only for one stop and one start. The server ends with its last session. If it has outlived its
+environment, it leaves the store to a successor, and keeps that one running for its own sessions.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import sys
 import threading
 import time
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from importlib import import_module
 from logging.handlers import RotatingFileHandler
@@ -26,9 +26,10 @@ from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import DirectoryLocked, RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_ops.local.folder import StoreFolder
-from raftkv_ops.local.handshake import OUTDATED, Listener, Purpose, is_outdated, is_served, retire_server
+from raftkv_ops.local.handshake import OUTDATED, Listener, Purpose, dial, is_outdated, is_served, retire_server
 from raftkv_ops.local.launch import STARTED
 from raftkv_ops.local.loaded_code import LoadedCode
+from raftkv_ops.local.session import Session
 from raftkv_server.frontend.sockets import allow_files
 from raftkv_server.process.datadir import DirectoryLock
 
@@ -40,6 +41,8 @@ __all__ = ["main"]
 _FIRST_SESSION_S: Final = 10.0
 """How long a new server waits for its first session, and a surplus one for the other to listen."""
 _RETIRE_TIMEOUT_S: Final = 30.0
+_SUCCESSOR_TIMEOUT_S: Final = 5.0
+"""How long a server that has made way waits for its successor to listen. Its programs start none meanwhile."""
 _GREETING_TIMEOUT_S: Final = 10.0
 _RETRY_INTERVAL_S: Final = 0.02
 _POLL_INTERVAL_S: Final = 0.1
@@ -59,6 +62,8 @@ class _Server:
         self._open_store = partial(Host, folder, registry)
         self._host: Future[Host] = Future()
         self._ending = threading.Event()
+        self._is_retiring = False
+        self._retired = threading.Event()
         self._sessions_lock = threading.Lock()
         self._sessions: set[socket.socket] = set()
         """The last ones stay open until the process ends, which tells their programs that the folder is free."""
@@ -80,6 +85,19 @@ class _Server:
             if self._listener.is_reachable():  # otherwise the files may be another server's
                 self._listener.withdraw()
 
+    def keep_successor_running(self) -> None:
+        """After making way, have a session with the successor while any of this server's sessions lasts."""
+        if not self._is_retiring:
+            return
+        self._retired.set()
+        until = time.monotonic() + _SUCCESSOR_TIMEOUT_S
+        while (sock := dial(self._folder, Purpose.SESSION, _GREETING_TIMEOUT_S)) is None:
+            if self._ending.wait(_RETRY_INTERVAL_S) or time.monotonic() > until:
+                return
+        with closing(Session(sock)) as session:
+            while not self._ending.wait(_POLL_INTERVAL_S) and session.wait_until_open(_RETIRE_TIMEOUT_S):
+                pass
+
     def _serve(self) -> None:
         while not self._host.done():
             if not self._is_needed(_RETRY_INTERVAL_S):
@@ -89,10 +107,11 @@ class _Server:
         host = self._host.result()
         _logger.info("serving %s", self._folder.path)
         try:
-            while host.is_serving and self._is_needed(_POLL_INTERVAL_S):
+            while host.is_serving and not self._is_retiring and self._is_needed(_POLL_INTERVAL_S):
                 pass
         finally:
-            self._ending.set()
+            if not self._is_retiring:
+                self._ending.set()
             host.close()
         host.node.ended.result()
 
@@ -133,8 +152,8 @@ class _Server:
                 sock.sendall(OUTDATED)
                 return
             _logger.info("making way for a new server, as the code of this one was removed or changed")
-            self._ending.set()
-            sock.recv(1)  # keeps the connection until this process ends
+            self._is_retiring = True
+            self._retired.wait()  # the end of the connection tells the successor that the folder is free
 
     def _keep_session(self, sock: socket.socket) -> None:
         def tell(host: Future[Host]) -> None:
@@ -151,7 +170,7 @@ class _Server:
         with suppress(OSError):  # the program was killed
             sock.recv(1)
         with self._sessions_lock:
-            if len(self._sessions) == 1 or not self._listener.is_reachable():
+            if len(self._sessions) == 1 or not (self._is_retiring or self._listener.is_reachable()):
                 self._ending.set()
             else:
                 self._sessions.remove(sock)
@@ -214,6 +233,8 @@ def main() -> None:
         _logger.info("ended")
         logging.shutdown()
         lock.close()
+        with suppress(KeyboardInterrupt, OSError):  # the programs then meet the successor's error themselves
+            server.keep_successor_running()
         os._exit(0)  # at once, as the last program waits for this
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -91,3 +93,15 @@ def test_a_refused_client_certificate_is_explained(
     monkeypatch.setenv("RAFTKV_CA_FILE", CERTIFICATE)
     monkeypatch.setenv("RAFTKV_CERT_FILE", sent)
     assert why in said(ask, f"https://localhost:{served.port}")
+
+
+def test_a_broken_connection_needs_no_import() -> None:
+    """A program whose environment a deploy has removed can still retry."""
+    source = """if True:
+        import sys
+        from raftkv_client.connections import attempts, nodes, wire
+        sys.meta_path.clear()
+        call = attempts.Call(wire.Request("GET", "/"), bool, timeout=None)
+        assert attempts.no_answer_error(nodes.Node("", "", 0, None), ConnectionError(), call).retryable
+    """
+    subprocess.run([sys.executable, "-c", source], check=True)

@@ -504,3 +504,27 @@ def test_a_server_that_outlives_its_code_makes_way(
             assert newcomer.stdout.readline() == "3\n", newcomer.stderr.read()
             assert db.txn([lock.fence]).succeeded
             assert (server_pid(folder) != old) == can_start
+
+
+@pytest.mark.parametrize("ending", ["close", "kill"])
+def test_a_successor_stays_for_idle_programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str) -> None:
+    """The new server outlasts the command that started it. The old process ends with the last client, or with the
+    new server."""
+    folder, old_code = tmp_path / "store", tmp_path / "sitecustomize.py"
+    old_code.touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    with client(folder) as db:
+        with other_program(folder):
+            db.add("count")
+        old = psutil.Process(server_pid(folder))
+        old_code.unlink()
+        assert python("-c", SESSION, f"file:{folder}") == (0, "3\n", "")
+        successor = psutil.Process(server_pid(folder))
+        assert db.add("count") == 4
+        assert server_pid(folder) == successor.pid != old.pid
+        if ending == "kill":
+            successor.kill()
+            assert db.add("count") == 5
+    assert not StoreFolder(str(folder)).address_file.exists()
+    wait_for_end(old)
+    wait_for_end(successor)
