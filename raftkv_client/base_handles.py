@@ -146,7 +146,8 @@ class Handle(Generic[F]):
         if self._pinned is not None:
             return self._pinned.current
         caller = _CALLER.get(_NOBODY)
-        for turn in reversed(self._own_turns() or self._turns.copy()):
+        turns = self._own_turns() or self._turns.copy()
+        for turn in turns[::-1]:
             if turn.caller is caller:
                 return turn
         released = self._released_in_block.get(caller)
