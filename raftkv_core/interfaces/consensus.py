@@ -148,7 +148,7 @@ class Machine(Protocol):
 
     @property
     def cluster_id(self) -> bytes:
-        """16 bytes; b"" until the first command is applied or a snapshot is installed."""
+        """The cluster's id, 16 bytes; b"" until the first command is applied or a snapshot is installed."""
 
     @property
     def history_id(self) -> bytes:
@@ -197,7 +197,8 @@ class Machine(Protocol):
         """Opaque bytes that belong to the engine; b"" at first, and again after a new epoch begins."""
 
     def set_engine_state(self, state: bytes, at: Position) -> None:
-        """Change it in the same storage transaction as the entry at `at`. Call this before applying that entry."""
+        """Change `engine_state` in the same storage transaction as the entry at `at`.
+        Call this before applying that entry."""
 
     def on_role(self, role: Role, term: int, leader: str | None) -> None:
         """Report every change of role, term or leader, from the start to "stopped".
@@ -206,7 +207,9 @@ class Machine(Protocol):
         """
 
     def on_alone(self, alone: bool) -> None:
-        """Optional. True: this node leads, has applied every acknowledged entry, and no other node can lead or
+        """Report whether this node decides alone.
+
+        Optional. True: this node leads, has applied every acknowledged entry, and no other node can lead or
         acknowledge anything without it, so reads need no `read_index`. Report False before that ends.
         """
 
@@ -230,10 +233,11 @@ class Network(Protocol):
     """
 
     async def listen(self, address: str, accept: Callable[[Any, Any], Awaitable[None]]) -> Any:
-        """Return an object with `close()`. Each connection runs `accept` in its own task. Raises OSError."""
+        """Listen for peers, and return an object with `close()`. Each connection runs `accept` in its own task.
+        Raises OSError."""
 
     async def connect(self, address: str, timeout_s: float) -> tuple[Any, Any]:
-        """Raises OSError or asyncio.TimeoutError (which is not an OSError in Python 3.10)."""
+        """Connect to a peer. Raises OSError or asyncio.TimeoutError (which is not an OSError in Python 3.10)."""
 
 
 class Notes(Protocol):

@@ -50,7 +50,7 @@ class SoloConsensus(Consensus):
         """Whether a task will apply more entries."""
 
     async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
-        """Does nothing if the log already exists."""
+        """Create the log, unless it already exists."""
         others = [member.node_id for member in members if member.node_id != self._node_id]
         if others:
             raise ConfigError(

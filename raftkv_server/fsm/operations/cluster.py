@@ -18,7 +18,7 @@ __all__ = ["change_settings"]
 
 @applies(cluster.Format5, cluster.Format6, cluster.Format7, cluster.Format8, cluster.Format9)
 def _raise_format(_context: ApplyContext, _raise: cluster.RaiseFormat) -> None:
-    """Do nothing: `Applier` raises the format after any command that needs a newer one."""
+    """Accept a raise of the format. `Applier` does the work, as after any command that needs a newer format."""
 
 
 @applies(cluster.Compact)

@@ -208,7 +208,7 @@ class Assembly:
         self.node_machine.fatal(reason)
 
     def _on_acknowledged(self, index: int) -> None:
-        """A guest has no socket, so its own store is told."""
+        """Report an acknowledged entry. A guest has no socket, so its own store is told directly."""
         assert self.closed_time is not None
         self.closed_time.note()
         self.store.acknowledged(index)
@@ -249,7 +249,7 @@ class Assembly:
     # ---------------------------------------------------------------- for `runtime`
 
     async def surviving_log(self) -> SurvivingLog | None:
-        """See `ConsensusParts.surviving_log`."""
+        """Describe the log that the previous run left; see `ConsensusParts.surviving_log`."""
         log = await self.consensus.surviving_log()
         self.writes.timekeeper.replay_index = last_index = 0 if log is None else log.last.index
         self.state.triage.has_old_entries = last_index > 1

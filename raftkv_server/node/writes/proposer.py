@@ -117,7 +117,9 @@ class Proposer:
         queue_bytes: int,
         window: int = WINDOW_ENTRIES,
     ) -> None:
-        """`now` is the clock for all deadlines, `Clock.boottime`. `on_bug` is called when the engine raises an
+        """Create a proposer with an empty queue.
+
+        `now` is the clock for all deadlines, `Clock.boottime`. `on_bug` is called when the engine raises an
         exception that its interface does not allow."""
         self._loop = asyncio.get_running_loop()
         self._now = now

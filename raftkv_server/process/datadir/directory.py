@@ -118,12 +118,12 @@ class DataDirectory(Layout):
         write_file(self.unrestored_file, b"raftkv restore\n")
 
     def begin_joining(self) -> None:
-        """From now on, every start asks to join the cluster, until `end_joining`. Raises DirectoryFull or OSError."""
+        """Make every start ask to join the cluster, until `end_joining`. Raises DirectoryFull or OSError."""
         if not self.joining_file.exists():
             self.write_running(self.joining_file, b"node.join_addr\n")
 
     def end_joining(self) -> None:
-        """Stop asking, because this node is a member. If it is removed later, it does not ask again."""
+        """Stop asking to join, because this node is a member. If it is removed later, it does not ask again."""
         if self.joining_file.exists():
             _remove(self.joining_file)
 
@@ -138,14 +138,14 @@ class DataDirectory(Layout):
         self.write_running(self.overtaken_file, f"{address}\n".encode())
 
     def begin_recovery(self) -> None:
-        """From now on, only a recovery can open this directory."""
+        """Mark a recovery as begun. From now on, only a recovery can open this directory."""
         write_file(self.recovery_file, b"raftkv recover --force-new-cluster\n")
 
     def end_recovery(self) -> None:
         _remove(self.recovery_file)
 
     def begin_migration(self, migration: Migration) -> None:
-        """From now on, only `raftkv migrate` can open this directory."""
+        """Mark a change of engine as begun. From now on, only `raftkv migrate` can open this directory."""
         write_file(self.migration_file, _document(migration))
 
     def end_migration(self, migration: Migration) -> None:
@@ -186,7 +186,7 @@ class DataDirectory(Layout):
         lock.close(for_children=for_children)
 
     def leave_to_parent(self) -> None:
-        """Call this in a forked child, whose copy of the lock would outlast its parent."""
+        """Leave the lock to the parent. Call this in a forked child, whose copy would outlast the parent."""
         if self._lock is not None:
             self._lock.leave_to_parent()
             self._lock = None

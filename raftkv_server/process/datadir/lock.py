@@ -79,7 +79,9 @@ class DirectoryLock:
         return cls(descriptors)
 
     def close(self, *, for_children: bool = False) -> None:
-        """With `for_children`, their copies of the descriptors lose the lock too. Raises DataDirectoryError if root's
+        """Release the lock.
+
+        With `for_children`, their copies of the descriptors lose the lock too. Raises DataDirectoryError if root's
         files cannot be left to the directory's owner."""
         try:
             self._give_back()
@@ -91,7 +93,7 @@ class DirectoryLock:
                 os.close(descriptor)
 
     def leave_to_parent(self) -> None:
-        """Call this in a forked child, whose copy of the lock would outlast its parent."""
+        """Leave the lock to the parent. Call this in a forked child, whose copy would outlast the parent."""
         self._owner = None
         self.close()
 
