@@ -202,6 +202,8 @@ class Authenticator:
         """Return a token for a user's password; None if it is not that user's. Raises like a write."""
         if self._passwords is None or self.is_open or password.startswith(TOKEN_PREFIX):
             return None
+        if self._file is not None and self._file.allows(password):  # it must work without a leader
+            return None
         return await self._passwords.log_in(name, password, address)
 
     async def hash_password(self, name: str, password: bytes) -> str:

@@ -51,11 +51,12 @@ class Passwords:
         self._right: dict[str, tuple[bytes, bytes]] = {}
         """A keyed hash of each name's last right password with its stored hash, and that password's secret."""
         self._wrong: dict[bytes, None] = {}
-        """Such hashes of wrong passwords, oldest first."""
+        """Such hashes of wrong passwords, oldest first. Only `_thread` changes these two."""
         self._issuing = asyncio.Lock()
 
     async def log_in(self, name: str, password: bytes, address: str) -> bytes | None:
         """Return a token of the name; None if that has no password, or another one. Raises RequestError."""
+        self._users.require_confirmed(name)  # the user may have been added while this node was away
         while (caller := self._users.with_password(name)) is not None:
             if (secret := await self._check(caller, password, address)) is None:
                 return None
@@ -103,7 +104,15 @@ class Passwords:
             return secret if hmac.compare_digest(right_mark, mark) else None
 
         def compute() -> bytes | None:
-            return recall() or _derive_secret(password[:_HASHED_BYTES], stored)
+            """Keep the result for the client's next attempt. In a long queue, most clients give up before it."""
+            if mark in self._wrong:
+                return None
+            secret = recall() or _derive_secret(password[:_HASHED_BYTES], stored)
+            if secret is None:
+                self._remember_wrong(mark)
+            else:
+                self._right[caller.name] = mark, secret
+            return secret
 
         if mark in self._wrong:
             return None
@@ -114,10 +123,8 @@ class Passwords:
             await asyncio.sleep(line.not_before - loop.time())
             line.not_before = loop.time() + GUESS_INTERVAL_S  # first, as a client may leave before the answer
             secret = recall() or await loop.run_in_executor(self._thread, compute)
-            if secret is None:
-                self._remember_wrong(mark)
-            else:
-                self._right[caller.name], line.not_before = (mark, secret), 0.0
+            if secret is not None:
+                line.not_before = 0.0
         return secret
 
     def _find_line(self, name: str, address: str) -> _Line:

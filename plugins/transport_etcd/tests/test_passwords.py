@@ -1,8 +1,10 @@
 """Users that came from etcd log in with their passwords."""
 
 import asyncio
+import threading
 import time
 from contextlib import closing
+from math import inf
 from types import SimpleNamespace
 
 import bcrypt
@@ -15,14 +17,17 @@ from raftkv_server.auth import Administration, logins, passwords
 from raftkv_server.auth.tokens import digest_of, make_token
 from raftkv_server.fsm import users
 from raftkv_testing.transport.kit import eventually
+from tests.support.waiting import until
 
+FILE_TOKEN = "the-token-of-the-admin"
 HASH = bcrypt.hashpw(b"correct", b"$2b$04$vcYK.0Q5vLQYnqdRnwWow.").decode()
 
 
 @pytest.fixture
-def server(serve, monkeypatch):
+def server(serve, monkeypatch, tmp_path):
     monkeypatch.setattr(passwords, "GUESS_INTERVAL_S", 0)
-    server = serve(access="names")
+    (tmp_path / "token").write_text(FILE_TOKEN)
+    server = serve(access="names", token_file=str(tmp_path / "token"))
     for command in (commands.format_8(), commands.move_copy("etcd", 5, [], is_last=True)):
         server.apply(command)
     move_names(server, HASH)
@@ -171,3 +176,35 @@ def test_a_wrong_password_can_become_the_right_one(server):
         log_in(server, "new")
     move_names(server, bcrypt.hashpw(b"new", HASH.encode()).decode())
     assert works(server, log_in(server, "new"))
+
+
+@pytest.mark.parametrize("password", [b"correct", b"wrong"])
+def test_a_check_counts_although_its_client_has_given_up(server, monkeypatch, password):
+    """The next attempt needs no hashing, so a crowd of clients with short timeouts gets in one by one."""
+    door, derive = server.host._transport._access._passwords, passwords._derive_secret
+    checked, has_given_up = [], threading.Event()
+
+    def derive_slowly(password, stored):
+        checked.append(password)
+        has_given_up.wait()
+        return derive(password, stored)
+
+    async def scenario():
+        first = asyncio.ensure_future(door.log_in("ann", password, "here"))
+        await until(lambda: checked)
+        first.cancel()
+        has_given_up.set()
+        return await door.log_in("ann", password, "here")
+
+    monkeypatch.setattr(passwords, "_derive_secret", derive_slowly)
+    assert bool(server.host.loop.run(scenario())) == (password == b"correct")
+    assert checked == [password]
+
+
+def test_a_node_without_a_leader_calls_no_password_wrong(server, monkeypatch):
+    """A user that it may have missed is sent to another member. The token file works with any user's name."""
+    monkeypatch.setattr("raftkv_server.auth.user_cache.UserCache._update", lambda _self, _news: None)
+    server.host._transport._access._users._trust.until = -inf
+    with pytest.raises(Failed, match="14: raftkv: this node cannot confirm"):
+        log_in(server, name="new")
+    assert log_in(server, FILE_TOKEN) == FILE_TOKEN
