@@ -30,13 +30,13 @@ AT_RAFTKV = "ETCDCTL_CACERT=$RAFTKV_CA_FILE etcdctl"
 Shell = Callable[[str], str]
 
 
-def start_etcd(folder: Path, stack: ExitStack) -> str:
+def start_etcd(folder: Path, stack: ExitStack, etcd_options: str) -> str:
     Authority("old").issue(folder, ["127.0.0.1", "proxy.example.org"])
     port, peer_port = free_ports(2)
     url, peer = f"https://127.0.0.1:{port}", f"http://127.0.0.1:{peer_port}"
     options = f"""--initial-cluster=default={peer} --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}
     --listen-client-urls={url} --advertise-client-urls={url} --bcrypt-cost=4
-    --cert-file=certificate.pem --key-file=key.pem --client-cert-auth --trusted-ca-file=authority.pem"""
+    --cert-file=certificate.pem --key-file=key.pem --trusted-ca-file=authority.pem {etcd_options}"""
     command = [os.environ.get("ETCD", "etcd"), *options.split()]
     etcd = stack.enter_context(subprocess.Popen(command, cwd=folder, stderr=subprocess.DEVNULL))
     stack.callback(etcd.kill)
@@ -57,7 +57,12 @@ def start_raftkv(folder: Path, stack: ExitStack, clients_authority: Path) -> str
 
 
 @pytest.fixture
-def shell(tmp_path: Path) -> Iterator[Shell]:
+def etcd_options() -> str:
+    return "--client-cert-auth"
+
+
+@pytest.fixture
+def shell(tmp_path: Path, etcd_options: str) -> Iterator[Shell]:
     """Runs a script with the variables of the manual's step 3, and returns all its output."""
 
     def run(script: str) -> str:
@@ -68,7 +73,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
     with ExitStack() as stack:
         environ = {
             "PATH": f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}",
-            "ETCD": start_etcd(tmp_path / "old", stack),
+            "ETCD": start_etcd(tmp_path / "old", stack, etcd_options),
             "ETCDCTL_ENDPOINTS": start_raftkv(tmp_path / "new", stack, tmp_path / "old/authority.pem"),
             **{f"ETCDCTL_{name}_TIMEOUT": "60s" for name in ("DIAL", "COMMAND")},
             "ETCDCTL_CACERT": "old/authority.pem",
@@ -115,3 +120,10 @@ def test_the_check_names_what_would_lock_clients_out(shell: Shell) -> None:
         assert part in said
     said = shell(f"cat */authority.pem >both.pem; {MOVE} --check --certificates --cacert=both.pem")
     assert (said.count("differs: "), said.count("warning: ")) == (1, 0), said
+
+
+@pytest.mark.parametrize("etcd_options", ["--client-cert-auth=false"])
+def test_a_certificate_that_is_no_user_in_etcd_becomes_none_here(shell: Shell) -> None:
+    """This etcd asks for a certificate and ignores its name, so --certificates would admit users without a login."""
+    assert "--certificates" not in shell(f"{MOVE} --check")
+    assert "leave out --certificates" in shell(f"{MOVE} --check --certificates")

@@ -31,11 +31,21 @@ def test_each_difference_is_named(etcd, raftkv, expected):
         assert part in line
 
 
-def test_certificates_count_as_users_only_where_they_did():
-    """The check asks for --certificates if and only if etcd asks for client certificates."""
-    assert "pass --certificates" in next(check_subjects(MUTUAL, with_subjects=False))
-    assert "leave out --certificates" in next(check_subjects(Port(), with_subjects=True))
-    assert not [*check_subjects(MUTUAL, with_subjects=True), *check_subjects(Port(), with_subjects=False)]
+@pytest.mark.parametrize(
+    ("are_users", "with_subjects", "expected"),
+    [
+        (True, True, []),
+        (False, False, []),
+        (True, False, ["pass --certificates"]),
+        (False, True, ["leave out --certificates"]),
+        (None, True, ["cannot tell"]),
+        (None, False, ["cannot tell"]),
+    ],
+)
+def test_certificates_count_as_users_only_where_they_did(are_users, with_subjects, expected):
+    """The check is clean only if --certificates is known to fit etcd."""
+    for line, part in zip(check_subjects(are_users=are_users, with_subjects=with_subjects), expected, strict=True):
+        assert part in line
 
 
 @pytest.mark.parametrize("is_mutual", [True, False])

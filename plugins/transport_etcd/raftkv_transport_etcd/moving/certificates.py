@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import replace
 from typing import NamedTuple
 from urllib.parse import SplitResult, urlsplit
@@ -11,8 +12,9 @@ from urllib.parse import SplitResult, urlsplit
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving.credentials import Credentials
 from raftkv_transport_etcd.moving.probes import read_certified_names, refuses_certificate
+from raftkv_transport_etcd.moving.server import CallFailed, Server
 
-__all__ = ["Port", "check_subjects", "compare_ports", "own_hosts", "read_port"]
+__all__ = ["Port", "check_subjects", "compare_ports", "own_hosts", "read_port", "takes_subjects"]
 
 
 class Port(NamedTuple):
@@ -72,12 +74,34 @@ def compare_ports(etcd: Port, raftkv: Port, etcds_hosts: set[str]) -> Iterator[s
         yield f"RaftKV refuses the client certificate that etcd takes; {remedy}"
 
 
-def check_subjects(etcd: Port, *, with_subjects: bool) -> Iterator[str]:
-    """Yield a line if --certificates does not fit an etcd that asks for a login."""
-    if etcd.needs_certificate and not with_subjects:
+def takes_subjects(etcd: Server) -> bool | None:
+    """Return whether an etcd that asks for a login and a certificate takes the common name for a user. With
+    --trusted-ca-file alone it does not. None if the command's certificate has no such name. Raises CallFailed."""
+    if not etcd.credentials.has_common_name():
+        return None
+    urls = ",".join(url.geturl() for url in etcd.urls)
+    with closing(Server("etcd", urls, replace(etcd.credentials, login=None))) as without_login:
+        try:
+            without_login.header()
+        except CallFailed as error:
+            if "user name is empty" in str(error):
+                return False
+            if "permission denied" not in str(error):
+                raise
+    return True
+
+
+def check_subjects(*, are_users: bool | None, with_subjects: bool) -> Iterator[str]:
+    """Yield a line if --certificates may not fit an etcd that asks for a login. `are_users` is None if unknown."""
+    if are_users is None:
+        yield (
+            "--cert has no common name, so the check cannot tell whether etcd knows users by their certificates; "
+            "use --certificates if, and only if, etcd has --client-cert-auth"
+        )
+    elif are_users and not with_subjects:
         yield "clients that etcd knows by their certificates alone will be locked out; pass --certificates"
-    elif with_subjects and not etcd.needs_certificate:
-        yield "etcd asks for no client certificate, and here one would count as a user; leave out --certificates"
+    elif with_subjects and not are_users:
+        yield "etcd takes no client certificate for a user, and here one would count; leave out --certificates"
 
 
 def _is_covered(name: str, names: frozenset[str]) -> bool:

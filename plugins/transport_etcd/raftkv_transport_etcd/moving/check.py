@@ -17,7 +17,14 @@ from raftkv_core.errors import ConfigError
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving import MOVE
-from raftkv_transport_etcd.moving.certificates import Port, check_subjects, compare_ports, own_hosts, read_port
+from raftkv_transport_etcd.moving.certificates import (
+    Port,
+    check_subjects,
+    compare_ports,
+    own_hosts,
+    read_port,
+    takes_subjects,
+)
 from raftkv_transport_etcd.moving.parts import copy_commands
 from raftkv_transport_etcd.moving.server import CallFailed, Server
 from raftkv_transport_etcd.moving.snapshot import Snapshot
@@ -131,5 +138,6 @@ def check_tls(etcd: Server, raftkv: Server, *, has_auth: bool, with_subjects: bo
     hosts = own_hosts(etcd.members(), etcd.urls)
     lines = [line for there in theirs for here in ours for line in compare_ports(there, here, hosts)]
     if has_auth:
-        lines += [line for there in theirs for line in check_subjects(there, with_subjects=with_subjects)]
+        are_users = takes_subjects(etcd) if any(there.needs_certificate for there in theirs) else False
+        lines += check_subjects(are_users=are_users, with_subjects=with_subjects)
     return [*dict.fromkeys(lines)]

@@ -6,6 +6,8 @@ import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
+from cryptography import x509
+
 from raftkv_core.authorities import client_context
 
 __all__ = ["Credentials"]
@@ -19,6 +21,15 @@ class Credentials:
     """None if `cert_file` has the key too."""
     login: tuple[str, str] | None = None
     token: str = ""
+
+    def has_common_name(self) -> bool:
+        if self.cert_file is None:
+            return False
+        try:
+            subject = x509.load_pem_x509_certificate(self.cert_file.read_bytes()).subject
+        except ValueError:  # TLS takes some certificates that this parser refuses
+            return False
+        return bool(subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME))
 
     def for_grpc(self) -> list[bytes | None]:
         """Return the authority, the key and the certificate."""
