@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -61,8 +62,8 @@ def format_table(sections: Sections) -> str:
     rows = [["work", "RaftKV", "compared with", "ratio", "range of the rounds", "p99, ms", "ratio to before"]]
     for title, results in sections.items():
         rows += [[f"**{title}**", *[""] * 6], *map(_cells, results)]
-    if not any(row[-1] for row in rows[1:]):
-        rows = [row[:-1] for row in rows]
+    is_filled = [any(column[1:]) for column in zip(*rows, strict=True)]
+    rows = [list(itertools.compress(row, is_filled)) for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     rows.insert(1, ["-" * width for width in widths])
     return "\n".join("| " + " | ".join(map(str.ljust, row, widths)) + " |" for row in rows)

@@ -22,6 +22,7 @@ def run(data: bytes) -> str:
 def seeds() -> Iterator[bytes]:
     for manner, connection in enumerate(_connections()):
         yield bytes([manner % 16]) + connection
+    yield b"\0" + _rare_frames()
 
 
 def _connections() -> Iterator[bytes]:
@@ -35,8 +36,11 @@ def _connections() -> Iterator[bytes]:
     for method, body, message in {each[0].path: each for each in reversed([*calls()])}.values():
         yield over_http1(method, body) * 2
         yield PREFACE + settings + over_http2(method, message or b"") + more + over_http2(method, b"", 3)
+
+
+def _rare_frames() -> bytes:
     block = b"\x20" + header_block(METHODS["Watch/Watch"], ("grpc-timeout", "5S"), ("hasleader", "true"))
-    yield b"".join(
+    return b"".join(
         (
             PREFACE,
             frame(frames.HEADERS, frames.PADDED | frames.PRIORITIZED, 1, b"\1" + bytes(5) + block[:9] + b"\0"),

@@ -11,7 +11,7 @@ def test_argocd_is_told_to_keep_what_a_job_creates(tmp_path, monkeypatch):
     """The Secrets and the record have the label by which ArgoCD finds objects to prune."""
     (tmp_path / "namespace").write_text("infra")
     monkeypatch.setattr(api, "_ACCOUNT", tmp_path)
-    monkeypatch.setattr(api, "ssl", mock.Mock())
+    monkeypatch.setattr(api, "client_context", mock.Mock())
     monkeypatch.setattr(api.OwnNamespace, "_send", send := mock.Mock(return_value=(201, b"")))
     api.OwnNamespace().create("ConfigMap", "c-begun", "c", {})
     _method, _path, document, _media_type = send.call_args.args
