@@ -78,7 +78,7 @@ def test_another_thread_can_check_and_release(db):
     assert not lock.lost
     assert db.txn([lock.fence]).succeeded
     lock.release()
-    assert not lock.locked()
+    wait_for(lambda: not lock.locked(), "the node to remove the claim that waited in vain")
     with pytest.raises(RuntimeError, match="not held"):
         lock.release()
 
