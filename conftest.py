@@ -87,6 +87,16 @@ def pytest_configure(config: pytest.Config) -> None:
     if required is not None and (faults := environment_faults(filter(None, required.split(",")))):
         raise pytest.UsageError("the environment does not match TEST_REQUIRE:\n  " + "\n  ".join(faults))
     config.pluginmanager.register(Policy(config), "raftkv-policy")
+    if config.option.hypothesis_profile == "short":
+        _keep_hypothesis_from_reading_source(config)
+
+
+def _keep_hypothesis_from_reading_source(config: pytest.Config) -> None:
+    """Hypothesis draws constants from all imported modules. Parsing them costs each worker seconds, and makes the
+    examples depend on the tests that it ran before. There is no setting for it; this fails if the function goes."""
+    patch = pytest.MonkeyPatch()
+    patch.setattr("hypothesis.internal.conjecture.providers.is_local_module_file", lambda _path: False)
+    config.add_cleanup(patch.undo)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -64,6 +64,7 @@ QUICK: Final[Mapping[str, Sequence[str]]] = {
 """Files and folders for each package, each plugin and each promise of the README. All others belong to `rest`."""
 
 _QUICK_PATHS: Final = {path for patterns in QUICK.values() for pattern in patterns for path in ROOT.glob(pattern)}
+_SLOWEST: Final = {ROOT / "tests/integration", ROOT / "tests/robustness"}
 _MARKS: Final = "not long and not install and not kit and not smoke"
 _LEFT_OUT: Final = {
     "quick": "`make check` also runs the other files, and `make matrix` the long tests",
@@ -122,6 +123,12 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if suite in ("quick", "rest") and collection_path.match("test_*.py") and suite_of(collection_path) != suite:
         return True
     return None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Begin a suite with the real clusters. They mostly wait, and at its end the other workers would be idle."""
+    if config.option.suite:
+        items.sort(key=lambda item: item.path.parent not in _SLOWEST)
 
 
 def pytest_report_collectionfinish(items: Sequence[pytest.Item]) -> list[str]:
