@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftkv_consensus_pysyncobj.follower import Follower
-from raftkv_consensus_pysyncobj.messages import Ack
+from raftkv_consensus_pysyncobj.messages import Ack, Answer, ReadIndex
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.replication import ROUNDS_PER_SECOND
 from raftkv_consensus_pysyncobj.rounds import Rounds
@@ -82,3 +82,25 @@ def test_more_clock_drift_shortens_the_lease() -> None:
     raft.voters[0].answered = raft.round
     assert Rounds(raft, clock, PySyncObjSettings(clock_drift_percent=33)).has_lease()
     assert not Rounds(raft, clock, PySyncObjSettings(clock_drift_percent=34)).has_lease()
+
+
+@on_rig
+async def test_question_of_a_voter_confirms_the_leader(rig: Rig) -> None:
+    """It needs no round if it names the leader's term. Release 0.1.6 names none."""
+    term = await rig.lead()
+    last = rig.engine.log.last_index
+    await rig.hear("node2", Ack(term, rig.engine.raft.round, True, last))
+    for other_term in (0, term - 1, term + 1):
+        await rig.hear("node2", ReadIndex(1, False, 1_000, other_term))
+        assert rig.to("node2", Answer) == []
+    await rig.hear("node2", ReadIndex(2, False, 1_000, term))
+    assert rig.to("node2", Answer) == [Answer(2, last, 0, "", "")]
+
+
+def test_one_voter_makes_a_majority_of_three_at_most() -> None:
+    """An observer never does."""
+    clock: Any = SimpleNamespace(boottime=lambda: 100.0)
+    for others, is_majority in ((1, True), (2, True), (3, False), (4, False)):
+        rounds = Rounds(leader_of(others), clock, PySyncObjSettings())
+        assert rounds.is_majority_with("node2") == is_majority
+        assert not rounds.is_majority_with("observer")
