@@ -110,7 +110,7 @@ class Handle(Generic[F]):
         turn.caller = _CALLER.get(_NOBODY)
         self._failed.pop(turn.caller, None)
         if turn.hold.block is None:  # a block may take its lock again through a subtask, as `wait_for` makes one
-            turn.resumes = self._released_in_block.get(turn.caller)
+            turn.resumes = self._released_in_block.get((self._pinned or turn).caller)
         if turn.caller.runner() is not runner:
             turn.caller = _Caller(runner)
             _CALLER.set(turn.caller)
@@ -142,12 +142,13 @@ class Handle(Generic[F]):
         return [turn for turn in self._turns.copy() if not turn.hold.is_inherited]
 
     def _find_known_turn(self) -> Turn[F] | None:
-        """Return the turn that this object stands for, or else the caller's."""
+        """Return the turn that this object stands for, or else the caller's. Among several places of a semaphore,
+        that is the oldest from `acquire`: only for that one can `acquire` have returned this object."""
         if self._pinned is not None:
             return self._pinned.current
         caller = _CALLER.get(_NOBODY)
         turns = self._own_turns() or self._turns.copy()
-        for turn in turns[::-1]:
+        for turn in sorted(turns, key=lambda each: each.hold.block is not None):
             if turn.caller is caller:
                 return turn
         released = self._released_in_block.get(caller)
@@ -195,6 +196,8 @@ class Handle(Generic[F]):
                 self._released_in_block.pop(first.caller, None)
         if block is None and turn.hold.block is not None:
             self._released_in_block[turn.caller] = turn
+        if self._released_in_block.get(first.caller) is first:
+            _CALLER.set(first.caller)  # a helper that releases for a block may take the lock again for that block
         return turn
 
     def _note_failure(self, turn: Turn[F]) -> None:

@@ -92,6 +92,16 @@ def test_a_producer_takes_places_that_workers_release(db):
     assert list(db.range()) == []
 
 
+def test_each_result_of_acquire_releases_its_own_place(db):
+    """The first result is the semaphore itself, and must not stand for a later place."""
+    semaphore = db.semaphore("a", 3, ttl=TTL_S)
+    places = [semaphore.acquire() for _ in range(3)]
+    while places:
+        assert {entry.lease for entry in db.range()} == {place.lease for place in places}
+        places.pop(0).release()
+    assert list(db.range()) == []
+
+
 @pytest.mark.parametrize("error", [Lost, RuntimeError], ids=["broken", "released"])
 def test_a_former_holder_leaves_its_successor_alone(db, error):
     """A block whose claim is gone neither gets the next thread's fence nor releases that thread's claim."""
@@ -101,7 +111,7 @@ def test_a_former_holder_leaves_its_successor_alone(db, error):
             if error is Lost:
                 db.delete(f"locks/a/{lock.lease}")
             else:
-                thread.submit(lock.release).result()
+                thread.submit(Context().run, lock.release).result()
             successor = thread.submit(lock.acquire).result()
             was_fenced_off = not db.txn([lock.fence]).succeeded
         assert was_fenced_off
@@ -198,6 +208,18 @@ def test_a_block_may_release_its_lock_and_take_it_again(db):
     lock.acquire()
     assert held.lost
     lock.release()
+
+
+@pytest.mark.parametrize("helpers", [1, 2])
+def test_helpers_may_take_the_lock_again_for_a_block(db, helpers):
+    """The block gets the new claim and releases it. A helper that did not release needs the result of `with`."""
+    lock = db.lock("a", ttl=TTL_S)
+    with lock as held, ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+        for _ in range(2):
+            first.submit(lock.release).result()
+            taken = first.submit(lock.acquire) if helpers == 1 else second.submit(held.acquire)
+            assert db.txn([taken.result().fence, held.fence, lock.fence]).succeeded
+    assert not lock.locked()
 
 
 def test_a_block_that_cannot_take_its_lock_again_leaves_the_holder_alone(db):
