@@ -63,7 +63,7 @@ class AsyncClient:
         self._renewers = Renewers(self._operations, partial(renew_on_loop, self._renewing))
         self._blocking = BlockingPool()
         self._lock_renewers = Renewers(
-            self._operations, partial(renew_beside_loop, self._blocking), THREAD_LIFE_MIN_S
+            self._operations, partial(renew_beside_loop, self._blocking, self._renewing), THREAD_LIFE_MIN_S
         )
 
     def __repr__(self) -> str:

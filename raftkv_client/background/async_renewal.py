@@ -36,10 +36,14 @@ def renew_on_loop(pool: AsyncPool, renewer: Renewer) -> Callable[[], object]:
     return task.cancel
 
 
-def renew_beside_loop(pool: BlockingPool, renewer: Renewer) -> Callable[[], object]:
-    """Like `renew_on_loop`, with a thread."""
+def renew_beside_loop(pool: BlockingPool, loop_pool: AsyncPool, renewer: Renewer) -> Callable[[], object]:
+    """Like `renew_on_loop`, with a thread if one can start."""
+    try:
+        stop = renew_on_thread(pool, renewer)
+    except RuntimeError:  # as in a handler of `atexit` on Python 3.12
+        return renew_on_loop(loop_pool, renewer)
     renewer.check_home = _Heartbeat(renewer).check
-    return renew_on_thread(pool, renewer)
+    return stop
 
 
 class _Heartbeat:

@@ -50,6 +50,22 @@ def test_a_blocked_loop_loses_its_election_and_lease(served, store_url, monkeypa
         asyncio.run(main())
 
 
+def test_the_loop_renews_a_lock_if_no_thread_can_start(served, store_url, monkeypatch):
+    """Python 3.12 starts no thread in a handler of `atexit`."""
+
+    def refuse_thread(*_arguments):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    async def main():
+        async with AsyncClient(store_url) as db, db.lock("a", ttl=TTL_S) as held:
+            renewal = commands.lease_keepalive([int(held.lease, 16)])
+            await asyncio.to_thread(wait_for, lambda: renewal in served.store.commands, "a renewal")
+
+    monkeypatch.setattr(keepalive, "RENEWALS", 20_000)
+    monkeypatch.setattr(async_renewal, "renew_on_thread", refuse_thread)
+    asyncio.run(main())
+
+
 def test_renewal_ends_with_the_loop(served, store_url, run_loop, monkeypatch):
     """A lock that was never released counts as lost once its loop is closed."""
     monkeypatch.setattr(keepalive, "RENEWALS", 20_000)
