@@ -91,6 +91,13 @@ class Handle(Generic[F]):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.lease or 'not held'}>"
 
+    def __eq__(self, other: object) -> bool:
+        """The result of `with` equals the object that it came from."""
+        return self._template is other._template if isinstance(other, Handle) else NotImplemented
+
+    def __hash__(self) -> int:
+        return id(self._template)
+
     @property
     def lease(self) -> str:
         """The lease id; empty outside the `with` block."""
@@ -99,7 +106,16 @@ class Handle(Generic[F]):
     @property
     def lost(self) -> F:
         """A flag that becomes true once the lease or lock is no longer held."""
-        return self._find_turn_to_read().lost
+        return cast("F", vars(self).get("lost", self._find_turn_to_read().lost))
+
+    @lost.setter
+    def lost(self, flag: F) -> None:
+        """Programs' tests may patch it."""
+        vars(self)["lost"] = flag
+
+    @lost.deleter
+    def lost(self) -> None:
+        del vars(self)["lost"]
 
     @property
     def _hold(self) -> Hold:
@@ -110,7 +126,7 @@ class Handle(Generic[F]):
         turn.caller = _CALLER.get(_NOBODY)
         self._failed.pop(turn.caller, None)
         if turn.hold.block is None:  # a block may take its lock again through a subtask, as `wait_for` makes one
-            turn.resumes = self._released_in_block.get((self._pinned or turn).caller)
+            turn.resumes = self._find_released_turn((self._pinned or turn).caller)
         if turn.caller.runner() is not runner:
             turn.caller = _Caller(runner)
             _CALLER.set(turn.caller)
@@ -151,8 +167,13 @@ class Handle(Generic[F]):
         for turn in sorted(turns, key=lambda each: each.hold.block is not None):
             if turn.caller is caller:
                 return turn
-        released = self._released_in_block.get(caller)
+        released = self._find_released_turn(caller)
         return released.current if released else None
+
+    def _find_released_turn(self, caller: _Caller) -> Turn[F] | None:
+        """Return the turn of a running block, if the caller is that block or its helper, and one has released it."""
+        turn = self._released_in_block.get(caller)
+        return turn if turn and self._released_in_block.get(turn.caller) is turn else None
 
     def _guess_turn(self) -> Turn[F]:
         """Return the oldest turn. That is the safe guess: if an exclusive lock has several, the oldest is lost."""
@@ -196,8 +217,9 @@ class Handle(Generic[F]):
                 self._released_in_block.pop(first.caller, None)
         if block is None and turn.hold.block is not None:
             self._released_in_block[turn.caller] = turn
-        if self._released_in_block.get(first.caller) is first:
-            _CALLER.set(first.caller)  # a helper that releases for a block may take the lock again for that block
+        if self._released_in_block.get(first.caller) is first:  # a helper may take the lock again for that block
+            _CALLER.set(helper := _CALLER.get(_Caller(object)))
+            self._released_in_block[helper] = first
         return turn
 
     def _note_failure(self, turn: Turn[F]) -> None:

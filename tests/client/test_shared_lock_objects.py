@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from contextvars import Context, copy_context
+from unittest import mock
 
 import pytest
 
@@ -220,6 +221,31 @@ def test_helpers_may_take_the_lock_again_for_a_block(db, helpers):
             taken = first.submit(lock.acquire) if helpers == 1 else second.submit(held.acquire)
             assert db.txn([taken.result().fence, held.fence, lock.fence]).succeeded
     assert not lock.locked()
+
+
+def test_a_helper_keeps_its_own_claims_of_other_objects(db):
+    """Releasing a block's lock does not give it the block's place in a semaphore."""
+    lock, places = db.lock("a", ttl=TTL_S), db.semaphore("b", 2, ttl=TTL_S)
+
+    def help_out():
+        with places as place:
+            lock.release()
+            return places.lease == place.lease
+
+    with lock, places, ThreadPoolExecutor(1) as helper:
+        assert helper.submit(help_out).result()
+        lock.acquire()
+
+
+def test_the_result_of_with_stands_in_for_its_lock(db):
+    """It is the same key of a dictionary, and a test can patch `lost`."""
+    lock = db.lock("a", ttl=TTL_S)
+    with lock as held:
+        assert held in {lock}
+        assert held != db.lock("a")
+        with mock.patch.object(held, "lost", True):
+            assert held.lost
+        assert not held.lost
 
 
 def test_a_block_that_cannot_take_its_lock_again_leaves_the_holder_alone(db):
