@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Final, Generic, TypeVar, cast
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from raftkv_client.errors import Held, Lost
 from raftkv_client.steps.keepalive import Renewer
@@ -29,11 +29,23 @@ class _Caller:
 
     def __init__(self, runner: object) -> None:
         self.runner = ref(runner)
+        self.holds: WeakSet[Hold] = WeakSet()
+        """Once these are gone, no lock object knows this caller."""
 
 
-_CALLER: Final[ContextVar[_Caller]] = ContextVar("raftkv_caller")
-"""A holder's subtasks and its calls of `asyncio.to_thread` inherit this, and so find the holder's turn."""
+_CALLERS: Final[ContextVar[tuple[_Caller, ...]]] = ContextVar("raftkv_callers", default=())
+"""The latest comes first. A holder's subtasks and its calls of `asyncio.to_thread` inherit them, and so find the
+holder's turn, even after taking other locks. Django's `sync_to_async` also copies them back to the holder."""
 _NOBODY: Final = _Caller(object)
+
+
+def _register_caller(runner: object, hold: Hold) -> _Caller:
+    """Return the caller of a thread or task, and keep it in this context for as long as `hold` exists."""
+    callers = _CALLERS.get()
+    caller = next((each for each in callers if each.runner() is runner), None) or _Caller(runner)
+    caller.holds.add(hold)
+    _CALLERS.set((caller, *(each for each in callers if each.holds and each is not caller)))
+    return caller
 
 
 class Turn(Generic[F]):
@@ -110,12 +122,12 @@ class Handle(Generic[F]):
 
     @lost.setter
     def lost(self, flag: F) -> None:
-        """Programs' tests may patch it."""
+        """Programs' tests may patch it, until it is taken again."""
         vars(self)["lost"] = flag
 
     @lost.deleter
     def lost(self) -> None:
-        del vars(self)["lost"]
+        vars(self).pop("lost", None)
 
     @property
     def _hold(self) -> Hold:
@@ -123,13 +135,11 @@ class Handle(Generic[F]):
 
     def _begin(self, turn: Turn[F], runner: object, *, blocking: bool) -> None:
         """Give a new turn to a thread or task. For a re-entry, raises RuntimeError, or without `blocking`, Held."""
-        turn.caller = _CALLER.get(_NOBODY)
+        turn.caller = self._find_caller()
         self._failed.pop(turn.caller, None)
         if turn.hold.block is None:  # a block may take its lock again through a subtask, as `wait_for` makes one
             turn.resumes = self._find_released_turn((self._pinned or turn).caller)
-        if turn.caller.runner() is not runner:
-            turn.caller = _Caller(runner)
-            _CALLER.set(turn.caller)
+        turn.caller = _register_caller(runner, turn.hold)
         if turn.hold.places > 1 and turn.hold.block is None:  # a producer takes places, and its workers release them
             return
         if any(each.caller is turn.caller for each in self._own_turns()):
@@ -145,6 +155,7 @@ class Handle(Generic[F]):
             turn.resumes.resumed_by = turn
         self._turns.append(turn)
         self._last = turn
+        del self.lost
         if self._pinned is not turn.resumes:  # the program uses this copy as a lock object of its own
             self._pinned = None
         if turn.hold.block is None and self._own_turns()[:1] == [turn]:
@@ -157,12 +168,20 @@ class Handle(Generic[F]):
         """Return the turns of this process."""
         return [turn for turn in self._turns.copy() if not turn.hold.is_inherited]
 
+    def _find_caller(self) -> _Caller:
+        """Return the latest caller in this context that this object knows."""
+        holders = {turn.caller for turn in self._turns.copy()}
+        for caller in _CALLERS.get():
+            if caller in holders or caller in self._failed or self._find_released_turn(caller):
+                return caller
+        return _NOBODY
+
     def _find_known_turn(self) -> Turn[F] | None:
         """Return the turn that this object stands for, or else the caller's. Among several places of a semaphore,
         that is the oldest from `acquire`: only for that one can `acquire` have returned this object."""
         if self._pinned is not None:
             return self._pinned.current
-        caller = _CALLER.get(_NOBODY)
+        caller = self._find_caller()
         turns = self._own_turns() or self._turns.copy()
         for turn in sorted(turns, key=lambda each: each.hold.block is not None):
             if turn.caller is caller:
@@ -181,7 +200,7 @@ class Handle(Generic[F]):
         return turns[0] if turns else self._last
 
     def _find_turn_to_read(self) -> Turn[F]:
-        return self._find_known_turn() or self._failed.get(_CALLER.get(_NOBODY)) or self._guess_turn()
+        return self._find_known_turn() or self._failed.get(self._find_caller()) or self._guess_turn()
 
     def _find_turn_to_release(self, block: FrameType | None) -> Turn[F]:
         """Return the turn of a `with` block, or else the caller's. Failing that, `release` gets a turn that came from
@@ -218,13 +237,14 @@ class Handle(Generic[F]):
         if block is None and turn.hold.block is not None:
             self._released_in_block[turn.caller] = turn
         if self._released_in_block.get(first.caller) is first:  # a helper may take the lock again for that block
-            _CALLER.set(helper := _CALLER.get(_Caller(object)))
+            helper = next(iter(_CALLERS.get()), None) or _register_caller(object, first.hold)
+            helper.holds.add(first.hold)
             self._released_in_block[helper] = first
         return turn
 
     def _note_failure(self, turn: Turn[F]) -> None:
         """Keep the helpers that a task leaves behind from the fence of its successor."""
-        if turn.caller is _CALLER.get(_NOBODY):
+        if turn.caller in _CALLERS.get():
             self._failed[turn.caller] = Turn(turn.hold, turn.lost)  # `turn` would keep its own key alive
 
 

@@ -248,6 +248,31 @@ def test_the_result_of_with_stands_in_for_its_lock(db):
         assert not held.lost
 
 
+def test_a_patch_of_lost_ends_with_its_claim(db, monkeypatch):
+    """`monkeypatch` undoes a patch by assigning the old flag, which must not stand for later claims."""
+    lock = db.lock("a", ttl=TTL_S)
+    with lock, monkeypatch.context() as patches:
+        patches.setattr(lock, "lost", True)
+    with lock:
+        assert not lock.lost
+
+
+def test_a_helper_that_takes_another_lock_keeps_its_holders_fence(db):
+    """It runs in the holder's context, as with `to_thread`, and must not get the fence of an older reader."""
+    lock, context = db.lock("a", ttl=TTL_S, shared=True), Context()
+
+    def write():
+        with db.lock("b", ttl=TTL_S):
+            return db.txn([lock.fence]).succeeded
+
+    with lock, ThreadPoolExecutor(1) as helper:
+        db.delete(f"locks/a/{context.run(lock.acquire).lease}")
+        assert not helper.submit(context.run, write).result()
+        with pytest.raises(Lost):
+            context.run(lock.release)  # Django's `sync_to_async` gives the helper's context back to the holder
+        assert db.txn([lock.fence]).succeeded
+
+
 def test_a_block_that_cannot_take_its_lock_again_leaves_the_holder_alone(db):
     """The end of the block does not release the claim of the thread that came between."""
     lock = db.lock("a", ttl=TTL_S)
