@@ -155,7 +155,7 @@ class Handle(Generic[F]):
             turn.resumes.resumed_by = turn
         self._turns.append(turn)
         self._last = turn
-        del self.lost
+        vars(self).pop("lost", None)
         if self._pinned is not turn.resumes:  # the program uses this copy as a lock object of its own
             self._pinned = None
         if turn.hold.block is None and self._own_turns()[:1] == [turn]:

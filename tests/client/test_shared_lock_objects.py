@@ -257,6 +257,13 @@ def test_a_patch_of_lost_ends_with_its_claim(db, monkeypatch):
         assert not lock.lost
 
 
+def test_lost_can_be_patched_on_the_class(db):
+    """A test does that if the program makes its own lock object."""
+    lock = db.lock("a", ttl=TTL_S)
+    with mock.patch.object(type(lock), "lost", mock.PropertyMock(return_value=True)), lock as held:
+        assert held.lost
+
+
 def test_a_helper_that_takes_another_lock_keeps_its_holders_fence(db):
     """It runs in the holder's context, as with `to_thread`, and must not get the fence of an older reader."""
     lock, context = db.lock("a", ttl=TTL_S, shared=True), Context()
