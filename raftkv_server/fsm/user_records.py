@@ -110,9 +110,14 @@ class User(NamedTuple):
 
 class Role(NamedTuple):
     permissions: tuple[Permission, ...] = ()
-    """In the order of their keys."""
+    """In the order of their keys. A range can have one for reading and one for writing, like a user's rules."""
     is_moved: bool = False
     """Whether a move brought it, and may thus replace it."""
+
+    def includes(self, other: Role) -> bool:
+        """Return whether it has each range of the other role, with at least the same right."""
+        own = {*self.permissions}
+        return all(each in own or each._replace(writes=True) in own for each in other.permissions)
 
 
 class UserTable(NamedTuple):

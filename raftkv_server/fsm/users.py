@@ -200,14 +200,18 @@ class Users:
     def _update_holders(
         self, changes: Mapping[str, User | None], role_changes: Mapping[str, Role | None]
     ) -> dict[str, User]:
-        """Return the holders of the changed roles. They lose deleted roles, and get a new version of their rights."""
+        """Return the holders of the changed roles. They lose deleted roles, and each loss is a new version of rights."""
         changed = {name for name, role in role_changes.items() if role != self.roles.get(name)}
         deleted = {name for name, role in role_changes.items() if role is None}
+        narrowed = {
+            name for name, role in role_changes.items() if not (role and role.includes(self.roles.get(name, Role())))
+        }
         holders = {}
         for name, known in sorted({**self.by_name, **changes}.items()):
             if known is not None and not changed.isdisjoint(known.roles):
                 kept = tuple(role for role in known.roles if role not in deleted)
-                holders[name] = known._replace(rights_version=self.number + 1, roles=kept)
+                version = known.rights_version if narrowed.isdisjoint(known.roles) else self.number + 1
+                holders[name] = known._replace(rights_version=version, roles=kept)
         return holders
 
     def save(

@@ -116,7 +116,7 @@ def remove(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Remove a role, or only the rules that the options select.
+    """Remove a role, or only the rules that the options select. --read also takes the same rule for writing.
 
     Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
     """

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 
 from raftkv_core.commands.rules import ROOT_ROLE, RULES_MAX, Permission
 from raftkv_core.commands.safe_repr import safe_repr
@@ -56,43 +56,38 @@ def _revoke(context: ApplyContext, revoke: roles.RoleRevoke) -> int:
 
 @applies(roles.RoleAdd)
 def _add(context: ApplyContext, add: roles.RoleAdd) -> int:
-    role = context.users.roles.get(add.role, Role())
-    by_range = _by_range(role)
-    for each in add.permissions():
-        if each.writes or (each.key, each.range_end) not in by_range:
-            by_range[each.key, each.range_end] = each
-    return context.users.save({}, {add.role: _with_permissions(role, by_range)}, grows=True)
+    old = context.users.roles.get(add.role, Role())
+    new = _with_permissions(old, [*old.permissions, *add.permissions()])
+    return context.users.save({}, {add.role: new}, grows=True)
 
 
 @applies(roles.PermissionSet)
 def _set_permission(context: ApplyContext, change: roles.PermissionSet) -> int:
-    role = context.users.existing_role(change.role)
-    by_range = _by_range(role)
-    for each in change.permissions():
-        by_range[each.key, each.range_end] = each
-    grows = len(by_range) > len(role.permissions)
-    return context.users.save({}, {change.role: _with_permissions(role, by_range)}, grows=grows)
+    old = context.users.existing_role(change.role)
+    by_range = {(each.key, each.range_end): each for each in change.permissions()}
+    replaced = [by_range.get((each.key, each.range_end), each) for each in old.permissions]
+    new = _with_permissions(old, [*replaced, *by_range.values()])
+    return context.users.save({}, {change.role: new}, grows=len(new.permissions) > len(old.permissions))
 
 
 @applies(roles.PermissionsRemove)
 def _remove_permissions(context: ApplyContext, change: roles.PermissionsRemove) -> int:
-    role = context.users.existing_role(change.role)
-    by_range = _by_range(role)
+    old = context.users.existing_role(change.role)
+    removed: set[Permission] = set()
     for each in change.permissions():
-        if each not in role.permissions and each._replace(writes=True) not in role.permissions:
+        fitting = {each, each._replace(writes=True)}
+        if fitting.isdisjoint(old.permissions):
             rule = f"{'write' if each.writes else 'read'} rule {safe_repr(each.describe())}"
             message = f"the role {safe_repr(change.role)} has no {rule}; `raftkv role list` shows what it has"
             raise CommandRefused(Status.NOT_GRANTED, message)
-        by_range.pop((each.key, each.range_end), None)
-    return context.users.save({}, {change.role: _with_permissions(role, by_range)})
+        removed |= fitting
+    new = _with_permissions(old, [each for each in old.permissions if each not in removed])
+    return context.users.save({}, {change.role: new})
 
 
-def _by_range(role: Role) -> dict[tuple[bytes, bytes], Permission]:
-    return {(each.key, each.range_end): each for each in role.permissions}
-
-
-def _with_permissions(role: Role, by_range: Mapping[tuple[bytes, bytes], Permission]) -> Role:
-    """Return the role with these permissions. As in etcd, those with the same key keep their order."""
-    if len(by_range) > RULES_MAX:
+def _with_permissions(role: Role, permissions: Iterable[Permission]) -> Role:
+    """Return the role with these permissions, each once. As in etcd, those with the same key keep their order."""
+    unique = dict.fromkeys(permissions)
+    if len(unique) > RULES_MAX:
         raise CommandRefused(Status.TOO_LARGE, f"a role has at most {RULES_MAX} rules; use prefixes, such as 'app/*'")
-    return role._replace(permissions=tuple(sorted(by_range.values(), key=lambda each: each.key)))
+    return role._replace(permissions=tuple(sorted(unique, key=lambda each: each.key)))

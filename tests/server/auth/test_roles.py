@@ -66,3 +66,24 @@ async def test_a_range_from_etcd_is_kept_exactly(teams):
         assert role["ranges"] == ["read from 'k1' to 'k35'", "read from 'x' on"]
         own = teams.blue.whoami()
         assert (own["roles"], own["read"], own["write"]) == (["shared"], [], ["blue/*", "locks/blue*", "shared/*"])
+
+
+async def test_a_role_keeps_its_read_rule_when_a_write_rule_goes(teams):
+    """A right to write that was given for a while leaves the readers as they were, as it does for a user."""
+    async with teams:
+        await teams.names.add_role("readers", read=["shared/*"])
+        await teams.names.grant_role("readers", "red")
+        await teams.names.add_role("readers", write=["shared/*"])
+        await teams.names.remove_role("readers", write=["shared/*"])
+        found = [await teams.names.can("red", right, b"shared/a") for right in ("read", "write")]
+        assert [each["allowed"] for each in found] == [True, False]
+
+
+async def test_a_wider_role_costs_its_holders_no_lease(teams):
+    """A lease to which an admin has attached a key can still be renewed."""
+    async with teams:
+        await share(teams)
+        await teams.red.propose(c.lease_grant(7, 60_000))
+        teams.store.apply(c.put(b"of the admin", b"", lease=7))
+        await teams.names.add_role("shared", read=["more"])
+        assert (await teams.red.propose(c.lease_keepalive([7]))).payload == [60_000]
