@@ -487,3 +487,11 @@ def test_a_learner_is_skipped(tmp_path: Path, stack: ExitStack) -> None:
     learner = site.add_learner()
     assert "add a voting member" in site.move(f"--from={learner}", status=1)
     assert "RaftKV takes writes since" in site.move(f"--from={learner},{site.url}", "--cut=true")
+
+
+def test_the_cut_fails_if_logins_were_switched_since_the_check(tmp_path: Path, stack: ExitStack) -> None:
+    """The check has compared the logins of both stores, and that no longer holds."""
+    site = Site(tmp_path, stack, has_users=True)
+    late = "etcdctl user delete ann; etcdctl auth disable"
+    assert "switched on or off since the check" in site.move(f"--cut={late}", status=1)
+    assert site.raftkv.call(MOVE, pb.MoveRequest(), pb.MoveResponse).phase == "following"

@@ -196,6 +196,11 @@ class Move:
 
         if has_changed:
             with download(self.etcd) as snapshot:
+                if snapshot.has_auth != had_auth:
+                    raise RaftkvError(
+                        "etcd's logins were switched on or off since the check, so RaftKV stays read-only. Point the "
+                        "proxy at etcd again, and repeat this command"
+                    )
                 users = plan_users(snapshot, is_accepted, with_subjects=self.with_subjects, with_roles=with_roles)
             self._send_users(follower, users)
 
