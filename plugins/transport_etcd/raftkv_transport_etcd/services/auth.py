@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from typing import Any
+
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
 from raftkv_server.frontend.connections import SafeLogger
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.node import Node
 
 __all__ = ["Auth"]
@@ -15,7 +19,8 @@ _logger = SafeLogger("raftkv.transport")
 
 
 class Auth:
-    def __init__(self, node: Node, authenticator: Authenticator) -> None:
+    def __init__(self, node: Node, authenticator: Authenticator, settings: EtcdSettings) -> None:
+        self._settings = settings
         self._node = node
         self._authenticator = authenticator
 
@@ -45,10 +50,10 @@ class Auth:
     async def enable(self, store: LimitedStore, _request: pb.AuthEmptyRequest) -> pb.AuthChangeResponse:
         """Succeed if logins are required already. Only a node's configuration can require them."""
         store.require("admin")
-        unprotected = ["this port"] if self._authenticator.is_open else await _find_open_listeners(store)
+        unprotected = ["this port"] if self._authenticator.is_open else await self._find_open_ports(store)
         if unprotected:
             raise Refused(
-                f"everybody is admitted at {', '.join(unprotected)}. To require logins, set "
+                f"every client is an admin at {', '.join(unprotected)}. To require logins, set "
                 'access = "names" in [transport.etcd] and [transport.http] on every node, and restart the nodes',
                 code="open_listener",
             )
@@ -57,12 +62,32 @@ class Auth:
     async def status(self, _request: pb.AuthStatusRequest, _address: str) -> pb.AuthStatusResponse:
         return pb.AuthStatusResponse(header=self._node.header(0), enabled=not self._authenticator.is_open)
 
+    async def _find_open_ports(self, store: LimitedStore) -> list[str]:
+        """Name the transports that ask for no login, on the members that answer."""
+        statuses = await store.statuses()
+        own = statuses.get(self._node.id, {}).get("shared_options", {}).get("transport.etcd")
+        found = []
+        for node_id, status in statuses.items():
+            tables = status.get("shared_options", {}) if own else {}
+            places = [name for name, table in tables.items() if _is_open(table, own, self._settings)]
+            found += [f"{place} of {node_id}" for place in places or _find_open_listeners(status)]
+        return found
 
-async def _find_open_listeners(store: LimitedStore) -> list[str]:
-    """Name the listeners for clients that admit everybody beyond loopback, on the members that answer."""
-    found = []
-    for node_id, status in (await store.statuses()).items():
-        for listener in status.get("exposed_listeners", ()):
-            if listener["name"] != "raft" and not listener["asks_for_credential"]:
-                found.append(f"{listener['bind']} of {node_id}")
-    return found
+
+def _is_open(table: Mapping[str, str], own: Mapping[str, str], settings: EtcdSettings) -> bool:
+    """Return whether a transport ignores users, even if it is on loopback or asks for a certificate.
+
+    Members tell only checksums of their options. Both options have two values, so those of this port reveal them.
+    """
+    if not {"access", "token_file"} <= table.keys():
+        return False
+    has_names = (table["access"] == own["access"]) == (settings.access == "names")
+    has_token_file = (table["token_file"] == own["token_file"]) == bool(settings.token_file)
+    return not (has_names or has_token_file)
+
+
+def _find_open_listeners(status: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the addresses beyond loopback that admit everybody. This covers plugins without those options."""
+    for listener in status.get("exposed_listeners", ()):
+        if listener["name"] != "raft" and not listener["asks_for_credential"]:
+            yield listener["bind"]

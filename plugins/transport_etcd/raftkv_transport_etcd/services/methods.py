@@ -49,7 +49,7 @@ def methods_of(
     ranges, keys = Ranges(node, settings.answers_bytes_max), Keys(node, settings.txn_operations_max)
     leases, health = Leases(node), Health(node, settings.streams_max)
     watches, locks = Watches(node, settings, metrics), Locks(node, leases)
-    cluster, auth = Cluster(node, settings.client_url), Auth(node, authenticator)
+    cluster, auth = Cluster(node, settings.client_url), Auth(node, authenticator, settings)
     return [
         Unary(f"{KV}/Range", "kv/range", pb.RangeRequest, ranges.range),
         ServerStreaming(f"{KV}/RangeStream", "", pb.RangeRequest, pb.RangeStreamResponse, ranges.stream),

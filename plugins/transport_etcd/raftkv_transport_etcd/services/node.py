@@ -28,6 +28,7 @@ class Node:
 
     def __init__(self, store: Store, node_id: str, metrics: SharedMetrics) -> None:
         self.store = store
+        self.id = node_id
         self.member_id = id_of(node_id)
         self._metrics = metrics
         self._revision = metrics["_revision"]

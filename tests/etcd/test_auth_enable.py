@@ -1,0 +1,34 @@
+"""`auth enable` judges the options of real nodes."""
+
+from contextlib import closing
+
+import pytest
+
+from raftkv_testing.waiting import wait_for
+from tests.etcd.servers import Gateway, three_nodes
+
+pytestmark = [pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj, pytest.mark.long]
+
+TOKEN = "the-token-of-the-admin"
+
+
+def test_auth_enable_fails_while_another_member_asks_for_no_login(tmp_path):
+    """A token file protects that member as well as `access` does; loopback does not."""
+    (tmp_path / "token").write_text(TOKEN)
+    names, token_file = 'access = "names"\n', f'token_file = "{tmp_path}/token"\n'
+    with three_nodes(tmp_path, both=names + token_file, headers={"Authorization": TOKEN}) as (asked, _, other):
+
+        def enable():
+            with closing(Gateway(asked.url)) as gateway:
+                return gateway.post("/v3/auth/enable", {}, TOKEN)[1].get("message", "")
+
+        def restart_without(option):
+            other.stop()
+            other.config.write_text(other.config.read_text().replace(option, ""))
+            other.start()
+
+        assert not enable()
+        restart_without(names)
+        assert not enable()
+        restart_without(token_file)
+        assert "transport.http of node3, transport.etcd of node3" in wait_for(enable, "the refusal")
