@@ -103,6 +103,17 @@ def test_roles_come_along_with_their_exact_ranges(tmp_path, release, widens):
         assert part in line
 
 
+@pytest.mark.parametrize(("count", "expected"), [(4, []), (5, ["later logins will fail"])])
+def test_the_check_counts_the_room_for_logins(monkeypatch, count, expected):
+    """Five users would fit into 900 bytes, but not with their logins."""
+    monkeypatch.setattr("raftkv_transport_etcd.moving.users.VALUE_BYTES_MAX", 900)
+    users = [pb.StoredUser(name=b"user%d" % number, password=b"$2a$04$" + b"." * 53) for number in range(count)]
+    snapshot, said = SimpleNamespace(has_auth=True, users=lambda: users, roles=list), []
+    plan_users(snapshot, said.append, with_subjects=False, with_roles=True)
+    for line, part in zip(said, expected, strict=True):
+        assert part in line
+
+
 def plan_name(user, *roles):
     snapshot = SimpleNamespace(has_auth=True, users=lambda: [user], roles=lambda: roles)
     (name,) = plan_users(snapshot, bool, with_subjects=False, with_roles=False).names

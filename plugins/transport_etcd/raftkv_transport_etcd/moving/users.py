@@ -9,9 +9,12 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+import msgpack
+
 from raftkv_core import commands
 from raftkv_core.commands import ROOT_ROLE, RULES_MAX, MovedName, MovedRole, Permission, Rules, rule_for
 from raftkv_core.errors import InvalidRequest
+from raftkv_core.limits import VALUE_BYTES_MAX
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.moving.snapshot import Snapshot
 
@@ -21,11 +24,19 @@ Accept = Callable[[str], bool]
 """Hears of a difference, and returns whether a right may be widened in that way."""
 
 _ROOT: Final = ROOT_ROLE.encode()
+_USER_BYTES: Final = 185
+"""The room that a user's flags, its password and its login take."""
 
 
 class MovedUsers(NamedTuple):
     names: Sequence[MovedName] = ()
     roles: Sequence[MovedRole] = ()
+
+    def estimate_bytes(self) -> int:
+        """Estimate their size in the store, once each user has logged in."""
+        users = [(each.name, each.subject, each.read, each.write) for each in self.names]
+        roles = [(each.name, each.permissions, [each.name] * len(each.holders)) for each in self.roles]
+        return len(msgpack.packb([users, roles])) + _USER_BYTES * len(users)
 
 
 def quoted(text: bytes) -> str:
@@ -57,7 +68,10 @@ def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_
         names.append(moved)
         for role in held:
             holders[role].append(moved.name)
-    return MovedUsers(names, [role._replace(holders=holders[name]) for name, role in roles.items()])
+    users = MovedUsers(names, [role._replace(holders=holders[name]) for name, role in roles.items()])
+    if users.estimate_bytes() > VALUE_BYTES_MAX:
+        accept("users, roles and logins need over 1 MiB, so the move or later logins will fail; remove some in etcd")
+    return users
 
 
 def _as_moved(user: pb.StoredUser, *, with_subjects: bool) -> MovedName:
