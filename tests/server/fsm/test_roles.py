@@ -1,9 +1,13 @@
 """Apply keeps roles, passwords and the users of a move apart."""
 
+from math import inf
+from random import Random
+
 import pytest
 
 from raftkv_core import commands as c
 from raftkv_core.commands import RULES_MAX, MovedName, MovedRole, Permission, Status
+from raftkv_server.auth.callers import Caller, Validity
 from raftkv_server.fsm.user_records import decode_users
 
 HASH = "$2a$04$" + "x" * 53
@@ -77,3 +81,35 @@ def test_changes_by_token_commands_keep_roles_and_password(begun):
     begun.do(c.name_add("ann", ["a"]), c.name_remove("ann", ["a"]), c.name_limit("ann", {"reads": 5}))
     ann = stored(begun).users["ann"]
     assert (ann.roles, ann.password_hash, ann.is_moved) == (("app",), HASH, False)
+
+
+def draw_change(chance):
+    name, role = chance.choice(["ann", "bob"]), chance.choice(["old", "mine", "mine", "root"])
+    permission = Permission(chance.choice([b"a", b"b"]), chance.choice([b"", b"c"]), chance.choice([True, False]))
+    return chance.choice(
+        [
+            c.user_create("bob", HASH, 1),
+            c.role_add(role, [permission]),
+            c.permission_set(role, permission),
+            c.permissions_remove(role, [permission]),
+            c.role_grant(role, name),
+            chance.choice([c.role_revoke(role, name), c.role_delete(role), c.user_delete(name)]),
+            c.move_names("etcd", [MovedName("ann")], 1, [MovedRole("old", [permission], ["ann"])]),
+        ]
+    )
+
+
+@pytest.mark.long
+def test_each_lost_right_outdates_the_writes_under_way(moving):
+    """After random changes, apply and the workers agree on a user's rights, and no version of them ever shrinks."""
+    chance, rights_of = Random(1), {}
+    for _ in range(600):
+        moving.do(draw_change(chance))
+        _number, users, roles = stored(moving)
+        for version, principal in moving.machine.users.principals.items():
+            caller = Caller(Validity(inf), principal.name, users[principal.name], roles=roles)
+            assert principal.is_admin or principal.writable.bounds == caller.writable.bounds
+            rights = {("read", key) for key in (b"a", b"aa", b"b", b"bb") if key in caller.readable}
+            rights |= {("write", key) for key in (b"a", b"aa", b"b", b"bb") if key in caller.writable}
+            assert rights >= rights_of.get(version, set())
+            rights_of[version] = rights
