@@ -206,6 +206,15 @@ class Authenticator:
             return None
         return await self._passwords.log_in(name, password, address)
 
+    @property
+    def user_changes(self) -> int:
+        """How many changes of users and roles this process knows."""
+        return self._users.number
+
+    async def refresh_users(self) -> None:
+        """Learn of every change that was acknowledged before this call. It needs a quorum. Raises RequestError."""
+        await self._users.catch_up()
+
     async def hash_password(self, name: str, password: bytes) -> str:
         """Return the hash for `commands.password_set`. It is the stored one if the user has this password already,
         so that its logins stay valid. Call it only for an admin. Raises RequestError."""

@@ -66,6 +66,7 @@ _BY_CODE: Final = {
     "bad_password": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"),
     "forbidden": (GrpcStatus.PERMISSION_DENIED, "etcdserver: permission denied"),
     "auth_off": (GrpcStatus.FAILED_PRECONDITION, "etcdserver: authentication is not enabled"),
+    "root_no_admin": (GrpcStatus.FAILED_PRECONDITION, "etcdserver: root user does not have root role"),
     "empty_user": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: user name is empty"),
     "user_exists": (GrpcStatus.FAILED_PRECONDITION, "etcdserver: user name already exists"),
     "no_such_name": (GrpcStatus.FAILED_PRECONDITION, "etcdserver: user name not found"),

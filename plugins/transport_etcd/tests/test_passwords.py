@@ -208,3 +208,20 @@ def test_a_node_without_a_leader_calls_no_password_wrong(server, monkeypatch):
     with pytest.raises(Failed, match="14: raftkv: this node cannot confirm"):
         log_in(server, name="new")
     assert log_in(server, FILE_TOKEN) == FILE_TOKEN
+
+
+def test_a_member_that_lags_takes_a_new_password(server, monkeypatch):
+    """It catches up before it refuses a login."""
+    names, is_stuck = server.store.names, threading.Event()
+
+    async def answer_no_follower(known=-1, *, follower=0):
+        if follower:
+            is_stuck.set()
+            await asyncio.Future()
+        return await names(known)
+
+    monkeypatch.setattr(server.store, "names", answer_no_follower)
+    server.apply(commands.name_add("other"))
+    eventually(is_stuck.is_set, "the worker's next request")
+    server.apply(commands.move_names("etcd", [MovedName("new", password_hash=HASH)], 1))
+    assert log_in(server, name="new")

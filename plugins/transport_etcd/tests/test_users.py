@@ -1,5 +1,7 @@
 """etcd's calls manage users and roles. tests/etcd/test_same_users.py compares their answers with etcd's."""
 
+from base64 import b64encode
+
 import pytest
 
 from plugins.transport_etcd.tests.clients import Failed
@@ -81,6 +83,7 @@ def test_only_a_new_password_ends_logins(server, boss):
         ("UserDelete", {"name": "boss"}, "3: etcdserver: invalid auth management"),
         ("UserRevokeRole", {"name": "boss", "role": "root"}, "3: etcdserver: invalid auth management"),
         ("UserChangePassword", {"name": "ann", "hashedPassword": "eA=="}, "no hash of bcrypt"),
+        ("UserChangePassword", {"name": "ann", "hashedPassword": b64encode(b"$2a$04$" + b"x" * 53)}, "invalid salt"),
         ("RoleGet", {"role": "none"}, "9: etcdserver: role name not found"),
         ("RoleGrantPermission", {"name": "app", "perm": {"permType": "WRITE", **APP}}, "grant read or readwrite"),
         ("RoleGrantPermission", {"name": "app", "perm": {"range_end": b"\0"}}, "invalid auth management"),
@@ -105,3 +108,12 @@ def test_auth_enable_claims_no_missing_protection(serve, server, boss, monkeypat
     monkeypatch.setattr(server.store, "statuses", statuses)
     with pytest.raises(Failed, match=":80 of node2"):
         boss("Auth/AuthEnable")
+
+
+def test_auth_enable_asks_for_the_role_of_root(boss):
+    """After this error, etcdctl grants the role by itself, and scripts rely on that."""
+    boss("Auth/UserAdd", name="root", password="secret")
+    with pytest.raises(Failed, match="9: etcdserver: root user does not have root role"):
+        boss("Auth/AuthEnable")
+    boss("Auth/UserGrantRole", user="root", role="root")
+    boss("Auth/AuthEnable")

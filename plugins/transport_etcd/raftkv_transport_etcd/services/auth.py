@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from raftkv_core.commands import ROOT_ROLE
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
 from raftkv_server.frontend.connections import SafeLogger
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.users import ROOT_USER
 
 __all__ = ["Auth"]
 
@@ -30,12 +32,23 @@ class Auth:
         if self._authenticator.is_open:
             raise InvalidRequest("this listener needs no user and password", code="auth_off")
         try:
-            name, token = await self._sign_in(request.name, request.password.encode(), address)
+            name, token = await self._sign_in_with_newest_users(request.name, request.password.encode(), address)
         except Unauthorized as error:
             raise InvalidRequest(str(error), code="bad_password") from None
         if name not in ("", request.name):
             raise InvalidRequest("the password is not a token of this user", code="bad_password")
         return pb.AuthenticateResponse(header=self._node.header(self._node.newest_sent), token=token.decode())
+
+    async def _sign_in_with_newest_users(self, name: str, password: bytes, address: str) -> tuple[str, bytes]:
+        """Clients give up after "authentication failed", so a member that lags must catch up before it says so."""
+        known = self._authenticator.user_changes
+        try:
+            return await self._sign_in(name, password, address)
+        except Unauthorized:
+            await self._authenticator.refresh_users()
+            if self._authenticator.user_changes == known:
+                raise
+        return await self._sign_in(name, password, address)
 
     async def _sign_in(self, name: str, password: bytes, address: str) -> tuple[str, bytes]:
         if token := await self._authenticator.log_in(name, password, address):
@@ -57,6 +70,9 @@ class Auth:
                 'access = "names" in [transport.etcd] and [transport.http] on every node, and restart the nodes',
                 code="open_listener",
             )
+        roles_of_root = (await store.roles()).of_users.get(ROOT_USER)
+        if roles_of_root is not None and ROOT_ROLE not in roles_of_root:  # etcdctl grants it after this error
+            raise Refused("the user root is no admin; run `etcdctl user grant-role root root`", code="root_no_admin")
         return pb.AuthChangeResponse(header=self._node.header(await self._node.local_revision()))
 
     async def status(self, _request: pb.AuthStatusRequest, _address: str) -> pb.AuthStatusResponse:

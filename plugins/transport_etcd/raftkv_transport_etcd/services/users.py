@@ -17,9 +17,11 @@ from raftkv_server.auth import Administration, Authenticator, LimitedStore
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
 
-__all__ = ["Users"]
+__all__ = ["ROOT_USER", "Users"]
 
-_ROOT_USER: Final = "root"
+ROOT_USER: Final = "root"
+_SALT_END: Final = 29
+"""Where the salt ends in a bcrypt hash. Its last letter holds only two bits."""
 _EVERYTHING: Final = Permission(b"", b"\0", writes=True)
 """The permission that etcd shows for the role `root`."""
 
@@ -88,7 +90,7 @@ class Users:
         return await self._change(store, commands.role_revoke(request.role, request.name))
 
     def _protect_root(self, name: str) -> None:
-        if name == _ROOT_USER and not self._authenticator.is_open:
+        if name == ROOT_USER and not self._authenticator.is_open:
             raise Refused("etcd's calls keep the user root; use `raftkv token remove`", code="last_admin")
 
     # ---------------------------------------------------------------- roles
@@ -139,6 +141,9 @@ class Users:
 
 def _decode_hash(encoded: str) -> str:
     try:
-        return base64.b64decode(encoded, validate=True).decode()
+        password_hash = base64.b64decode(encoded, validate=True).decode()
     except ValueError:
         raise InvalidRequest("`hashedPassword` must be a bcrypt hash in base64", code="bad_token") from None
+    if password_hash[_SALT_END - 1 : _SALT_END] not in ".Oeu":  # with any other letter, each check would raise
+        raise InvalidRequest("`hashedPassword` has an invalid salt; hash the password again", code="bad_token")
+    return password_hash
