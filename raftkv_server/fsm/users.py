@@ -200,7 +200,7 @@ class Users:
     def _update_holders(
         self, changes: Mapping[str, User | None], role_changes: Mapping[str, Role | None]
     ) -> dict[str, User]:
-        """Return the holders of the changed roles. They lose deleted roles, and each loss is a new version of rights."""
+        """Return the holders of the changed roles. They lose deleted roles, and a loss raises their version."""
         changed = {name for name, role in role_changes.items() if role != self.roles.get(name)}
         deleted = {name for name, role in role_changes.items() if role is None}
         narrowed = {
