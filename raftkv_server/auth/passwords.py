@@ -56,7 +56,6 @@ class Passwords:
 
     async def log_in(self, name: str, password: bytes, address: str) -> bytes | None:
         """Return a token of the name; None if that has no password, or another one. Raises RequestError."""
-        self._users.require_confirmed(name)  # the user may have been added while this node was away
         while (caller := self._users.with_password(name)) is not None:
             if (secret := await self._check(caller, password, address)) is None:
                 return None

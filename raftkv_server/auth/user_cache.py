@@ -103,7 +103,7 @@ class UserCache:
         name, expires_s = self._credentials.get(credential, ("", 0))
         if 0 < expires_s <= time():
             raise refusal_of(token, time())
-        self.require_confirmed(name)
+        self._require_confirmed(name)
         if token and not name:
             raise refusal_of(token, time())
         if not name:
@@ -114,7 +114,7 @@ class UserCache:
     def signed_in(self, identity: SignedIn) -> Caller:
         """Look up the user that a sign-in has named. Raises like `caller`."""
         name = identity.name
-        self.require_confirmed(name)
+        self._require_confirmed(name)
         if name not in self._users:
             raise Unauthorized(
                 f"the token stands for the name {safe_repr(name)}, which does not exist; an admin adds it with "
@@ -126,7 +126,7 @@ class UserCache:
         """Return the user if it has a password. Raises Unavailable like `caller`."""
         if not (name in self._users and self._users[name].password_hash):
             return None
-        self.require_confirmed(name)
+        self._require_confirmed(name)
         return self._make_caller(name)
 
     def _make_caller(self, name: str, expires_s: float = 0, *, keep_s: float = inf, person: str = "") -> Caller:
@@ -157,8 +157,7 @@ class UserCache:
             for name, known in self._users.items()
         }
 
-    def require_confirmed(self, name: str) -> None:
-        """Raise Unavailable if this process may have missed a change of the user."""
+    def _require_confirmed(self, name: str) -> None:
         if boottime() > self._trust.until and not (name in self._users and _only_monitors(self._users[name])):
             raise Unavailable(
                 "this node cannot confirm that names and rights are up to date, because it has no contact with a "

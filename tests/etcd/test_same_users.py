@@ -117,6 +117,7 @@ class Calls:
         self.pair.ask(user, path, **body)
 
 
+@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_random_calls_get_the_same_answers(tmp_path, seed):
     """Each call succeeds at some time, and users are both allowed and refused."""

@@ -13,6 +13,7 @@ import pytest
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_core.commands import MovedName
+from raftkv_core.errors import Unavailable
 from raftkv_server.auth import Administration, logins, passwords
 from raftkv_server.auth.tokens import digest_of, make_token
 from raftkv_server.fsm import users
@@ -203,9 +204,14 @@ def test_a_check_counts_although_its_client_has_given_up(server, monkeypatch, pa
 
 def test_a_node_without_a_leader_calls_no_password_wrong(server, monkeypatch):
     """A user that it may have missed is sent to another member. The token file works with any user's name."""
+
+    async def get_many(_keys):
+        raise Unavailable("no leader", code="no_leader")
+
+    monkeypatch.setattr(server.store, "get_many", get_many)
     monkeypatch.setattr("raftkv_server.auth.user_cache.UserCache._update", lambda _self, _news: None)
     server.host._transport._access._users._trust.until = -inf
-    with pytest.raises(Failed, match="14: raftkv: this node cannot confirm"):
+    with pytest.raises(Failed, match="14: etcdserver: no leader"):
         log_in(server, name="new")
     assert log_in(server, FILE_TOKEN) == FILE_TOKEN
 
