@@ -21,7 +21,7 @@ def test_a_role_is_added_granted_and_removed(cluster):
     assert (
         cluster.run("token", "can", "deploy", "read", "motd")[1] == "yes, by the rule motd of the role 'team/a b'\n"
     )
-    assert re.search(r"team/a b +write 'app/\*', read motd +deploy", cluster.run("role", "list")[1])
+    assert re.search(r"team/a b +write 'app/\*', read 'app/\*', read motd +deploy", cluster.run("role", "list")[1])
     assert "role 'team/a b'" in cluster.run("token", "list")[1]
     assert cluster.run("role", "remove", role, "--read", "")[0] == 2
     assert "has no write rule" in cluster.run("role", "remove", role, "--write", "motd")[2]
