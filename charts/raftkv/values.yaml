@@ -86,18 +86,11 @@ extraEnv: []
 
 # These three are for the nodes and the Jobs.
 priorityClassName: ""
-podSecurityContext:
-  runAsNonRoot: true
-  # On OpenShift, set these three to null.
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+# Each key replaces the chart's own, and "" leaves it out. The chart's are runAsUser, runAsGroup and fsGroup (10001),
+# runAsNonRoot, fsGroupChangePolicy and seccompProfile. For OpenShift: {runAsUser: "", runAsGroup: "", fsGroup: ""}
+podSecurityContext: {}
+# Likewise for the containers. The chart's are allowPrivilegeEscalation, readOnlyRootFilesystem and capabilities.
+securityContext: {}
 
 # The nodes' account, such as for a cloud identity. The Jobs keep their own.
 serviceAccount:

@@ -67,21 +67,28 @@ annotations:
 {{- end -}}
 {{- end -}}
 
-{{/* The part of a pod's spec that nodes and Jobs share. `--reuse-values` from an older chart brings no defaults for
-newer values, so the security contexts repeat theirs here. */}}
+{{/* Takes the defaults of a security context, and the keys that replace them. "" or null leaves a key out. The defaults
+are not in values.yaml, because `--reuse-values` from an older chart would not bring them. */}}
+{{- define "raftkv.securityContext" -}}
+{{- $context := first . -}}
+{{- range $key, $value := last . -}}
+{{- if has (toJson $value) (list `""` "null") -}}
+{{- $_ := unset $context $key -}}
+{{- else -}}
+{{- $_ := set $context $key $value -}}
+{{- end -}}
+{{- end -}}
+securityContext: {{ toJson $context }}
+{{- end -}}
+
+{{/* The part of a pod's spec that nodes and Jobs share. */}}
 {{- define "raftkv.pod" -}}
+{{- $security := dict
+  "runAsNonRoot" true "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001
+  "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault")
+-}}
 enableServiceLinks: false # a node refuses RAFTKV_ variables that it does not know
-securityContext:
-  {{- with .Values.podSecurityContext }}
-  {{- toYaml . | nindent 2 }}
-  {{- else }}
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
-  {{- end }}
+{{ include "raftkv.securityContext" (list $security .Values.podSecurityContext) }}
 {{- with .Values.priorityClassName }}
 priorityClassName: {{ quote . }}
 {{- end }}
@@ -104,14 +111,8 @@ tolerations: {{ toJson . }}
 image: {{ printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
-securityContext:
-  {{- with .Values.securityContext }}
-  {{- toYaml . | nindent 2 }}
-  {{- else }}
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
-  {{- end }}
+{{- $security := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+{{ include "raftkv.securityContext" (list $security .Values.securityContext) }}
 {{- end -}}
 
 {{/* Takes the context, and the host that commands such as `raftkv status` ask. */}}

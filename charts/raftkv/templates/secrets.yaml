@@ -69,6 +69,11 @@ spec:
   schedule: "17 3 * * 2"
   concurrencyPolicy: Forbid
   jobTemplate:
+    {{- with .Values.jobs.annotations }}
+    metadata:
+      annotations:
+        {{- include "raftkv.annotations" . | indent 8 }}
+    {{- end }}
     spec:
       {{- include "raftkv.secretsJob" . | nindent 6 }}
 {{- end }}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
 import tarfile
 
@@ -128,6 +129,34 @@ def test_values_of_an_older_chart_give_the_same_pods():
     )
     jobs = dict.fromkeys(("annotations", "podAnnotations", "podLabels", "serviceAccount"))
     assert pod_template({**dict.fromkeys(newer.split()), "jobs": jobs}) == pod_template({})
+
+
+@needs_helm
+def test_a_parent_chart_can_leave_the_user_to_the_platform(tmp_path):
+    """The other protections stay. Helm 4 drops a null in a parent's values, so it is an empty string."""
+    shutil.copytree(ROOT / CHART, tmp_path / "charts/raftkv")
+    parent = {"apiVersion": "v2", "name": "parent", "version": "1.0.0"}
+    (tmp_path / "Chart.yaml").write_text(yaml.safe_dump(parent))
+    values = {
+        "image": {"repository": "x"},
+        "podSecurityContext": dict.fromkeys(("runAsUser", "runAsGroup", "fsGroup"), ""),
+        "securityContext": {"readOnlyRootFilesystem": False},
+    }
+    (tmp_path / "values.yaml").write_text(yaml.safe_dump({"raftkv": values}))
+    pod = render({}, tmp_path)["StatefulSet"][0]["spec"]["template"]["spec"]
+    assert pod["securityContext"].keys() == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
+    assert pod["containers"][0]["securityContext"] == {
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": False,
+        "capabilities": {"drop": ["ALL"]},
+    }
+
+
+@needs_helm
+def test_every_job_gets_the_annotations_for_jobs():
+    objects = render({"jobs": {"annotations": {"team": "red"}}})
+    for job in (*objects["Job"], objects["CronJob"][0]["spec"]["jobTemplate"]):
+        assert job["metadata"]["annotations"]["team"] == "red"
 
 
 @needs_helm
