@@ -18,6 +18,12 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return built
 
 
+@pytest.fixture(scope="session")
+def pod_image(wheel: Path) -> None:
+    """Puts the image example.org/raftkv:test on the hosts."""
+    prepare_image("kube.sh", wheel)
+
+
 @pytest.fixture
 def lab(wheel: Path, tmp_path: Path) -> Iterator[Lab]:
     """No host runs yet. The admin has the wheel in dist/."""

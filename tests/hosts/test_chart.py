@@ -7,7 +7,6 @@ import re
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 from raftkv_backup.api import make_key
@@ -16,7 +15,6 @@ from raftkv_testing.deployment import wait_for
 from tests.hosts import argocd
 from tests.hosts.kubernetes import lose_volume, start_kubernetes
 from tests.hosts.lab import HERE, MARKS, PATIENT, Lab
-from tests.hosts.wheels import prepare_image
 from tools.docs.check import ROOT
 
 pytestmark = [*MARKS, pytest.mark.needs("kubernetes", "kubelet", "etcd", "helm")]
@@ -44,9 +42,8 @@ ROLLBACK = "helm rollback store --wait --timeout 15m"
 
 
 @pytest.fixture
-def site(lab: Lab, wheel: Path) -> Lab:
+def site(lab: Lab, pod_image: None) -> Lab:
     """A namespace with a quota, in which kubectl and Helm work by default."""
-    prepare_image("kube.sh", wheel)
     start_kubernetes(lab)
     (lab.home / "charts").symlink_to(ROOT / "charts")
     (lab.home / "small.yaml").write_text(SMALL)
@@ -214,7 +211,7 @@ def hold_a_failing_pod(lab: Lab) -> None:
 
 def test_volumes_grow_and_a_failing_pod_is_held(site: Lab) -> None:
     """A writer sees no failure. The pods run as a user that the image does not know, as on OpenShift."""
-    user = {"runAsUser": 1000680000, "runAsGroup": None, "fsGroup": 1000680000}
+    user = {"runAsUser": 1000680000, "runAsGroup": "", "fsGroup": 1000680000}
     (site.home / "small.yaml").write_text(f"{SMALL}podSecurityContext: {json.dumps(user)}\n")
     follow(site, "Kubernetes")
     with writing(site):

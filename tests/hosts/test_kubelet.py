@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import re
 import shutil
-from pathlib import Path
 
 import pytest
 
 from raftkv_testing.deployment import wait_for
 from tests.hosts.kubernetes import KUBECTL, lose_volume, start_kubernetes
 from tests.hosts.lab import MARKS, PATIENT, Lab
-from tests.hosts.wheels import prepare_image
 from tools.docs.check import ROOT
 
 pytestmark = [*MARKS, pytest.mark.needs("kubernetes", "kubelet", "etcd")]
@@ -67,9 +65,8 @@ def lost_majority(lab: Lab) -> None:
     assert lab.read(f"{KUBECTL} exec store-2 -- raftkv get hello").strip() == "world"
 
 
-def test_pods_follow_their_folder(lab: Lab, wheel: Path) -> None:
+def test_pods_follow_their_folder(lab: Lab, pod_image: None) -> None:
     """After each event, the doctor in a pod is content."""
-    prepare_image("kube.sh", wheel)
     for step in (begin, change, lost_volume, lost_majority):
         step(lab)
         wait_for(

@@ -100,7 +100,8 @@ MACHINE: Mapping[str, Need] = {
         "needs python3.11 with pip, as the hosts have", lambda: _runs("python3.11", "-m", "pip", "--version")
     ),
     "kubelet": Need(
-        "needs kubelet, coredns and apt-get", lambda: all(map(shutil.which, ("kubelet", "coredns", "apt-get")))
+        "needs kubelet, coredns, apt-get and micromamba",
+        lambda: all(map(shutil.which, ("kubelet", "coredns", "apt-get", "micromamba"))),
     ),
     "helm": Need("needs Helm", lambda: shutil.which("helm") is not None),
     "strace": Need("needs strace", lambda: _runs("strace", "-e", "trace=none", "true")),
