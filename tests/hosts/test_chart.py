@@ -52,10 +52,14 @@ def site(lab: Lab, pod_image: None) -> Lab:
     return lab
 
 
-def follow(lab: Lab, heading: str) -> str:
-    """Run the first commands below a heading of the page, with the values for this computer."""
+def read_commands(heading: str) -> list[str]:
+    """Return the first commands below a heading of the page, with the values for this computer."""
     block = re.search(rf"(?ms)^#+ {heading}\n.*?^```console\n(.*?)^```", PAGE)[1]
-    return lab.run(re.sub(r"(?m)^\$ ", "", block).replace(IMAGE, f"{IMAGE} -f small.yaml"))
+    return re.sub(r"(?m)^\$ ", "", block).replace(IMAGE, f"{IMAGE} -f small.yaml").splitlines()
+
+
+def follow(lab: Lab, heading: str) -> str:
+    return lab.run("\n".join(read_commands(heading)))
 
 
 def pods(lab: Lab) -> dict[str, str]:
@@ -222,7 +226,7 @@ def test_volumes_grow_and_a_failing_pod_is_held(site: Lab) -> None:
 
 
 def test_argocd_installs_upgrades_and_resizes(site: Lab) -> None:
-    """Each sync ends, and a writer sees no failure."""
+    """Each sync ends, a writer sees no failure, and larger volumes stop no pod."""
 
     def sync(options: str = "") -> None:
         argocd.sync(site, site.read(f"helm template store charts/raftkv {IMAGE} -f small.yaml {options}"), PATIENCE_S)
@@ -235,7 +239,12 @@ def test_argocd_installs_upgrades_and_resizes(site: Lab) -> None:
         check(site, 5)
         sync("--set etcd.enabled=true")
         check(site)
-    assert replaced(site, before) == [*before]
+        assert replaced(site, before) == [*before]
+        before = pods(site)
+        *without_helm, _upgrade = read_commands("Larger volumes")
+        site.run("\n".join(without_helm))
+        sync("--set etcd.enabled=true --set storage.size=20Gi")
+        assert pods(site) == before
     assert not site.read("kubectl get networkpolicy -o name")
 
 
