@@ -1,0 +1,48 @@
+"""The script of a node's container, with a stand-in for `raftkv`."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+
+import pytest
+
+from tools.docs.check import ROOT
+from tools.packaging.chart import CHART
+
+RAFTKV = """#!/bin/sh
+[ -e mended ] || { touch hold; exit 5; }
+trap 'echo stopped; exit 7' TERM
+echo serving
+while true; do sleep 0.05; done
+"""
+"""Fails until it is mended. Meanwhile the admin asks for a hold."""
+
+
+@pytest.fixture
+def held(tmp_path):
+    """A container that was held after its node had failed. Its /data is `tmp_path`."""
+    (tmp_path / "raftkv").write_text(RAFTKV)
+    (tmp_path / "raftkv").chmod(0o755)
+    script = (ROOT / CHART / "files/run.sh").read_text().replace("/data/", "./")
+    environ = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "POD": "store-0"}
+    with subprocess.Popen(["sh", "-c", script], cwd=tmp_path, env=environ, stdout=subprocess.PIPE, text=True) as shell:
+        try:
+            assert "has ended with status 5" in shell.stdout.readline()
+            assert "waiting until" in shell.stdout.readline()
+            yield shell
+        finally:
+            shell.terminate()
+
+
+def test_the_node_starts_after_a_hold_and_gets_sigterm(held, tmp_path):
+    """The container waits for the node, and ends with its status."""
+    (tmp_path / "hold").rename(tmp_path / "mended")
+    assert held.stdout.readline() == "serving\n"
+    held.terminate()
+    assert (held.stdout.read(), held.wait()) == ("stopped\n", 7)
+
+
+def test_a_held_container_ends_on_sigterm(held):
+    held.terminate()
+    assert held.wait() == 0
