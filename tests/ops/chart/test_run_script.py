@@ -26,7 +26,9 @@ def held(tmp_path):
     (tmp_path / "raftkv").chmod(0o755)
     script = (ROOT / CHART / "files/run.sh").read_text().replace("/data/", "./")
     environ = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "POD": "store-0"}
-    with subprocess.Popen(["sh", "-c", script], cwd=tmp_path, env=environ, stdout=subprocess.PIPE, text=True) as shell:
+    with subprocess.Popen(
+        ["sh", "-c", script], cwd=tmp_path, env=environ, stdout=subprocess.PIPE, text=True
+    ) as shell:
         try:
             assert "has ended with status 5" in shell.stdout.readline()
             assert "waiting until" in shell.stdout.readline()
