@@ -7,7 +7,6 @@ import re
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 from raftkv_backup.api import make_key
@@ -16,7 +15,6 @@ from raftkv_testing.deployment import wait_for
 from tests.hosts import argocd
 from tests.hosts.kubernetes import lose_volume, start_kubernetes
 from tests.hosts.lab import HERE, MARKS, PATIENT, Lab
-from tests.hosts.wheels import prepare_image
 from tools.docs.check import ROOT
 
 pytestmark = [*MARKS, pytest.mark.needs("kubernetes", "kubelet", "etcd", "helm")]
@@ -44,9 +42,8 @@ ROLLBACK = "helm rollback store --wait --timeout 15m"
 
 
 @pytest.fixture
-def site(lab: Lab, wheel: Path) -> Lab:
+def site(lab: Lab, pod_image: None) -> Lab:
     """A namespace with a quota, in which kubectl and Helm work by default."""
-    prepare_image("kube.sh", wheel)
     start_kubernetes(lab)
     (lab.home / "charts").symlink_to(ROOT / "charts")
     (lab.home / "small.yaml").write_text(SMALL)
@@ -55,10 +52,14 @@ def site(lab: Lab, wheel: Path) -> Lab:
     return lab
 
 
-def follow(lab: Lab, heading: str) -> str:
-    """Run the first commands below a heading of the page, with the values for this computer."""
+def read_commands(heading: str) -> list[str]:
+    """Return the first commands below a heading of the page, with the values for this computer."""
     block = re.search(rf"(?ms)^#+ {heading}\n.*?^```console\n(.*?)^```", PAGE)[1]
-    return lab.run(re.sub(r"(?m)^\$ ", "", block).replace(IMAGE, f"{IMAGE} -f small.yaml"))
+    return re.sub(r"(?m)^\$ ", "", block).replace(IMAGE, f"{IMAGE} -f small.yaml").splitlines()
+
+
+def follow(lab: Lab, heading: str) -> str:
+    return lab.run("\n".join(read_commands(heading)))
 
 
 def pods(lab: Lab) -> dict[str, str]:
@@ -214,7 +215,7 @@ def hold_a_failing_pod(lab: Lab) -> None:
 
 def test_volumes_grow_and_a_failing_pod_is_held(site: Lab) -> None:
     """A writer sees no failure. The pods run as a user that the image does not know, as on OpenShift."""
-    user = {"runAsUser": 1000680000, "runAsGroup": None, "fsGroup": 1000680000}
+    user = {"runAsUser": 1000680000, "runAsGroup": "", "fsGroup": 1000680000}
     (site.home / "small.yaml").write_text(f"{SMALL}podSecurityContext: {json.dumps(user)}\n")
     follow(site, "Kubernetes")
     with writing(site):
@@ -225,7 +226,7 @@ def test_volumes_grow_and_a_failing_pod_is_held(site: Lab) -> None:
 
 
 def test_argocd_installs_upgrades_and_resizes(site: Lab) -> None:
-    """Each sync ends, and a writer sees no failure."""
+    """Each sync ends, a writer sees no failure, and larger volumes stop no pod."""
 
     def sync(options: str = "") -> None:
         argocd.sync(site, site.read(f"helm template store charts/raftkv {IMAGE} -f small.yaml {options}"), PATIENCE_S)
@@ -238,7 +239,12 @@ def test_argocd_installs_upgrades_and_resizes(site: Lab) -> None:
         check(site, 5)
         sync("--set etcd.enabled=true")
         check(site)
-    assert replaced(site, before) == [*before]
+        assert replaced(site, before) == [*before]
+        before = pods(site)
+        *without_helm, _upgrade = read_commands("Larger volumes")
+        site.run("\n".join(without_helm))
+        sync("--set etcd.enabled=true --set storage.size=20Gi")
+        assert pods(site) == before
     assert not site.read("kubectl get networkpolicy -o name")
 
 
