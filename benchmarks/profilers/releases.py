@@ -3,8 +3,8 @@
     python -m benchmarks.profilers.releases ../before --engine sidecar --rows "all members: put, 8 callers" put
 
 The rows are those of `benchmarks.workloads`. That program starts each cluster once, so its rounds share what makes
-one start faster than another. Here each sample comes from new clusters, which take turns in a rotating order. Name
-this tree as a copy too, to see the noise.
+one start faster than another. Here each sample comes from new clusters, which take short turns in a rotating order.
+Name this tree as a copy too, to see the noise.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ def main() -> None:
     parser.add_argument("--rows", nargs="+", required=True, choices=ROWS, metavar="TITLE")
     parser.add_argument("--engine", default="sidecar", help="consensus engine; `solo` runs one node")
     parser.add_argument("--starts", type=int, default=6, help="number of samples")
-    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each of a sample's two measurements")
+    parser.add_argument("--seconds", type=float, default=0.3, help="duration of each measurement")
+    parser.add_argument("--turns", type=int, default=3, help="how often a sample measures the trees in both orders")
     arguments = parser.parse_args()
     trees = [Path(__file__).parents[2], *(copy.resolve() for copy in arguments.copies)]
     ratios = defaultdict(list)
@@ -65,7 +66,7 @@ def main() -> None:
             servers = {index: start(stack, trees[index], arguments.engine) for index in order}
             for title in arguments.rows:
                 rates = [0.0] * len(trees)
-                for index in (*order, *reversed(order)):
+                for index in (*order, *reversed(order)) * arguments.turns:
                     rates[index] += ROWS[title].measure(servers[index], arguments.seconds).rate
                 ratios[title].append([rates[0] / rate for rate in rates[1:]])
     progress("")

@@ -178,6 +178,8 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         except (FrameError, *UNDECODABLE) as error:
             self.refuse(f"not a frame of this protocol: {error}")
             return
+        if buffer is data and at == end:
+            return  # only whole frames, as usual
         if buffer is data or at:
             # A new buffer: decoded values may refer to the old one (`msgspec.Raw`), which therefore cannot be
             # shortened.

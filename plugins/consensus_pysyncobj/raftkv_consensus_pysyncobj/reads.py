@@ -57,7 +57,9 @@ async def _lead(engine: RaftNode, level: Level, deadline: float, confirmed_by: s
     if not engine.leads_in(term) or raft.commit < raft.term_start:
         raise Unavailable("the new leader has not committed an entry yet; retry")
     index = raft.commit
-    if rounds.is_majority_with(confirmed_by) or (level == "lease" and rounds.has_lease()):
+    if confirmed_by and rounds.is_majority_with(confirmed_by):
+        return index
+    if level == "lease" and rounds.has_lease():
         return index
     engine.replicator.begin_round()  # begin at once: waiting for the next turn would delay the read
     asked = raft.round

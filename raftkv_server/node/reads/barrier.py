@@ -111,11 +111,11 @@ class ReadBarrier:
                 else:
                     if level == "linearizable":
                         self._recent_s.append(self._loop.time() - began)
-                    await self._show(begun, index)
+                    self._show(begun, index)
         finally:
             self._asking[level] -= 1
 
-    async def _show(self, begun: _Round, index: int) -> None:
+    def _show(self, begun: _Round, index: int) -> None:
         shown = self._visible(index)
         if isinstance(shown, asyncio.Future) and shown.done() and shown.exception() is None:
             _finish(begun, index)

@@ -22,6 +22,8 @@ OVERLAY_BYTES_MAX: Final = 256 << 10
 """Larger rows are read from storage, because sending them would delay the node's heartbeats."""
 SEARCHED_BYTES_MAX: Final = 8 << 20
 """A fuller buffer is not searched for a range, as sorting its keys would delay them too."""
+OVERLAYS_BEFORE_COMMIT: Final = 32
+"""So many overlays of one state cost about as much as the commit that makes further ones needless."""
 
 Answer = int | Overlay | RequestError
 """The index that storage now shows and the read must see, or an overlay, or why the read fails."""
@@ -42,6 +44,9 @@ class BufferedReads:
         self._watched = watched
         self._is_alone = is_alone
         self.barrier = barrier
+        self._counted_index = 0
+        self._overlays = 0
+        """How many overlays have shown the state at `_counted_index`."""
 
     def ask(self, level: Level, timeout_s: float, places: Sequence[Place], reply: Callable[[Answer], None]) -> None:
         """Pass a barrier for reads of these places, and call `reply` once. The caller enforces its own timeout."""
@@ -71,6 +76,7 @@ class BufferedReads:
         elif (overlay := self._make_overlay(places)) is not None:
             self._raise_floor()
             reply(overlay)
+            self._count_overlay()
         else:
             self._committer.visible(index).add_done_callback(partial(_reply_after_commit, reply, index))
 
@@ -93,6 +99,15 @@ class BufferedReads:
         if sum([len(row) for row in rows.values() if row]) > OVERLAY_BYTES_MAX:
             return None
         return Overlay(machine.visible.index, machine.state.encode(), rows)
+
+    def _count_overlay(self) -> None:
+        """Start a commit if reads go on while writes have paused. Nobody waits for it."""
+        index = self._machine.applied.index
+        if index != self._counted_index:
+            self._counted_index, self._overlays = index, 0
+        self._overlays += 1
+        if self._overlays == OVERLAYS_BEFORE_COMMIT:
+            self._committer.visible(index)
 
     def _may_have_changed(self, start: bytes, end: bytes | None) -> bool:
         buffer = self._machine.buffer

@@ -22,6 +22,7 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
 from contextlib import suppress
+from functools import cached_property
 from math import inf
 from typing import Any, Final
 
@@ -149,18 +150,16 @@ class Committer:
         """Return a future that ends when new read transactions see `index`. Raises StorageError if that can never
         happen, as do `make_durable` and `wait_for_room`."""
         if self._machine.visible.index >= index:
-            waiter: asyncio.Future[None] = self._loop.create_future()
-            waiter.set_result(None)
-        else:
-            waiter = self._waiter()
-            self._visible_waiters.append((index, waiter))
-            self._start_soon()
+            return self._no_wait
+        waiter = self._waiter()
+        self._visible_waiters.append((index, waiter))
+        self._start_soon()
         return waiter
 
     def when_applied(self, index: int) -> asyncio.Future[None]:
         """Like `visible`, but wait only for apply, and start no commit."""
         if self._machine.applied.index >= index:
-            return self.visible(0)
+            return self._no_wait
         waiter = self._waiter()
         self._applied_waiters.append((index, waiter))
         return waiter
@@ -173,6 +172,13 @@ class Committer:
         self._durable_waiters.append((index, waiter))
         self._start_soon()
         await waiter
+
+    @cached_property
+    def _no_wait(self) -> asyncio.Future[None]:
+        """A finished future, which all callers share that need not wait."""
+        finished: asyncio.Future[None] = self._loop.create_future()
+        finished.set_result(None)
+        return finished
 
     def _waiter(self) -> asyncio.Future[None]:
         """Make a future that the next matching commit ends. It fails at once if commits have ended."""

@@ -22,6 +22,7 @@ from raftkv_server.frontend import worker
 from raftkv_server.ipc.acknowledged import IndexReader
 from raftkv_server.ipc.messages import Call
 from raftkv_server.locks import Claims, HolderInfo
+from raftkv_server.node.reads.buffered_reads import OVERLAYS_BEFORE_COMMIT
 from raftkv_server.node.storage import committer
 from raftkv_server.reads import feed, revision_notifier
 
@@ -308,6 +309,23 @@ def test_a_large_buffered_value_is_read_from_storage(run, member):
             await store.propose(commands.put(b"large", bytes(300_000)))
             assert len((await store.get(b"large"))[0].value) == 300_000
             assert at.cost()["commits"] == 1
+
+    run(work())
+
+
+def test_many_gets_start_a_commit_only_once_writes_pause(run, member, eventually):
+    """Later gets then need no overlay."""
+
+    async def work():
+        async with member() as (at, store):
+            for value in (b"2", b"3"):
+                revision = (await store.propose(commands.put(b"a", value))).revision
+                for _ in range(OVERLAYS_BEFORE_COMMIT - 1):
+                    assert (await store.get(b"a"))[0].value == value
+            assert "commits" not in at.cost()
+            for _ in range(5 * OVERLAYS_BEFORE_COMMIT):  # an entry of the node's own begins the count anew
+                assert (await store.get(b"a"))[0].value == b"3"
+            await eventually(lambda: at.node.parts.machine.visible_revision == revision)
 
     run(work())
 
