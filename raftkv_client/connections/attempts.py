@@ -88,8 +88,9 @@ class Call(Generic[T]):
         is_patient: bool = False,
         needs_outcome: bool = True,
     ) -> None:
-        """`timeout`: seconds; None: the client's.
+        """Describe how the request is sent and repeated.
 
+        timeout: seconds; None for the client's own.
         is_sequenced: give the request an idempotency key, because applying it twice would do harm.
         absent: the error codes that are results here, with the value to return for each.
         waits: seconds that the request asks the node to wait for an event.

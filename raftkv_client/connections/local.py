@@ -58,13 +58,13 @@ class Store(Protocol):
         """Read a key on this thread, and return the result in a tuple; None if that takes a request."""
 
     def release(self) -> None:
-        """Called when its last client has closed."""
+        """End this process's use of the store. Called when its last client has closed."""
 
     def leave_to_parent(self) -> None:
-        """Called in a forked child, before it uses the store."""
+        """Leave the open store to the parent process. Called in a forked child, before it uses the store."""
 
     def at_exit(self) -> None:
-        """Called when the program ends."""
+        """Clean up when the program ends."""
 
 
 class CannotOpen(NotSent):

@@ -321,7 +321,7 @@ class WorkerStore:
 
 
 class SharedStore(ReadingStore, WorkerStore):
-    """Reads storage in this process."""
+    """A `Store` that reads storage in this process."""
 
     def __init__(
         self, config: Config, layout: Layout, open_reader: Callable[[], StorageReader], make_checks: MakeChecks
@@ -361,7 +361,7 @@ class SharedStore(ReadingStore, WorkerStore):
 
 
 class SocketStore(WorkerStore):
-    """Lets the node read storage."""
+    """A `Store` that asks the node for each read."""
 
     def __init__(self, config: Config, layout: Layout, make_checks: MakeChecks) -> None:
         super().__init__(config, layout)

@@ -106,8 +106,8 @@ class Leases:
         self._added.clear()
 
     def check_limit(self) -> None:
-        """Raise Refusal if the command has left its user with more leases than before, and more than its limit. So a
-        key with a time to live can always be put again."""
+        """Raise CommandRefused if the command has left its user with more leases than before, and more than its limit.
+        So a key with a time to live can always be put again."""
         user = self.principal
         if user is None or user.leases_max is None:
             return
@@ -133,7 +133,7 @@ class Leases:
                 del self.counts[name]
 
     def grant(self, lease: int, ttl_ms: int, tick_ms: int, *, own: bool = False) -> None:
-        """Create a lease. Raises Refusal if the id is taken."""
+        """Create a lease. Raises CommandRefused if the id is taken."""
         if self._row(lease) is not None:
             raise CommandRefused(Status.LEASE_EXISTS, f"there is a lease {lease} already; draw another id")
         expiry = expiry_ms(self._state, given_ms(ttl_ms), tick_ms)
@@ -149,7 +149,7 @@ class Leases:
         self._state.leases += 1
 
     def keep_alive(self, leases: Sequence[int], tick_ms: int) -> list[int]:
-        """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises Refusal for
+        """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises CommandRefused for
         another user's lease.
 
         Clients renew all their leases together. So among several, one whose keys the user may no longer write
@@ -173,7 +173,7 @@ class Leases:
         return row.ttl_ms
 
     def check_revoke(self, lease: int) -> None:
-        """Raise Refusal if the current user may not end the lease."""
+        """Raise CommandRefused if the current user may not end the lease."""
         self._check_rights(lease)
         if self.principal and self._state.form >= LEASE_RULES_FORM and self._has_foreign_key(lease, self.principal):
             raise CommandRefused(
@@ -209,8 +209,8 @@ class Leases:
             )
 
     def _has_lost(self, lease: int) -> bool:
-        """Return whether the lease has a key that the current user may not write. Raises Refusal if it is another
-        user's."""
+        """Return whether the lease has a key that the current user may not write. Raises CommandRefused if it is
+        another user's."""
         principal, row = self.principal, self._row(lease)
         if principal is None or principal.is_admin or row is None or row.principal_id == principal.encoded:
             return False
@@ -235,7 +235,8 @@ class Leases:
             raise CommandRefused(Status.FORBIDDEN, f"lease {lease:x} does not belong to {self.principal.name}")
 
     def attach(self, lease: int, key: bytes) -> None:
-        """Make the key end with the lease. Raises Refusal if the lease does not exist or belongs to another key."""
+        """Make the key end with the lease. Raises CommandRefused if the lease does not exist or belongs to another
+        key."""
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")

@@ -115,7 +115,7 @@ class Fork:
     def __init__(
         self, command: Sequence[str], environ: Mapping[str, str], pass_fds: Sequence[int], output: IO[bytes] | None
     ) -> None:
-        """Returns once the child has its own session, and has closed the other descriptors. Raises OSError."""
+        """Fork, and wait until the child has its own session and has closed the other descriptors. Raises OSError."""
         self.returncode: int | None = None
         closed, open_until_detached = os.pipe()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # until it has its own handlers

@@ -1,1 +1,1 @@
-"""Executes puts, counters and transactions."""
+"""Reads and changes keys for `operations/`, and has the fast paths for plain puts."""

@@ -48,7 +48,7 @@ def only_reads(command: bytes) -> bool:
 
 
 def _are_reads(encoded: Sequence[Any]) -> bool:
-    """Stop at the first write. Every transaction passes here, so it is not parsed."""
+    """Return whether the operations only read. Every transaction passes here, so they are not parsed."""
     for op, *arguments in encoded:
         if op == Op.TXN_WIDE:
             _compares, *branches = arguments
@@ -63,7 +63,7 @@ class Query:
     """A checked transaction without writes. Its idempotency key is ignored."""
 
     def __init__(self, command: bytes) -> None:
-        """Raises InvalidRequest for any other command."""
+        """Decode a transaction without writes. Raises InvalidRequest for any other command."""
         txn = decode_command(command).operation
         if not isinstance(txn, Transaction) or isinstance(txn, StrictTxn) or not txn.only_reads():
             raise InvalidRequest("a query is a transaction without writes; propose other commands", code="malformed")

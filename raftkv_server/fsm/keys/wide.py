@@ -105,7 +105,7 @@ class WideExecutor:
         self._is_strict = False
 
     def execute(self, keys: Keys, txn: Transaction, execute_write: ExecuteWrite) -> Steps[Any]:
-        """Execute compares, then-operations and else-operations. Returns the payload, or raises Refusal."""
+        """Execute compares, then-operations and else-operations. Returns the payload, or raises CommandRefused."""
         self._examined_rows = self._examined_bytes = 0
         self._is_strict = isinstance(txn, StrictTxn)
         plan = yield from self._decide(txn)
