@@ -289,7 +289,7 @@ class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Users and rights on this node, its audit log, and the alarm for its certificates."""
+    """Users and permissions on this node, its audit log, and the alarm for its certificates."""
 
     cut_off_s: Annotated[
         float,

@@ -79,7 +79,7 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
         str | None,
         typer.Option(
             metavar="ADDRESS|FILE",
-            help="Begin with the data of a backup. An existing FOLDER keeps its authority, tokens and options, and "
+            help="Bootstrap from a backup. An existing FOLDER keeps its authority, tokens and options, and "
             "forgets its hosts.",
         ),
     ] = None,

@@ -45,8 +45,8 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     access: Annotated[
         Literal["auto", "names"],
         Meta(
-            description="names: clients need a user's token or certificate, or a token of token_file; auto: only if "
-            "token_file is set"
+            description="with `names`, clients need a user's token or certificate, or a token of token_file; with "
+            "`auto`, only if token_file is set"
         ),
     ] = "auto"
     token_file: Annotated[

@@ -106,8 +106,8 @@ class Leases:
         self._added.clear()
 
     def check_limit(self) -> None:
-        """Raise CommandRefused if the command has left its user with more leases than before, and more than its limit.
-        So a key with a time to live can always be put again."""
+        """Raise CommandRefused if the command has left its user with more leases than before, and more than its
+        limit. So a key with a time to live can always be put again."""
         user = self.principal
         if user is None or user.leases_max is None:
             return
@@ -149,8 +149,8 @@ class Leases:
         self._state.leases += 1
 
     def keep_alive(self, leases: Sequence[int], tick_ms: int) -> list[int]:
-        """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises CommandRefused for
-        another user's lease.
+        """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises CommandRefused
+        for another user's lease.
 
         Clients renew all their leases together. So among several, one whose keys the user may no longer write
         counts as gone, and the others go on.

@@ -74,5 +74,6 @@ def _row(param: Any, context: Any) -> str:
     default = "" if param.default is None or param.default is False or param.default == "" else f"`{param.default}`"
     meaning = param.help.replace("|", "\\|")
     if param.envvar:
-        meaning += f" Environment: `{param.envvar}`."
+        variables = [param.envvar] if isinstance(param.envvar, str) else param.envvar
+        meaning += f" Environment: {', '.join(f'`{each}`' for each in variables)}."
     return f"| `{_name(param, context)}` | {'required' if param.required else default} | {meaning} |"

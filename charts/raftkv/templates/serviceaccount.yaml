@@ -1,6 +1,6 @@
 {{- $account := include "raftkv.nodeAccount" . -}}
 {{- if has (trimPrefix (include "raftkv.name" .) $account) (list "-rollout" "-secrets") -}}
-{{- fail "serviceAccount.name is the account of a Job, whose rights the nodes must not have; choose another" -}}
+{{- fail "serviceAccount.name is the account of a Job, whose permissions the nodes must not have; choose another" -}}
 {{- end -}}
 {{- if (.Values.serviceAccount).create }}
 apiVersion: v1

@@ -88,7 +88,7 @@ def test_a_nodes_finding_and_a_copy_are_shown(tab: Tab, store: Store) -> None:
     tab.page.route("**/v1/cluster", lambda route: route.fulfill(json=cluster))
     tab.shows("node1: a <worker> crashed", "Read its log.", "journalctl", "7 min behind")
     expect(tab.row("node2")).to_contain_text("300 MiB of 1 GiB, 5 MiB/s, 2 min left")
-    expect(tab.row("node3")).to_contain_text("no room for a copy: 200 MiB missing")
+    expect(tab.row("node3")).to_contain_text("no room for a snapshot: 200 MiB missing")
     tab.inspect("copy")
 
 

@@ -227,7 +227,9 @@ def can(
     connect: Connect,
     context: typer.Context,
     name: Name,
-    right: Annotated[str, typer.Argument(help="read, write, admin, metrics or backup.", show_default=False)],
+    right: Annotated[
+        str, typer.Argument(help="The permission: read, write, admin, metrics or backup.", show_default=False)
+    ],
     key: Annotated[str, typer.Argument(help="The key, for read and write.", show_default=False)] = "",
     *,
     config: Config = None,

@@ -35,7 +35,7 @@ def top(
 ) -> None:
     """Show what each caller uses in the whole cluster, and the busiest prefixes, live until Ctrl-C.
 
-    A figure after a slash is the user's limit; rates and watches may reach it at each node.
+    A number after a slash is the user's limit; rates and watches may reach it at each node.
     Only admins see other callers.
     """
     is_live = sys.stdout.isatty() and not (once or as_json)

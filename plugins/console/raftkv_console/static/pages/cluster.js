@@ -120,10 +120,10 @@ function stateOf(member) {
 }
 
 function copyOf({ node_id, copy }) {
-  if (copy.lacking_bytes) return badge(`no room for a copy: ${size(copy.lacking_bytes)} missing`, "critical");
+  if (copy.lacking_bytes) return badge(`no room for a snapshot: ${size(copy.lacking_bytes)} missing`, "critical");
   const pace = copy.left_s === null ? "" : `, ${size(copy.rate_bytes)}/s, ${span(copy.left_s)} left`;
   return [
-    el("progress", { max: copy.total_bytes, value: copy.done_bytes, "aria-label": `Copy to ${node_id}` }),
+    el("progress", { max: copy.total_bytes, value: copy.done_bytes, "aria-label": `Snapshot for ${node_id}` }),
     " ",
     muted(`${size(copy.done_bytes)} of ${size(copy.total_bytes)}${pace}`),
   ];

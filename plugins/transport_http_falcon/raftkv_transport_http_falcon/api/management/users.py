@@ -172,9 +172,9 @@ class CanResource(Resource):
 
 
 class WhoamiResource(Resource):
-    """GET: the caller's own name and rights."""
+    """GET: the caller's user and permissions."""
 
-    @reports("[the caller's own name and rules](#users-and-permissions)", document(schemas.Caller), right="any")
+    @reports("[the caller's user and permissions](#users-and-permissions)", document(schemas.Caller), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         req.query()
         respond(req, resp, req.store.whoami())

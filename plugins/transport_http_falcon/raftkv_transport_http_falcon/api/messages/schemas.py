@@ -303,7 +303,7 @@ class Claims(Struct, kw_only=True):
 
 
 class ClaimedName(Claims, kw_only=True):
-    """A name in a list. `problem` says why its claims cannot be read."""
+    """A lock, election or semaphore in a list. `problem` says why its claims cannot be read."""
 
     problem: str | UnsetType = UNSET
 
@@ -322,7 +322,7 @@ class Members(Struct, kw_only=True):
 
 
 class Copy(Struct, kw_only=True):
-    """A copy of the store that a member receives. With `lacking_bytes`, its disk has no room for it."""
+    """A snapshot that a member receives. With `lacking_bytes`, its disk has no room for it."""
 
     node_id: str
     done_bytes: Number
@@ -413,7 +413,7 @@ class Rights(Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class Grant(Rights, kw_only=True):
-    """Rights to add to a user, and whether it gets a new token. With `ttl_s`, that token expires."""
+    """Permissions to add to a user, and whether it gets a new token. With `ttl_s`, that token expires."""
 
     token: bool = True
     ttl_s: int | None = None
@@ -504,7 +504,7 @@ class Top(Struct, kw_only=True):
 
 
 class Name(Rights, kw_only=True):
-    """A user with its rights and tokens."""
+    """A user with its permissions and tokens."""
 
     name: str
     tokens: list[Token]
@@ -572,7 +572,7 @@ class Checked(Struct, kw_only=True):
 
 
 class Caller(Struct, kw_only=True):
-    """The caller's own name and rights. `name` is empty for a token file or an open listener. An admin may do
+    """The caller's user and permissions. `name` is empty for a token file or an open listener. An admin may do
     everything, whatever its rules. `expires`: the end of the token in use, in seconds since 1970."""
 
     name: str
@@ -587,7 +587,7 @@ class Caller(Struct, kw_only=True):
 
 
 class Allowed(Struct, kw_only=True):
-    """Whether a user has a right, and by which rule."""
+    """Whether a user has a permission, and by which rule."""
 
     allowed: bool
     rule: str
