@@ -118,7 +118,8 @@ class Served:
     def assert_proposed(self, count: int, asked: str) -> None:
         """Check the number of proposed commands, after the transport has had time to send more."""
         self.store.error = None
-        self._served(lambda client: client.get(b"somebody-else"), "that")
+        for _ in range(2):  # the first may be accepted together with earlier connections, and overtake their ends
+            self._served(lambda client: client.get(b"somebody-else"), "that")
         proposed = len(self.store.commands)
         assert proposed == count, f"{asked}: {proposed} commands reached the store, not {count}"
 
