@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import parse_qsl
 
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
@@ -150,11 +151,13 @@ async def _answer(parts: Assembly, data: bytes) -> Response:
     key = dict(line.split(": ", 1) for line in lines).get("idempotency-key")
     options: dict[str, Any] = {"idempotency_key": key and key.encode()}
     method, target, _version = first.split(" ")
-    name = target.removeprefix("/v1/kv/").encode()
+    path, _, query = target.partition("?")
+    timeout_s = float(dict(parse_qsl(query)).get("timeout_s", REQUEST_S))
+    name = path.removeprefix("/v1/kv/").encode()
     command = commands.put(name, body, **options) if method == "PUT" else commands.txn([], [], **options)
     answer = Response()
     try:
-        raise_for_status(await parts.store.propose(command, timeout_s=REQUEST_S))
+        raise_for_status(await parts.store.propose(command, timeout_s=timeout_s))
     except RequestError as error:
         problem: Problem = from_error(error)
         if problem.code == "turn_passed":
