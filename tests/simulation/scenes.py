@@ -196,7 +196,8 @@ async def long_copy(world: World, choice: random.Random) -> None:
     world.network.heal()
     for name in world.hosts:
         world.network.throttle(name, follower.node_id, THIN_RATE_BYTES)
-    began, lacked = world.loop.time(), _log(leader).last_index
+    began = world.loop.time()
+    lacked = max((_log(host).last_index for host in world.hosts.values() if host.parts), default=0)
     while follower.parts is None or follower.parts.machine.applied.index < lacked:
         if world.loop.time() > began + 3 * LONG_COPY_S:
             world.referee.complain(f"{follower} has not caught up over a thin link")
