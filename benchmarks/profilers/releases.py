@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import random
 import tempfile
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -21,7 +22,7 @@ from typing import Final
 
 from benchmarks.rig.peers import GRPC, etcd_urls, progress, raftkv
 from benchmarks.rig.work import Server, Work
-from benchmarks.workloads import GRPC_WORK, HTTP_WORK, MIXED_WORK, title_of
+from benchmarks.workloads import GRPC_WORK, HTTP_WORK, MIXED_WORK, SETTLE_S, title_of
 from raftkv_testing.ports import free_block
 from tools.go.programs import run_program
 
@@ -65,6 +66,7 @@ def main() -> None:
         with ExitStack() as stack:
             servers = {index: start(stack, trees[index], arguments.engine) for index in order}
             for title in arguments.rows:
+                time.sleep(2 * SETTLE_S)  # the previous row's last commit is no cost of this one
                 rates = [0.0] * len(trees)
                 for index in (*order, *reversed(order)) * arguments.turns:
                     rates[index] += ROWS[title].measure(servers[index], arguments.seconds).rate
