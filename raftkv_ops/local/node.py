@@ -29,6 +29,7 @@ from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_ops.local.client_parts import Latch
 from raftkv_ops.local.direct_reads import DirectReads
+from raftkv_ops.local.exit_guard import park_at_exit
 from raftkv_server._util.threads import thread_pool
 from raftkv_server.frontend.write_checks import selected_checks
 from raftkv_server.node.runtime import NodeRuntime
@@ -152,6 +153,7 @@ class NodeThread:
         try:
             system.block_sigpipe()
             self._loop = system.new_event_loop()  # on Windows' main thread, this would take over signals
+            park_at_exit(self._loop)
             with closing(self._loop), ExitStack() as stack:
                 self.data = data = DataDirectory.open(config, environ={})
                 stack.callback(data.close, for_children=True)
