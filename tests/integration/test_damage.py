@@ -67,9 +67,16 @@ def start(nodes, *, storage="lmdb", more=""):
     wait_for(lambda: made[0].status()["format"] == 9, "format 9")
     made[0].put("limit", GOOD)
     made[0].put("other", b"whole")
-    assert [node.get("limit") for node in made] == [GOOD] * 3
+    assert [stored(node, "limit") for node in made] == [GOOD] * 3
     leader = made[0].leader()
     return sorted(made, key=lambda node: node.node_id != leader)
+
+
+def stored(node, key):
+    """Return the newest value once storage has it. A default read may take it from the write buffer."""
+    value = node.get(key)
+    assert node.served("GET", f"/v1/kv/{key}?level=stale").body == value
+    return value
 
 
 def store_file(node):
@@ -414,7 +421,7 @@ def test_no_write_stops_members_that_each_have_another_bad_row(nodes):
     follower = next(node for node in members if node.node_id != node.leader())
     lease = follower.served("POST", "/v1/leases?ttl_s=10").json()["lease"]
     assert follower.served("PUT", f"/v1/kv/leased?lease={lease}", b"leased value").status == 204
-    assert follower.get("leased") == b"leased value"
+    assert stored(follower, "leased") == b"leased value"
     rename(follower, b"leased value", b"L")
     with Client(url(*members)) as db:
         db.put("later", b"", ttl=12)
