@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 from struct import Struct
 from typing import Final, cast
 
@@ -62,6 +63,10 @@ class FrameSocket(asyncio.Protocol):
         """None before the connection is made and after it is closed."""
         self._received = bytearray()
         self._asked: dict[int, asyncio.Future[bytes]] = {}
+        self._deadlines: dict[int, float] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        """All requests share it, as a timer for each would slow a lone request down."""
+        self._timer_due = inf
         self._newest = 0
         self._answering: set[asyncio.Task[None]] = set()
 
@@ -72,13 +77,30 @@ class FrameSocket(asyncio.Protocol):
         self._newest = number = (self._newest + 1) % _NUMBERS
         answer: asyncio.Future[bytes] = self._loop.create_future()
         self._asked[number] = answer
-        timer = self._loop.call_later(timeout_s, _give_up, answer)
+        self._deadlines[number] = deadline = self._loop.time() + timeout_s
         try:
             self._send(kind, number, request)
+            if deadline < self._timer_due:
+                self._set_timer(deadline)
             return await answer
         finally:
-            timer.cancel()
-            del self._asked[number]
+            del self._asked[number], self._deadlines[number]
+
+    def _set_timer(self, due: float) -> None:
+        """Move the timer; `inf` stops it."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_due = due
+        self._timer = None if due == inf else self._loop.call_at(due, self._fail_overdue)
+
+    def _fail_overdue(self) -> None:
+        next_due = inf
+        for number, deadline in self._deadlines.items():
+            if deadline <= self._timer_due:
+                _give_up(self._asked[number])
+            else:
+                next_due = min(next_due, deadline)
+        self._set_timer(next_due)
 
     def _send(self, kind: pb.Frame, number: int, message: Message) -> None:
         if self._transport is None:
@@ -150,6 +172,7 @@ class FrameSocket(asyncio.Protocol):
             return
         self._transport.abort()
         self._transport = None
+        self._set_timer(inf)
         for answer in self._asked.values():
             if not answer.done():
                 answer.set_exception(CallFailed("the sidecar hung up"))

@@ -93,6 +93,21 @@ def test_an_answer_that_comes_late_is_nobodys() -> None:
     asyncio.run(scenario())
 
 
+def test_each_request_has_its_own_deadline() -> None:
+    """They share one timer, which moves to an earlier deadline and then on to the next."""
+
+    async def scenario() -> None:
+        async with wire_to(asyncio.Protocol()) as wire:
+            patient, *hasty = (asyncio.ensure_future(ask(wire, 1, timeout_s)) for timeout_s in (3_600, 0.02, 0.01))
+            for request in hasty:
+                with pytest.raises(CallFailed, match="does not answer"):
+                    await asyncio.wait_for(request, 60.0)
+            assert not patient.done()
+            patient.cancel()
+
+    asyncio.run(scenario())
+
+
 class Stranger(asyncio.Protocol):
     """Answers everything with these bytes, or disconnects."""
 
