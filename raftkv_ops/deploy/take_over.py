@@ -27,6 +27,7 @@ from raftkv_ops.deploy.take_over_choice import (
     Verdict,
     choose_data,
     find_progress,
+    find_suspects,
 )
 from raftkv_ops.init.certificates import Authority
 from raftkv_ops.init.changes import make_node, zone_of
@@ -154,17 +155,17 @@ def _stop_and_choose(cluster: Cluster, reached: Sequence[Host], records: Records
     """Stop the zone's nodes, and return the one whose data survives. Raises RaftkvError if none is safe."""
     were_stopped = not any(host.status for host in reached)
     nodes = [*filter(None, on_all(_stop_and_survey, reached))]
-    verdict, choices = choose_data(records, nodes)
+    suspects = find_suspects(records, nodes)
+    recovered = _start_suspects(cluster, [host for host in reached if host.id in suspects], records)
+    verdict, choices = choose_data(records, nodes, recovered)
     if verdict is Verdict.RIVAL_CHOICES:
         raise ConfigError(
             f"earlier take-overs chose {' and '.join(each.node_id for each in choices)}, and one may be a cluster by "
             "now. Repeat this when all hosts of the zone can be reached, or forget those that are lost for good "
             "with `raftkv init --remove`"
         )
-    if verdict is Verdict.EARLIER_CHOICE:
+    if verdict in (Verdict.EARLIER_CHOICE, Verdict.RECOVERED_ALONE):
         return choices[0]
-    if recovered := _find_stopped_recovered(cluster, reached, records, nodes):
-        return recovered
     if verdict is Verdict.NO_COMMON_EPOCH:
         raise RaftkvError(
             "the zone's nodes are stopped, and have no data or that of several epochs; see `raftkv recover`"
@@ -203,23 +204,16 @@ def _refuse_returned_voters(cluster: Cluster, host: Host) -> None:
     host.control("stop")
 
 
-def _find_stopped_recovered(
-    cluster: Cluster, reached: Sequence[Host], records: Records, nodes: Sequence[StoppedNode]
-) -> Choice | None:
-    """Return an earlier choice whose node was recovered and then stopped, if no other node has data to show that.
-
-    This starts the node, because only a running node tells whether it is the only member.
-    """
-    epochs = {node.epoch for node in nodes}
-    chosen = {choice.node_id for choice in records.choices if choice.epoch not in epochs}
-    for host in reached:
-        is_alone = all(node.node_id == host.id for node in nodes)
-        if host.id in chosen and is_alone and not host.status:
-            _start_and_ask(host)
-            for choice in _find_recovered(cluster, [host]):
-                if choice in records.choices:
-                    return choice
-            host.control("stop")
+def _start_suspects(cluster: Cluster, hosts: Sequence[Host], records: Records) -> Choice | None:
+    """Start each node to learn whether an earlier run recovered it. Returns that run's choice; its node runs on."""
+    for host in hosts:
+        if host.status:  # it was running, so `find_progress` has seen its answer
+            continue
+        _start_and_ask(host)
+        for choice in _find_recovered(cluster, [host]):
+            if choice in records.choices:
+                return choice
+        host.control("stop")
     return None
 
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence, Set
 from enum import Enum, auto
 from typing import NamedTuple
 
-__all__ = ["Choice", "Progress", "Records", "StoppedNode", "Verdict", "choose_data", "find_progress"]
+__all__ = ["Choice", "Progress", "Records", "StoppedNode", "Verdict", "choose_data", "find_progress", "find_suspects"]
 
 
 class Choice(NamedTuple):
@@ -87,25 +87,55 @@ class Verdict(Enum):
     """An earlier run chose a node that may have been recovered since."""
     RIVAL_CHOICES = auto()
     """Earlier runs chose several such nodes, so none is safe."""
+    RECOVERED_ALONE = auto()
+    """An earlier run recovered its node, and no other node has data. Only a start of that node showed it."""
     NEWEST_LOG = auto()
     """No node can have been recovered, so the newest log wins, as in an election."""
     NO_COMMON_EPOCH = auto()
     """No node has data, or their logs cannot be compared."""
 
 
-def choose_data(records: Records, nodes: Sequence[StoppedNode]) -> tuple[Verdict, list[Choice]]:
-    """Decide among the stopped nodes. The list has the choice, or all rivals."""
+def find_suspects(records: Records, nodes: Sequence[StoppedNode]) -> set[str]:
+    """Return the chosen nodes that may have been recovered, although no other node has data to show that.
+
+    They must be started before `choose_data`, because only a running node tells whether it is the only member.
+    """
+    if _find_binding(records, nodes).choices:
+        return set()
     epochs = {node.epoch for node in nodes}
-    unrecovered = {Choice(node.epoch, node.node_id) for node in nodes}
-    binding = records._replace(
-        choices=[choice for choice in records.choices if choice.epoch in epochs and choice not in unrecovered]
-    )
+    suspects = set()
+    for choice in records.choices:
+        is_alone = all(node.node_id == choice.node_id for node in nodes)
+        if is_alone and choice.epoch not in epochs:
+            suspects.add(choice.node_id)
+    return suspects
+
+
+def choose_data(
+    records: Records, nodes: Sequence[StoppedNode], recovered: Choice | None
+) -> tuple[Verdict, list[Choice]]:
+    """Decide among the stopped nodes. The list has the choice, or all rivals.
+
+    `recovered` is the recorded choice whose node, one of `find_suspects`, has started as a cluster of one.
+    """
+    binding = _find_binding(records, nodes)
     if binding.choices:
         choice = binding.most_common()[0]
         if rivals := binding.rivals_of(choice):
             return Verdict.RIVAL_CHOICES, [choice, *rivals]
         return Verdict.EARLIER_CHOICE, [choice]
-    if len(epochs) != 1:
+    if recovered:
+        return Verdict.RECOVERED_ALONE, [recovered]
+    if len({node.epoch for node in nodes}) != 1:
         return Verdict.NO_COMMON_EPOCH, []
     newest = max(nodes, key=lambda node: (node.log_term, node.log_index))
     return Verdict.NEWEST_LOG, [Choice(newest.epoch, newest.node_id)]
+
+
+def _find_binding(records: Records, nodes: Sequence[StoppedNode]) -> Records:
+    """Return the records that give up an epoch of these nodes, and whose node is not seen to be still in it."""
+    epochs = {node.epoch for node in nodes}
+    unrecovered = {Choice(node.epoch, node.node_id) for node in nodes}
+    return records._replace(
+        choices=[choice for choice in records.choices if choice.epoch in epochs and choice not in unrecovered]
+    )

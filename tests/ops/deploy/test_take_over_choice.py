@@ -10,6 +10,7 @@ from raftkv_ops.deploy.take_over_choice import (
     Verdict,
     choose_data,
     find_progress,
+    find_suspects,
 )
 
 A, B, C = (Choice("old", node_id) for node_id in "abc")
@@ -62,4 +63,29 @@ DATA = {
 def test_choice_of_data(case):
     """The newest log wins only if no earlier choice can have been recovered."""
     choices, away, nodes, *expected = case
-    assert [*choose_data(Records(choices, 3, away), nodes)] == expected
+    assert [*choose_data(Records(choices, 3, away), nodes, None)] == expected
+
+
+SUSPECTS = {
+    # records, stopped nodes: the nodes to start
+    "first run": ([], [node("a")], ""),
+    "alone in a new epoch": ([A, A], [node("a", epoch="new")], "a"),
+    "alone in the old epoch": ([A, A], [node("a")], ""),
+    "no node can be read": ([A, B], [], "ab"),
+    "another node shows the recovery": ([A, A], [node("a", epoch="new"), node("b")], ""),
+    "another node has joined": ([A, A], [node("a", epoch="new"), node("b", epoch="new")], ""),
+    "a later choice binds": ([A, Choice("new", "b")], [node("a", epoch="new")], ""),
+}
+
+
+@pytest.mark.parametrize("case", SUSPECTS.values(), ids=SUSPECTS)
+def test_suspects(case):
+    """A stopped node is started only if nothing else tells whether it was recovered."""
+    choices, nodes, expected = case
+    assert find_suspects(Records(choices, 3, 0), nodes) == {*expected}
+
+
+@pytest.mark.parametrize("nodes", [[], [node("a", epoch="new")]], ids=["unreadable", "readable"])
+def test_a_recovered_suspect_keeps_its_epoch(nodes):
+    """A node that starts as a cluster of one is not recovered a second time."""
+    assert choose_data(Records([A, A], 3, 0), nodes, A) == (Verdict.RECOVERED_ALONE, [A])
