@@ -7,6 +7,7 @@ request for the GIL is a segmentation fault. A thread that is parked on a lock n
 from __future__ import annotations
 
 import atexit
+import inspect
 import os
 import threading
 from asyncio import AbstractEventLoop
@@ -46,9 +47,16 @@ class _AfterLastHandler:
     """
 
     def __call__(self) -> None:
-        """Do nothing yet."""
+        """Join the end of the list again, so that the finalizers of what other handlers hold can use a store too.
+
+        CPython drops the oldest handler first.
+        """
+        atexit.register(id, self)
 
     def __del__(self) -> None:
+        frame = inspect.currentframe()
+        if frame and frame.f_back:  # the program has dropped the handlers itself, and runs on
+            return
         for loop, process in list(_PROCESS_OF.items()):
             if process == os.getpid():  # a forked child lacks the threads of its parent
                 _park(loop)

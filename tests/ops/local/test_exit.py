@@ -30,3 +30,49 @@ def test_a_process_that_outlives_its_interpreter_does_not_crash(tmp_path, addres
     """The node's timers come due during a slow exit handler in C. Python's last handler can still use the store."""
     for attempt in "abc":
         assert python("-c", SLOW_EXIT, address.format(tmp_path / attempt)) == (0, "2\n", "")
+
+
+FINALIZER = """
+import atexit, sys
+from raftkv_client import Client
+
+class App:
+    def __init__(self):
+        self.db = Client(sys.argv[1])
+        self.count()
+        atexit.register(self.count)
+
+    def count(self):
+        print(self.db.add("count"))
+
+    def __del__(self):
+        self.count()
+        self.db.close()
+
+App()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("address", ["memory:", "file:{}"])
+def test_an_object_that_only_an_exit_handler_holds_can_close_its_store(tmp_path, address):
+    """Its finalizer runs after the last handler, and the node still answers then."""
+    assert python("-c", FINALIZER, address.format(tmp_path / "store")) == (0, "1\n2\n3\n", "")
+
+
+EARLY_HANDLERS = """
+import atexit, sys
+from raftkv_client import Client
+
+with Client("memory:") as db:
+    db.add("count")
+    getattr(atexit, sys.argv[1])()
+    print(db.add("count"))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("function", ["_run_exitfuncs", "_clear"])
+def test_a_program_that_drops_its_exit_handlers_keeps_its_store(function):
+    """The node is parked only when Python really ends."""
+    assert python("-c", EARLY_HANDLERS, function) == (0, "2\n", "")
