@@ -36,6 +36,7 @@ from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.storage.log_retention import growing_segment_bytes
 from raftkv_server.node.storage.space import LOW_BYTES_MIN
 from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.process.observability import ignore_abandoned_requests
 
 __all__ = ["NodeThread"]
 
@@ -152,6 +153,7 @@ class NodeThread:
             return
         try:
             system.block_sigpipe()
+            ignore_abandoned_requests()
             self._loop = system.new_event_loop()  # on Windows' main thread, this would take over signals
             park_at_exit(self._loop)
             with closing(self._loop), ExitStack() as stack:

@@ -17,6 +17,7 @@ from collections.abc import Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from raftkv_core._util.schema import MASK, is_secret
+from raftkv_core.errors import RequestError
 from raftkv_server.process.incidents import REMEDIES, report
 from raftkv_server.process.log_format import quoted, timestamp
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
     from raftkv_core.config import LoggingSettings
 
-__all__ = ["configure_logging", "get_logger", "keep_logging"]
+__all__ = ["configure_logging", "get_logger", "ignore_abandoned_requests", "keep_logging"]
 
 Event = MutableMapping[str, Any]
 
@@ -72,6 +73,7 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
     level = min(level, logging.WARNING)  # incidents count even if they are not shown
     root.setLevel(level)
     logging.captureWarnings(True)
+    ignore_abandoned_requests()
     structlog.configure(
         processors=[*shared, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],
         logger_factory=structlog.stdlib.LoggerFactory(),
@@ -95,6 +97,22 @@ def _incident_handler(process: str) -> logging.Handler:
                 report(check, f"its {process} process logged: {text}{f' ({why})' if why else ''}")
 
     return Incidents(logging.WARNING)
+
+
+def ignore_abandoned_requests() -> None:
+    """Keep asyncio from logging a request that fails after its caller has left.
+
+    Python 3.14 logs every failure behind a cancelled `asyncio.shield` with a traceback, even one that is handled. The
+    doctor would then report a fault whenever clients give up on a cluster without a leader.
+    """
+    import logging  # noqa: PLC0415
+
+    logging.getLogger("asyncio").addFilter(_is_worth_logging)
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    is_failed_request = record.exc_info and isinstance(record.exc_info[1], RequestError)
+    return not (is_failed_request and "exception in shielded future" in record.getMessage())
 
 
 def keep_logging() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import json
 import logging
@@ -14,6 +15,7 @@ import pytest
 import structlog
 
 from raftkv_core.config import LoggingSettings
+from raftkv_core.errors import OutcomeUnknown, Unavailable
 from raftkv_server.process.observability import configure_logging, get_logger
 
 
@@ -106,3 +108,29 @@ def test_rich_is_not_imported_for_it() -> None:
     code = "import sys; from raftkv_server.process.observability import get_logger; get_logger('a').info('b'); "
     code += "early = 'rich' in sys.modules; import rich.table; sys.exit(early)"
     assert subprocess.run([sys.executable, "-c", code], check=False, stdout=subprocess.DEVNULL).returncode == 0
+
+
+@pytest.mark.parametrize(
+    "error", [Unavailable("no leader"), OutcomeUnknown("no answer"), KeyError("a bug")], ids=repr
+)
+def test_an_abandoned_request_may_fail_quietly(error: Exception) -> None:
+    """Python 3.14 logs each failure behind a cancelled `shield`. Only a bug may reach the log, and so the doctor."""
+
+    async def abandon() -> None:
+        request = asyncio.get_running_loop().create_future()
+        asyncio.shield(request).cancel()
+        await asyncio.sleep(0)
+        request.set_exception(error)
+        await asyncio.wait([request])
+        assert request.exception() is error
+
+    stream = configured()
+    asyncio.run(abandon())
+    assert bool(stream.getvalue()) == (isinstance(error, KeyError) and sys.version_info >= (3, 14))
+
+
+def test_a_failed_request_that_nobody_handles_is_logged() -> None:
+    """A callback that lets the error of a request escape has a bug."""
+    stream = configured()
+    logging.getLogger("asyncio").error("Exception in callback", exc_info=Unavailable("no leader"))
+    assert "no leader" in stream.getvalue()
