@@ -55,8 +55,9 @@ class _AfterLastHandler:
 
     def __del__(self) -> None:
         frame = inspect.currentframe()
-        if frame and frame.f_back:  # the program has dropped the handlers itself, and runs on
-            return
+        has_caller = frame and frame.f_back  # also at a real exit from C, as in a slot of Qt
+        if has_caller and threading.main_thread().is_alive():
+            return  # the program has dropped the handlers itself, and runs on without this guard
         for loop, process in list(_PROCESS_OF.items()):
             if process == os.getpid():  # a forked child lacks the threads of its parent
                 _park(loop)

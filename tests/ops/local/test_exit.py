@@ -32,6 +32,14 @@ def test_a_process_that_outlives_its_interpreter_does_not_crash(tmp_path, addres
         assert python("-c", SLOW_EXIT, address.format(tmp_path / attempt)) == (0, "2\n", "")
 
 
+@pytest.mark.long
+def test_an_exit_from_c_does_not_crash():
+    """A library such as Qt ends Python while the program's functions are still on the stack."""
+    program = SLOW_EXIT + "ctypes.pythonapi.PyRun_SimpleString(b'raise SystemExit')"
+    for _attempt in range(3):
+        assert python("-c", program, "memory:") == (0, "2\n", "")
+
+
 FINALIZER = """
 import atexit, sys
 from raftkv_client import Client
