@@ -34,7 +34,11 @@ function searchForm(prefix, search, inValues) {
 
 function nothingHere(prefix) {
   if (!mayUsePrefix("read", prefix)) {
-    return empty("locks", "Your token may read nothing here", "An admin can give it permissions with raftkv token add.");
+    return empty(
+      "locks",
+      "Your token may read nothing here",
+      "An admin can give it permissions with raftkv token add.",
+    );
   }
   if (prefix) return empty("folder", "This folder has no keys", "If it had some, its history can bring them back.");
   return empty("keys", "No keys yet", "Create one here, or run ", el("code", {}, "raftkv put hello world"), ".");
