@@ -85,6 +85,8 @@ def test_the_wheel_holds_every_file_of_the_packages(wheels: dict[str, Path]) -> 
     expected |= {f"raftkv_ops/constraints/{pins.name}" for pins in ROOT.glob("constraints/*.txt")}
     for kind, example in EXAMPLES.items():
         expected |= {f"raftkv_server/cli/examples/{example}/{path}" for path in example_files(kind)}
+    # `plugins new` makes this file from the plugin `solo`.
+    expected.remove("raftkv_server/cli/examples/raftkv-consensus-mine/raftkv_consensus_mine/engine.py")
     for package, folder in PRODUCT.roots.items():
         files = {path for path in folder.rglob("*") if path.is_file() and "__pycache__" not in path.parts}
         if package in CLIENT.packages:
@@ -325,3 +327,10 @@ def test_without_the_program_of_its_sources_the_wheel_is_for_any_machine(
 def test_node_serves_from_the_wheels(installed: Path, tmp_path: Path) -> None:
     """A node started outside the repository keeps what was written across a restart."""
     start_write_restart(installed / "raftkv", tmp_path)
+
+
+def test_an_installed_wheel_makes_a_consensus_plugin_with_its_engine(installed: Path, tmp_path: Path) -> None:
+    """The engine is the only file of a new project that is not among the packed examples."""
+    run(installed / "raftkv", "plugins", "new", "consensus", "mine", cwd=tmp_path)
+    engine = "raftkv_consensus_mine/engine.py"
+    assert (tmp_path / "raftkv-consensus-mine" / engine).read_text() == example_files("consensus")[engine]
