@@ -10,9 +10,13 @@ from typing import Any
 import pytest
 
 from raftkv_core import commands
+from raftkv_core.commands import Status
 from raftkv_core.errors import Compacted
 from raftkv_core.values import ChangesPage
 from raftkv_server.node.reads import watch_fast_path, watch_registry
+from raftkv_server.node.writes.batches import Batch
+from tests.server.node.writes.proposer_bench import Sink
+from tests.support.waiting import until
 
 
 class Collected:
@@ -36,8 +40,12 @@ async def subscribed(store: Any, *keys: bytes) -> list[Collected]:
     return watches
 
 
-async def in_one_entry(store: Any, *batch: bytes) -> None:
-    assert not any(outcome.status for outcome in await asyncio.gather(*map(store.propose, batch)))
+async def in_one_entry(node: Any, *batch: bytes) -> None:
+    """Apply the commands together. They bypass the worker, which may send a large one ahead of the others."""
+    sink = Sink()
+    node.parts.proposer.add(Batch(sink, 0, batch, deadline=node.parts.env.clock.boottime() + 3_600.0))
+    await until(lambda: sink.ends)
+    assert [outcome.status for outcome in sink.ends.values()] == [Status.OK] * len(batch)
 
 
 @pytest.mark.parametrize("forgetting", [commands.compact(1), commands.settings({"history_revisions": 1})])
@@ -48,10 +56,10 @@ def test_a_watch_gets_changes_that_are_compacted_at_once(
     """Each arrives once, with the value that it wrote, and the watch goes on."""
 
     async def work() -> None:
-        async with connected() as (_node, store):
+        async with connected() as (node, store):
             [watch] = await subscribed(store, b"k")
             change = commands.put(b"k", last) if last else commands.delete(b"k")
-            await in_one_entry(store, commands.put(b"k", b"1"), forgetting, commands.put(b"other", b""), change)
+            await in_one_entry(node, commands.put(b"k", b"1"), forgetting, commands.put(b"other", b""), change)
             await store.progress()
             await store.propose(commands.put(b"k", b"4"))
             await eventually(lambda: len(watch.changes) >= 3)
@@ -99,12 +107,12 @@ def test_a_compaction_with_the_change_ends_only_watches_that_miss_it(
     monkeypatch.setattr(watch_fast_path, "CHANGES_MAX", 0)
 
     async def work() -> None:
-        async with connected() as (_node, store):
+        async with connected() as (node, store):
             first, between, last, later = await subscribed(store, b"a", b"b", b"c", b"d")
             keys = [b"a", *(b"c%d" % number for number in range(width))]
             parts = [keys[first : first + 1_000] for first in range(0, len(keys), 1_000)]
             puts = [commands.txn([], commands.op_puts(part, part)) for part in parts]
-            await in_one_entry(store, *puts, commands.compact(len(puts)), commands.put(b"d", b"2"))
+            await in_one_entry(node, *puts, commands.compact(len(puts)), commands.put(b"d", b"2"))
             for ended in first, last:
                 with pytest.raises(Compacted):
                     await ended.task
