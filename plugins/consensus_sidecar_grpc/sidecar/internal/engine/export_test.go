@@ -6,6 +6,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/peerpb"
 	"raftkv/sidecar/internal/peers"
 )
 
@@ -34,4 +35,16 @@ func (e *Engine) Promote(member peers.Address) error {
 		return err
 	}
 	return running.raft.AddVoter(raft.ServerID(member.NodeID), member.Encode(), 0, 0).Error()
+}
+
+// ProbeAll runs one round of probes, which also closes the connections that are no longer needed.
+func (e *Engine) ProbeAll() { e.probeAll(e.ctx, listWait) }
+
+// ConnectToLeader returns the connection over which this member forwards requests.
+func (e *Engine) ConnectToLeader() (peerpb.PeerClient, error) {
+	_, found, err := e.leader(e.ctx)
+	if err != nil {
+		return nil, err
+	}
+	return e.calls.Ready(e.ctx, found.address)
 }

@@ -55,11 +55,8 @@ func TestAMovedMemberWaitsUntilItIsListed(t *testing.T) {
 	}
 }
 
-// Members that all name their listed addresses in other words find themselves there.
-func TestAnotherNameForTheSameAddress(t *testing.T) {
-	testnode.Long(t)
-	t.Parallel()
-	c, leader := three(t, nil)
+// restartAsLocalhost makes each member name an address that the membership does not have.
+func (c *cluster) restartAsLocalhost() {
 	for _, m := range c.members {
 		m.stop()
 		m.config.Advertise = strings.Replace(m.config.Advertise, "127.0.0.1", "localhost", 1)
@@ -67,5 +64,31 @@ func TestAnotherNameForTheSameAddress(t *testing.T) {
 	for _, m := range c.members {
 		m.again()
 	}
+}
+
+// Members that all name their listed addresses in other words find themselves there.
+func TestAnotherNameForTheSameAddress(t *testing.T) {
+	testnode.Long(t)
+	t.Parallel()
+	c, leader := three(t, nil)
+	c.restartAsLocalhost()
 	leader.mustSubmit("later")
+}
+
+// A leader that hands over answers after it was replaced, so its connection must outlast its term.
+func TestTheConnectionToAMovedLeaderOutlastsItsTerm(t *testing.T) {
+	testnode.Long(t)
+	t.Parallel()
+	c, _ := three(t, nil)
+	c.restartAsLocalhost()
+	follower := c.others(c.leader())[0]
+	former, err := follower.engine.ConnectToLeader()
+	if err != nil {
+		t.Fatal(err)
+	}
+	follower.mustChange(transferTo(follower.config.NodeID))
+	follower.engine.ProbeAll()
+	if _, err := former.Probe(t.Context(), &peerpb.ProbeRequest{}); err != nil {
+		t.Fatal(err)
+	}
 }

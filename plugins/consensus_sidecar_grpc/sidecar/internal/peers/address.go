@@ -29,6 +29,11 @@ func (a Address) Encode() raft.ServerAddress {
 // tells an observer from a learner, which is on its way to a vote.
 func (a Address) EncodeObserver() raft.ServerAddress { return a.Encode() + "/observer" }
 
+// belongsTo reports whether this is an address of that member, and not of an earlier node with its id.
+func (a Address) belongsTo(member Address) bool {
+	return a.NodeID == member.NodeID && (member.DirectoryID == "" || a.DirectoryID == member.DirectoryID)
+}
+
 // IsObserver reports whether a member is to have no vote.
 func IsObserver(server raft.Server) bool {
 	return server.Suffrage != raft.Voter && strings.Count(string(server.Address), "/") == 3

@@ -27,3 +27,19 @@ func TestAVoterWithTheAddressOfAnObserverStillVotes(t *testing.T) {
 		t.Error("a demotion that was interrupted counts as done")
 	}
 }
+
+// A member keeps its connections when it moves, but takes over none from an earlier node with its id.
+func TestWhichMemberAnAddressBelongsTo(t *testing.T) {
+	called := peers.Address{HostPort: "here:1", DirectoryID: "d1", NodeID: "n1"}
+	for member, expected := range map[peers.Address]bool{
+		{HostPort: "here:1", DirectoryID: "d1", NodeID: "n1"}:  true,
+		{HostPort: "there:2", DirectoryID: "d1", NodeID: "n1"}: true,
+		{HostPort: "here:1", DirectoryID: "", NodeID: "n1"}:    true,
+		{HostPort: "here:1", DirectoryID: "d2", NodeID: "n1"}:  false,
+		{HostPort: "here:1", DirectoryID: "d1", NodeID: "n2"}:  false,
+	} {
+		if peers.BelongsTo(called, member) != expected {
+			t.Errorf("%v: expected %v", member, expected)
+		}
+	}
+}

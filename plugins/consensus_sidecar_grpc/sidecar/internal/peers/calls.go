@@ -2,7 +2,9 @@ package peers
 
 import (
 	"context"
+	"maps"
 	"net"
+	"slices"
 	"sync"
 
 	"google.golang.org/grpc"
@@ -69,12 +71,14 @@ func (c *Calls) connection(address Address) (*grpc.ClientConn, error) {
 	return made, err
 }
 
-// Keep closes all connections except these.
+// Keep closes all connections except those to these nodes, under any host and port. A leader is called at the address
+// that it names, which need not be the stored one, and its last answers arrive after it was replaced.
 func (c *Calls) Keep(wanted map[Address]bool) {
+	nodes := slices.Collect(maps.Keys(wanted))
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for address, connection := range c.all {
-		if !wanted[address] {
+		if !slices.ContainsFunc(nodes, address.belongsTo) {
 			_ = connection.Close()
 			delete(c.all, address)
 		}
