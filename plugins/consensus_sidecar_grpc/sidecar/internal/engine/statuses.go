@@ -155,7 +155,7 @@ func (e *Engine) probeAll(ctx context.Context, wait time.Duration) {
 	asked.Wait()
 	e.probes.hear(found)
 	e.port.KeepSpares(wanted)
-	if running, err := e.now(); err == nil { // a member that is behind may not know the leader as a member yet
+	if running, err := e.now(); err == nil { // the leader gives its own address, which the membership may not know
 		if leader, ok := e.leads(running.raft); ok {
 			wanted[leader.address] = true
 		}

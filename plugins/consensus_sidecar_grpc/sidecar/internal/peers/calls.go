@@ -71,14 +71,15 @@ func (c *Calls) connection(address Address) (*grpc.ClientConn, error) {
 	return made, err
 }
 
-// Keep closes all connections except those to these nodes, under any host and port. A leader is called at the address
-// that it names, which need not be the stored one, and its last answers arrive after it was replaced.
+// Keep closes all connections except these, and established ones to the same nodes at other addresses. A leader is
+// called at the address that it names, which need not be the stored one, and still answers after it was replaced.
 func (c *Calls) Keep(wanted map[Address]bool) {
 	nodes := slices.Collect(maps.Keys(wanted))
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for address, connection := range c.all {
-		if !slices.ContainsFunc(nodes, address.belongsTo) {
+		mayAnswer := connection.GetState() == connectivity.Ready && slices.ContainsFunc(nodes, address.belongsTo)
+		if !wanted[address] && !mayAnswer {
 			_ = connection.Close()
 			delete(c.all, address)
 		}
