@@ -88,6 +88,7 @@ _LAST_OPERATIONS: Final = (
     Op.NAME_REMOVE_BACKUP,
     Op.SKIP_REVISIONS,
     Op.MOVE_END,
+    Op.MOVE_ROLES,
 )
 """The last operation of each released format, from 2 on. A released format never gains an operation."""
 

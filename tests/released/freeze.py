@@ -16,7 +16,7 @@ from pathlib import Path
 
 from raftkv_core.commands.operations import Op, format_of
 from tests.released.release import record
-from tests.released.signatures import list_signatures
+from tests.released.signatures import list_signatures, public_modules
 from tools.packaging.distributions import product
 
 HERE = Path(__file__).parent
@@ -34,11 +34,14 @@ def git(*words: str) -> bytes:
 
 
 def list_modules() -> list[str]:
-    return sorted(
+    """Return the modules that must stay importable: the public ones, and all of the client."""
+    public = public_modules(ROOT)
+    modules = sorted(
         f"{package}.{file.stem}".removesuffix(".__init__")
         for package, folder in product(ROOT).packages.items()
         for file in folder.glob("*.py")
     )
+    return [name for name in modules if name in public or name.startswith("raftkv_client")]
 
 
 def freeze(into: Path) -> None:

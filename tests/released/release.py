@@ -46,7 +46,7 @@ Request = tuple[str, str, str, Mapping[str, str]]
 
 ADMIN = "the-token-of-the-file"
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
-FORMAT = 8
+FORMAT = 9
 """The newest format whose features this file asks about."""
 
 
@@ -257,6 +257,18 @@ def move_from_etcd(node: ReleaseNode) -> None:
     node.tokens["moved"] = {"kept": node.called("auth/authenticate", MOVED_LOGIN)["token"]}
 
 
+def write_with_roles(node: ReleaseNode, round_: str) -> None:
+    """What format 9 added: a user with a password, one role that the user has, and one that was deleted."""
+    user = f"{round_}-by-role"
+    node.called("auth/user/add", {"name": user, "password": "a password"})
+    for role in (f"{round_}-role", "deleted"):
+        node.called("auth/role/add", {"name": role})
+        node.called("auth/role/grant", {"name": role, "perm": {"permType": "READWRITE", **EVERYTHING}})
+        node.called("auth/user/grant", {"user": user, "role": role})
+    node.called("auth/role/delete", {"role": "deleted"})
+    node.tokens[user] = {"kept": node.manage("POST", f"/v1/names/{user}")["token"]}
+
+
 def write(node: ReleaseNode, round_: str) -> None:
     """Some of everything."""
     text = {"Content-Type": "text/plain"}
@@ -269,6 +281,7 @@ def write(node: ReleaseNode, round_: str) -> None:
     write_by_name(node, round_)
     write_with_times(node, round_)
     write_with_limits(node, round_)
+    write_with_roles(node, round_)
     requests: list[Request] = [
         ("PUT", "/v1/kv/%FF%00%2F", "\x00\x01", {}),
         *(("PUT", f"/v1/kv/range/{key}", round_, {}) for key in "abc"),
@@ -308,6 +321,8 @@ def answers(node: ReleaseNode, rounds: Sequence[str], *, form: int = FORMAT) -> 
         more["versions"] = [node.request("GET", f"/v1/history/{key}").json() for key in keys]
     if form >= 6:
         more |= answers_on_quotas(node)
+    if form >= 9:
+        more["roles"] = node.manage("GET", "/v1/roles")["roles"]
     assert node.status()["revision"] == revision, "a retry was carried out again"
     facts = ("cluster_id", "history_id", "node_id", "revision", "compacted_revision", "digest")
     return {
@@ -544,6 +559,10 @@ MANAGEMENT: list[Request] = [
     ("DELETE", "/v1/names/saver?backup=true", "", {}),
     # From here on: what the sixth did not have.
     ("POST", "/v1/scrub", "", {}),
+    # From here on: what the eighth did not have.
+    ("POST", "/v1/roles/readers", '{"read": ["config/*"]}', JSON),
+    ("GET", "/v1/roles", "", {}),
+    ("DELETE", "/v1/roles/readers", "", {}),
 ]
 
 
@@ -747,7 +766,7 @@ def back_up_to_target(folder: Path, archive: Path) -> dict[str, Any]:
 
     with node.started():
         wait_for(is_saved, "the full backup")
-        for write_part in (write_by_name, write_with_times, write_with_limits):
+        for write_part in (write_by_name, write_with_times, write_with_limits, write_with_roles):
             write_part(node, "two")
         assert ask(node, ("DELETE", "/v1/kv/key1", "", {})).status < 300
         wait_for(is_saved, "the upload of the changes")

@@ -85,6 +85,20 @@ RELEASED: dict[int, dict[int, tuple[str, int | None]]] = {
         49: ("MOVE_NAMES", 3),
         50: ("MOVE_END", 2),
     },
+    9: {
+        51: ("FORMAT_9", 0),
+        52: ("USER_CREATE", 3),
+        53: ("USER_DELETE", 1),
+        54: ("PASSWORD_SET", 3),
+        55: ("ROLE_CREATE", 1),
+        56: ("ROLE_ADD", 2),
+        57: ("ROLE_DELETE", 1),
+        58: ("ROLE_GRANT", 2),
+        59: ("ROLE_REVOKE", 2),
+        60: ("PERMISSION_SET", 2),
+        61: ("PERMISSIONS_REMOVE", 2),
+        62: ("MOVE_ROLES", 4),
+    },
 }
 """By format and number: an operation's name, and its number of arguments; None if it is no command by itself."""
 NEWEST = max(RELEASED)
@@ -140,11 +154,11 @@ def test_released_operations_have_the_guards_that_they_had() -> None:
     assert {sender: {kind.op for kind in released if kind.sender is sender} for sender in Sender} == {
         Sender.RIGHTS_ON_KEYS: {1, 2, 3, 16, 17, 18, 20, 31},
         Sender.WRITER: {11, 12, 13},
-        Sender.ADMIN: {4, 5, 26, 27, 29, 32, 34, 35, 36, 38, 39, 40, *range(41, 51)},
+        Sender.ADMIN: {4, 5, 26, 27, 29, 32, 34, 35, 36, 38, 39, 40, *range(41, 63)},
         Sender.NODE: {6, 7, 8, 9, 10, 14, 24, 28, 30, 33, 37},
         Sender.TRANSACTION: {15, 21, 22, 23},
     }
     growing = {kind.op for kind in released if example_of(kind).growth()}
     assert growing == {1, 3, 11, 16, 17, 18, 20, 23, 31, 46, 47, 48}
     audited = {kind.op for kind in released if kind.audit_name}
-    assert audited == {4, 5, 9, 26, 27, 32, 35, 36, 38, 39, 40, 42, 44, 45, 46, 49, 50}
+    assert audited == {4, 5, 9, 26, 27, 32, 35, 36, 38, 39, 40, 42, 44, 45, 46, 49, 50, *range(52, 63)}

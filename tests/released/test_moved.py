@@ -1,4 +1,4 @@
-"""Every module of releases 0.1.2 to 0.1.6 (`modules-*.txt`) is still importable, through `_moved.py`."""
+"""Every module that `modules-*.txt` lists for a release is still importable, through `_moved.py`."""
 
 from __future__ import annotations
 

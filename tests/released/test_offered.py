@@ -204,6 +204,7 @@ CORRECTED = {
     "format-6": {},
     "format-7": {},
     "format-8": {},
+    "format-9": {},
 }
 """What was wrong and is another now, by release."""
 
@@ -231,7 +232,7 @@ def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
     assert int(quota) > 0
     new_calls = {"57 auth/user/add": now["57 auth/user/add"]}  # these releases refused it as unimplemented
     assert [status for status, *_rest in new_calls.values()] == [200]
-    for release in ("format-8", "format-7", "format-6", "format-5"):
+    for release in ("format-9", "format-8", "format-7", "format-6", "format-5"):
         then = json.loads((HERE / release / "etcd-conversation.json").read_text())
         then["49 maintenance/status"][-1][0].update(dbSizeQuota=quota)
         assert now == then | new_calls, release

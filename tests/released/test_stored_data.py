@@ -39,7 +39,7 @@ NOTED: dict[str, dict[str, Any]] = {
 ENGINES = ("pysyncobj", "sidecar")
 SEALED = "lmdb-pysyncobj-sealed"
 MIGRATING = "lmdb-pysyncobj-migrating"
-QUICK = {"format-8/lmdb-pysyncobj"}
+QUICK = {"format-9/lmdb-pysyncobj"}
 
 
 def raftkv(*words: str | Path) -> None:
@@ -113,7 +113,7 @@ def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> Non
         (newest,) = (answer for path, answer in noted["reads"].items() if "count=true" in path)
         assert read(node, "/v1/kv?limit=1000")["rows"] == newest["rows"]
         now = answers_as(name, node)
-        kept = ("again", "leases", "leases again", "names", "by names", "quotas", "beyond a quota")
+        kept = ("again", "leases", "leases again", "names", "by names", "roles", "quotas", "beyond a quota")
         assert all(within(noted[told], now[told]) for told in kept if told in noted)
         assert node.request("PUT", "/v1/kv/new", b"today").status == 204
 

@@ -37,6 +37,7 @@ NEW: Mapping[str, New] = {
     "code-6": (),
     "code-7": (),
     "code-8": (),
+    "code-9": (),
 }
 """Method, path and body of requests that only later releases support."""
 
@@ -206,13 +207,13 @@ def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
 @pytest.mark.long
 def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, report: Report) -> None:
     """As in the middle of an upgrade: clients notice nothing, and the nodes agree."""
-    new = NEW["code-8"]
+    new = NEW["code-9"]
 
     def upgrade(run: Run) -> None:
         restart(run, run.cluster.followers()[0], (), new)
         ask_for_what_is_new(run, new)
 
-    then = released("code-8", tmp_path / "released", engine)
+    then = released("code-9", tmp_path / "released", engine)
     outcome = run(tmp_path, upgrade, engine=engine, enter=then)
     report(outcome)
     assert outcome.faults == []
@@ -221,6 +222,8 @@ def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, repo
 @pytest.mark.parametrize(
     ("code", "engine", "storage"),
     [
+        pytest.param("code-9", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
+        pytest.param("code-9", "sidecar", "lmdb", marks=pytest.mark.sidecar),
         pytest.param("code-8", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
         pytest.param("code-8", "sidecar", "lmdb", marks=pytest.mark.sidecar),
         pytest.param("code-7", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
