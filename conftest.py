@@ -72,6 +72,9 @@ def pytest_configure(config: pytest.Config) -> None:
     for number, default in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
         if signal.getsignal(number) is signal.SIG_IGN:  # child processes would inherit that
             signal.signal(number, default)
+    for variable in ("PIP_BUILD_CONSTRAINT", "UV_BUILD_CONSTRAINT"):  # relative paths: see tox.ini
+        if (constraints := Path(os.environ.get(variable, ""))).is_file():
+            os.environ[variable] = constraints.resolve().as_uri()
     for marker in (
         "needs(*names): what a machine may lack, see tools/testing/needs.py; skipped where it is lacking",
         "smoke: runs on every interpreter, with all plugins",
