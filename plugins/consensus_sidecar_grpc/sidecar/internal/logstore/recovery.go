@@ -30,7 +30,8 @@ func openChecked(directory string, disk types.VFS, segmentBytes int, logger hclo
 	if err != nil {
 		return nil, err
 	}
-	all := &segments{segment.NewFiler(directory, allocating{disk, meta}), directory, disk, meta, map[uint64][]uint32{}}
+	files := appending{allocating{disk, meta}, int64(segmentBytes)}
+	all := &segments{segment.NewFiler(directory, files), directory, disk, meta, map[uint64][]uint32{}}
 	if err := all.recover(logger); err != nil {
 		return nil, errors.Join(err, meta.Close())
 	}
