@@ -131,6 +131,7 @@ MOVED = {
     ),
     "raftkv_core.serving.tokens": "raftkv_server.auth.token_files raftkv_server.auth.user_cache",
     "raftkv_core.testing": "raftkv_testing",
+    "raftkv_server.node.preferred_leader": "raftkv_server.node.leadership",
 }
 """The new path of each old one; several for a module that was split."""
 
@@ -141,6 +142,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "raftkv_core.rights": {"Door": "Authenticator"},
     "raftkv_core.rights.access": {"Door": "Authenticator"},
     "raftkv_core.serving": {"carried_out": "raise_for_status", "told": "to_request_error"},
+    "raftkv_server.node.preferred_leader": {"PreferredLeader": "Leadership"},
     "raftkv_core.serving.failures": {"told": "to_request_error"},
 }
 """By old path: the new name of each public name that changed with its module."""

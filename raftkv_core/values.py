@@ -168,7 +168,7 @@ class LeaderState(IntEnum):
     ELECTION = 1
     """It has just lost its leader."""
     CUT_OFF = 2
-    """It has had none for three seconds, which is longer than an election takes."""
+    """It has had none for three seconds, which is longer than an election takes; or it receives no log entries."""
 
 
 class NamesNews(NamedTuple):

@@ -65,6 +65,7 @@ def _member(member: Member, survey: Survey) -> dict[str, Any]:
         "copy": copy_to(survey, member["node_id"]),
         "answered": bool(status),
         "ready": status.get("ready"),
+        "impairment": status.get("impairment"),
         "release": status.get("version"),
         "uptime_s": status.get("uptime_s"),
         "revision": status.get("revision"),

@@ -18,7 +18,7 @@ NEWEST_FORMAT: Final = 9
 
 def findings(survey: Survey) -> Iterator[Finding]:
     """Run all checks of this module."""
-    for check in (_quorum, _absences, _spare_members, _lag, _digests, _releases, _configured_members):
+    for check in (_quorum, _own_link, _absences, _spare_members, _lag, _digests, _releases, _configured_members):
         yield from check(survey)
     yield from _zones(survey)
 
@@ -106,6 +106,14 @@ def _absent_observer(survey: Survey, node_id: str, address: str) -> Finding:
     return Finding("observer_away", "warning", node_id, summary, remedy, f"raftkv members remove {node_id}")
 
 
+def _own_link(survey: Survey) -> Iterator[Finding]:
+    """One fault at the asked node is likelier than the same fault at all others."""
+    if survey.has_asked_all and len(survey.voters) > 2 and len(survey.statuses) == 1 and not survey.away:
+        summary = f"{survey.asked} gets no status from any connected member, so its own link is the likely fault"
+        remedy = "Check its MTU and the firewall in front of its Raft port, and ask another member about the cluster"
+        yield Finding("member_away", "warning", survey.asked, summary, remedy)
+
+
 def _absences(survey: Survey) -> Iterator[Finding]:
     for member in survey.members:
         node_id, address = member["node_id"], member["address"]
@@ -142,7 +150,10 @@ def _absences(survey: Survey) -> Iterator[Finding]:
             yield Finding("member_away", "warning", node_id, summary, remedy, command)
         elif survey.has_asked_all and node_id not in survey.statuses:
             summary = f"{node_id} is connected, but its node did not answer {survey.asked} in time"
-            remedy = "Its process may hang or its machine be overloaded; read its log, and restart it if this stays"
+            remedy = (
+                "Its process may hang or its machine be overloaded; read its log, and restart it if this stays. "
+                "The network between the two may also drop large packets (MTU), or work in one direction only"
+            )
             yield Finding("member_away", "warning", node_id, summary, remedy)
 
 

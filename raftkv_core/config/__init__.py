@@ -169,6 +169,10 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     leader_priority: Annotated[
         int, Meta(description="Leadership moves to the healthy member with the highest number.", ge=0, le=1_000)
     ] = 0
+    auto_transfer: Annotated[
+        bool,
+        Meta(description="Give up leadership when impaired, and request it by leader_priority. false: do neither."),
+    ] = True
     zone: Annotated[
         str, Meta(description="The zone or rack that this node would fail with, for `raftkv doctor`.", max_length=64)
     ] = ""

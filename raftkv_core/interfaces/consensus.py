@@ -104,7 +104,13 @@ class ConsensusStatus:
     commit_index: int
     last_index: int
     figures: dict[str, int | float] = field(default_factory=dict)
-    """Numbers for status and metrics, by snake_case name."""
+    """Numbers for status and metrics, by snake_case name. The node's health verdict uses these, if present:
+
+    - `log_syncs`, `log_sync_seconds`: number and total duration of the log's fsyncs. `Log.figures` will do instead.
+    - `waiting_s`: the age of an fsync that is still running.
+    - `peer_probes`: a counter of requests that every peer sends each second, on a connection that the peer opened.
+    - `bulk_bytes_received`: a counter that grows while large entries or a snapshot arrive.
+    """
     reason: str = ""
     """Why there is no known leader, in words, if the engine knows."""
     findings: Sequence[Finding] = ()
@@ -541,6 +547,15 @@ class Consensus(ABC):
         even if other members ask it to lead. Keep voting and keep the log. Called after `start`, and only on engines
         that claim `replicated`.
         """
+
+    async def step_down(self, abstain_s: float) -> None:  # noqa: ARG002
+        """Optional. Give up leadership without a successor, and do not campaign for about `abstain_s` seconds.
+
+        The node calls this on a leader that makes no progress, where a transfer would not work either. The member
+        keeps voting, and may lead again afterwards. Do nothing on a follower or on the only voter. The role may
+        change shortly after this returns. Raises Unavailable if the engine cannot step down.
+        """
+        raise Unavailable(f"{type(self).__name__} cannot step down; restart this node to replace it as the leader")
 
     def trim(self, index: int) -> None:  # noqa: B027
         """Drop log entries at or below `index` when convenient: the machine has stored them durably.

@@ -20,6 +20,8 @@ class LeaderMonitor(Protocol):
     """Knows whether the node has a leader, without asking it. Use it only on the event loop's thread."""
 
     state: LeaderState
+    impairment: str
+    """Why the node is impaired, as a code such as `slow_disk`; "" if it is not."""
 
     def require_leader(self) -> None:
         """Raise Unavailable (`no_leader`) if the node has no leader at this moment, even during an election."""

@@ -286,7 +286,9 @@ class NodeClient:
         request_id, future = self._request(timeout_s, changes=False)
         if self._protocol is not None:
             # Sent at once: the readers are already gathered, and each further loop iteration would delay them.
-            self._protocol.flush(BarrierRequest(request_id, max(1, int(timeout_s * 1_000)), level == "lease", places))
+            self._protocol.flush(
+                BarrierRequest(request_id, max(1, int(timeout_s * 1_000)), level == "lease", places, level == "stale")
+            )
         return future
 
     async def call(self, call: MethodCall[ResultT], timeout_s: float) -> ResultT:
@@ -394,6 +396,7 @@ class NodeClient:
         self._is_node_silent = False
         self.standing = frame.standing or self.standing
         self.user_changes = frame.user_changes
+        self.leader_monitor.impairment = frame.impairment
         if frame.leader_state is not self.leader_monitor.state:
             self.leader_monitor.update(frame.leader_state)
         if frame.generation != self._generation:

@@ -102,6 +102,8 @@ class BarrierRequest(Struct, array_like=True, tag=2, frozen=True):
     lease: bool
     places: Sequence[Place] = ()
     """If the readers need only the newest records of these places, the answer may be an `Overlay`."""
+    stale: bool = False
+    """Whatever the node has applied is fresh enough. Requires `places`."""
 
 
 class Subscribe(Struct, array_like=True, tag=3, frozen=True):
@@ -254,6 +256,7 @@ class NodeFrame(Struct, array_like=True, frozen=True):
     leader_state: LeaderState = LeaderState.PRESENT
     user_changes: int = 0
     """How many changes of users the node has applied. The messages may have data from after the last one."""
+    impairment: str = ""
 
 
 _KINDS: Final[dict[str, type[RequestError]]] = {

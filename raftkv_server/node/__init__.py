@@ -36,7 +36,8 @@ Read it in this order:
     quotas                 counting new quotas; the warning for full ones
     restart_check          whether the node would come back after a restart
     shared_options         what all members must have in common
-    preferred_leader       moving leadership to the member with the highest priority
+    health/                whether this member is healthy or impaired
+    leadership             moving leadership away from an impaired member, and to the highest priority
     systemd                telling systemd that the node is ready
     users, audit           sending the users to workers; the audit log
     environment, faults    the clock and network given to plugins; blaming a plugin for its errors

@@ -6,11 +6,13 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor
+from contextlib import suppress
 
 from raftkv_core.addresses import Address
 from raftkv_core.errors import ConfigError
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.threads import thread_pool
+from raftkv_server.node.resolver import Resolver
 
 __all__ = ["SystemClock", "SystemNetwork", "one_thread"]
 
@@ -31,6 +33,9 @@ class SystemClock:
 class SystemNetwork:
     """TCP, or a UNIX socket for addresses that begin with `unix:`."""
 
+    def __init__(self) -> None:
+        self._resolver = Resolver()
+
     async def listen(
         self, address: str, accept: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
     ) -> asyncio.AbstractServer:
@@ -45,7 +50,13 @@ class SystemNetwork:
         if where.port == -1:
             opening = asyncio.open_unix_connection(where.host.removeprefix("unix:"), limit=_STREAM_BYTES)
             return await asyncio.wait_for(opening, timeout_s)
-        return await asyncio.wait_for(asyncio.open_connection(where.host, where.port, limit=_STREAM_BYTES), timeout_s)
+        *others, last = await self._resolver.resolve(where.host)
+        for host in others:
+            with suppress(OSError, asyncio.TimeoutError):
+                return await asyncio.wait_for(
+                    asyncio.open_connection(host, where.port, limit=_STREAM_BYTES), timeout_s
+                )
+        return await asyncio.wait_for(asyncio.open_connection(last, where.port, limit=_STREAM_BYTES), timeout_s)
 
 
 def _parse(address: str) -> Address:

@@ -1,21 +1,27 @@
-"""Moves leadership to the member with the highest `node.leader_priority`, with any engine.
+"""Decides all automatic changes of leadership, with any engine; `health/DESIGN.md` gives the reasons.
 
-The member asks for it itself, so a cluster without priorities does no work for this.
+An impaired leader gives up leadership, and the healthy member with the highest `node.leader_priority` requests it.
+Each member acts only for itself, so a healthy cluster without priorities sends no message for this.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from math import inf
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from raftkv_core.config import NodeSettings
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.consensus import Clock, Consensus
+from raftkv_core.values import Finding
+from raftkv_server.node.health.monitor import HealthMonitor
+from raftkv_server.node.health.report import HealthReport
+from raftkv_server.node.health.verdict import SLOW_FSYNC_S, SLOW_POLLS, STALL_S, Facts, Impairment
 from raftkv_server.node.survey import ask_others
 from raftkv_server.reads.status import NodeFacts
 
-__all__ = ["PreferredLeader"]
+__all__ = ["Leadership", "Move", "can_lead", "choose_move"]
 
 POLL_INTERVAL_S: Final = 5.0
 CALM_S: Final = 30.0
@@ -27,13 +33,74 @@ HOLD_S: Final = 600.0
 LAG_ENTRIES_MAX: Final = 1_000
 TRANSFER_TIMEOUT_S: Final = 10.0
 
+IMPAIRED_POLL_INTERVAL_S: Final = 0.5
+FASTER_FACTOR: Final = 5
+"""How many times faster than a slow leader's disk the disks of a majority must be."""
+TRANSFER_FSYNC_S_MAX: Final = 1.0
+"""A transfer stops writes for two of the leader's fsyncs. If each takes longer than this, an election is quicker."""
+IDLE_S: Final = 3
+ABSTAIN_S: Final = 5.0
+BACKOFF_S: Final = 5.0
+BACKOFF_S_MAX: Final = 300.0
+"""The backoff after an impaired leader's move doubles up to this, and is reset after `RECOVERED_S` of good health."""
+RECOVERED_S: Final = 60.0
 
-class PreferredLeader:
+Reports = Mapping[str, HealthReport | None]
+"""The report of every other voter; None if it did not respond."""
+
+
+class Move(NamedTuple):
+    """How a leader gives up leadership: by stepping down, or by a transfer to `successor` (None: to any voter)."""
+
+    successor: str | None = None
+    steps_down: bool = False
+
+
+def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowness: bool) -> Move | None:
+    """Return the move of a leader that is impaired for `reason`; None unless a majority would be better off."""
+    majority = (len(reports) + 1) // 2 + 1
+    responses = {member: report for member, report in reports.items() if report is not None}
+    known = {member: report for member, report in responses.items() if report.is_known}
+    eligible = {member: report for member, report in known.items() if report.can_lead}
+
+    def is_majority(better: int) -> bool:
+        """Members that report no facts are not impaired, so they may complete a majority."""
+        return better > 0 and better + len(responses) - len(known) >= majority
+
+    if reason == "hung_storage" and (eligible or len(known) < len(reports)):
+        return Move(_best(eligible))
+    if reason in ("cannot_commit", "unreachable"):
+        # A follower that is still receiving, syncing or applying entries would delay the next leader too.
+        waiting = sum(reason == "unreachable" or report.idle_s >= IDLE_S for report in known.values())
+        if max(facts.commit_stalled_s, facts.no_requests_s) >= 2 * STALL_S:  # the fault may block reports too
+            waiting += len(reports) - len(responses)
+        return Move(steps_down=True) if is_majority(waiting) else None
+    if reason != "slow_disk" or tolerates_slowness or any(report.leader_held_s for report in known.values()):
+        return None
+    own_s = min(facts.fsyncs_s[-SLOW_POLLS:])
+    faster = {
+        member: report
+        for member, report in eligible.items()
+        if FASTER_FACTOR * max(report.fsyncs_s[-SLOW_POLLS:], default=inf) < own_s
+    }
+    if own_s > SLOW_FSYNC_S and is_majority(len(faster)):
+        return Move(_best(faster), steps_down=facts.fsyncs_s[-1] > TRANSFER_FSYNC_S_MAX)
+    return None
+
+
+def _best(reports: Mapping[str, HealthReport]) -> str | None:
+    return max(sorted(reports), key=lambda member: reports[member].leader_priority, default=None)
+
+
+class Leadership:
+    """Carries out the moves for as long as `leave_when_impaired` and `request_by_priority` are running."""
+
     def __init__(
-        self, priority: int, engine: Consensus, clock: Clock, logger: Any, transfer_file: Path, *, now_s: float
+        self, node: NodeSettings, engine: Consensus, clock: Clock, logger: Any, transfer_file: Path, *, now_s: float
     ) -> None:
         """The time of `transfer_file` keeps an operator's choice over a restart."""
-        self._priority = priority
+        self._is_enabled = node.auto_transfer
+        self._priority = node.leader_priority
         self._engine = engine
         self._clock = clock
         self._logger = logger
@@ -48,9 +115,20 @@ class PreferredLeader:
         self._settled_term = -1
         """A term whose leader has at least this member's priority."""
 
-    def hold(self) -> None:
-        """Note that an operator has chosen the leader."""
-        self._held_until = self._clock.monotonic() + HOLD_S
+    async def transfer_for_operator(self, node_id: str | None, timeout_s: float) -> None:
+        """Transfer leadership. Unless the transfer is refused, the operator's choice stands for `HOLD_S`."""
+        previous, self._held_until = self._held_until, self._clock.monotonic() + HOLD_S
+        try:
+            await self._engine.transfer_leadership(node_id, timeout_s)
+        except RequestError as error:
+            if error.outcome != "unknown":
+                self._held_until = previous
+            raise
+        finally:
+            if self._held_until != previous:
+                self._save_hold()
+
+    def _save_hold(self) -> None:
         try:
             self._transfer_file.touch(0o600)
         except OSError as error:  # a bad disk may be the reason for the transfer
@@ -60,16 +138,68 @@ class PreferredLeader:
         """Return how long an operator's choice still stands."""
         return round(max(0, self._held_until - self._clock.monotonic()))
 
-    async def run(self, own: Callable[[], NodeFacts]) -> None:
-        while self._priority:
+    # ---------------------------------------------------------------- an impaired leader
+
+    async def leave_when_impaired(
+        self,
+        health: HealthMonitor,
+        ask_reports: Callable[[], Awaitable[Reports]],
+        is_sending_snapshot: Callable[[], bool],
+        note: Callable[[Finding], None],
+    ) -> None:
+        """`is_sending_snapshot` includes backups. `note` keeps a finding for `raftkv doctor`."""
+        backoff_s, impaired_at, next_move_at = BACKOFF_S, -inf, -inf
+        while self._is_enabled:
+            await self._clock.sleep(IMPAIRED_POLL_INTERVAL_S)
+            if not health.reason:
+                continue
+            now = self._clock.monotonic()
+            if now - impaired_at >= RECOVERED_S:
+                backoff_s, next_move_at = BACKOFF_S, -inf
+            impaired_at, term = now, self._led_term()
+            if term is None or now < next_move_at:
+                continue
+            reports = await ask_reports()
+            if health.impairment is None or self._led_term() != term:
+                continue
+            tolerates_slowness = self.held_s() > 0 or is_sending_snapshot()
+            move = choose_move(health.reason, health.collector.facts, reports, tolerates_slowness=tolerates_slowness)
+            if move is not None:
+                await self._leave(move, health.impairment, note)
+                next_move_at, backoff_s = self._clock.monotonic() + backoff_s, min(2 * backoff_s, BACKOFF_S_MAX)
+
+    def _led_term(self) -> int | None:
+        status = self._engine.status()
+        return status.term if status.role == "leader" else None
+
+    async def _leave(self, move: Move, impairment: Impairment, note: Callable[[Finding], None]) -> None:
+        self._logger.warning("this member gives up leadership", **impairment._asdict())
+        can_step_down = type(self._engine).step_down is not Consensus.step_down
+        try:
+            if move.steps_down and (can_step_down or move.successor is None):
+                await self._engine.step_down(ABSTAIN_S)
+            else:
+                await self._engine.transfer_leadership(move.successor, TRANSFER_TIMEOUT_S)
+        except RequestError as error:
+            self._logger.warning("leadership may not have moved", reason=str(error))
+            return
+        if impairment.reason in ("cannot_commit", "unreachable"):  # as a follower it may show no symptom
+            self._calm_s = max(self._calm_s, HOLD_S)
+            finding = impairment.finding("it recently stepped down, for this reason:")
+            note(finding._replace(check="stepped_down", severity="warning"))
+
+    # ---------------------------------------------------------------- the member with the highest priority
+
+    async def request_by_priority(self, own: Callable[[], NodeFacts]) -> None:
+        while self._priority and self._is_enabled:
             await self._clock.sleep(POLL_INTERVAL_S)
             standing = self._engine.status()
             if standing.role == "leader" and self._calm_for_s(standing.term) >= CALM_S_MAX:
                 self._calm_s = CALM_S
             if standing.role == "follower" and standing.term != self._settled_term:
-                await self._look(own())
+                await self._check_priority(own())
 
-    async def _look(self, own: NodeFacts) -> None:
+    async def _check_priority(self, own: NodeFacts) -> None:
         me, members = own["node_id"], [member.node_id for member in self._engine.members()]
         statuses: dict[str, Mapping[str, Any]] = {
             **await ask_others(self._engine, [each for each in members if each != me]),
@@ -80,7 +210,7 @@ class PreferredLeader:
         self._others_hold_until = max(
             self._others_hold_until, *(now + each.get("leader_held_s", 0) for each in statuses.values())
         )
-        healthy = {each: status for each, status in statuses.items() if _is_healthy(status)}
+        healthy = {each: status for each, status in statuses.items() if can_lead(status)}
         priorities = {each: status.get("leader_priority", 0) for each, status in sorted(healthy.items())}
         if priorities.get(own["leader"] or "", 0) >= self._priority:
             self._settled_term = own["term"]
@@ -107,6 +237,7 @@ class PreferredLeader:
             self._logger.warning("the leader did not hand over", reason=str(error), retry_s=self._calm_s)
 
 
-def _is_healthy(status: Mapping[str, Any]) -> bool:
+def can_lead(status: Mapping[str, Any]) -> bool:
+    """Return whether a member with this status may be given leadership."""
     is_caught_up = status.get("ready") and (status.get("lag") or 0) <= LAG_ENTRIES_MAX
-    return bool(is_caught_up and not status.get("scrub", {}).get("damage"))
+    return bool(is_caught_up and not status.get("impaired") and not status.get("scrub", {}).get("damage"))

@@ -176,7 +176,9 @@ class NodeRuntime:
             self._spawn(self.parts.damage.scrubber.run(), "scrub")
             self._spawn(self._repair(), "repair")
             self._spawn(self.parts.reads.compare_digests(), "comparing digests")
-            self._spawn(self.parts.status.preferred_leader.run(self.parts.status), "preferred leader")
+            self._spawn(self.parts.status.leadership.request_by_priority(self.parts.status), "preferred leader")
+            self._spawn(self.parts.reads.health.run(), "health")
+            self._spawn(self.parts.leave_leadership_when_impaired(), "impaired leader")
             if self.parts.closed_time is not None:
                 await self.parts.closed_time.catch_up(self.parts.engine.status().term)
             await self._start_transports()

@@ -130,6 +130,7 @@ class NodeServer:
         self.connections: set[_Connection] = set()
         self.standing = Standing()
         self.leader_state = LeaderState.PRESENT
+        self.impairment = ""
         self.shown = (0, 0, 0)
         """Index and term that storage shows, and its generation. Every frame carries them."""
 
@@ -234,6 +235,11 @@ class NodeServer:
             for connection in self.connections:
                 connection.push_news()
 
+    def publish_impairment(self, reason: str) -> None:
+        self.impairment = reason
+        for connection in self.connections:
+            connection.push_news()
+
     def _accept(self) -> _Connection:
         assert self._acknowledged is not None
         return _Connection(self, self._services, self._acknowledged)
@@ -280,7 +286,14 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         server = self._server
         new_standing = None if server.standing is self._standing else server.standing
         self._standing = server.standing
-        return NodeFrame(*server.shown, messages, new_standing, server.leader_state, self._services.user_changes())
+        return NodeFrame(
+            *server.shown,
+            messages,
+            new_standing,
+            server.leader_state,
+            self._services.user_changes(),
+            server.impairment,
+        )
 
     def frame_dropped(self) -> None:
         self._standing = None
@@ -388,7 +401,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             reply(error or future.result())
 
         if message.places and self._services.buffered is not None:
-            self._services.buffered.ask(level, timeout_s, message.places, reply)
+            self._services.buffered.ask("stale" if message.stale else level, timeout_s, message.places, reply)
         else:
             self._services.barrier.join(level, timeout_s).add_done_callback(done)
 

@@ -29,8 +29,10 @@ from raftkv_server.fsm.times import TIMES_FORM
 from raftkv_server.node.catch_up import CatchUpMonitor
 from raftkv_server.node.damage.repair import Repair
 from raftkv_server.node.findings import Findings, summaries
+from raftkv_server.node.health.monitor import HealthMonitor
+from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.history_reach import HistoryReach
-from raftkv_server.node.preferred_leader import PreferredLeader
+from raftkv_server.node.leadership import Leadership, can_lead
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.removal import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck
@@ -95,7 +97,7 @@ class NodeStatus:
     space: SpaceMonitor
     digest_check: DigestCheck
     repair: Repair
-    preferred_leader: PreferredLeader
+    leadership: Leadership
     capabilities: Sequence[str]
     insecure_listeners: Sequence[str]
     exposed_listeners: Sequence[Mapping[str, Any]]
@@ -109,6 +111,7 @@ class NodeStatus:
     replaying: Callable[[], bool]
     """Whether the engine is still starting."""
     lag_monitor: LagMonitor
+    health: HealthMonitor
     hang_monitor: HangMonitor
     removal_check: RemovalCheck
     incoming: IncomingCopy
@@ -133,7 +136,7 @@ class NodeStatus:
         self.findings = Findings()
         self.findings.watch(self.digest_check.findings, self._write_findings)
         self.findings.watch(self._config_findings, self.tls.findings, self._admin_findings)
-        self.findings.watch(self.space.file_findings, self.hang_monitor.findings)
+        self.findings.watch(self.space.file_findings, self.hang_monitor.findings, self.health.findings)
         self.findings.watch(self.history.findings, self.restart_check.findings)
         self.findings.watch(self.catch_up.findings, self._copy_findings)
         self.findings.watch(self.repair.findings, self.repair.scrubber.findings)
@@ -252,12 +255,24 @@ class NodeStatus:
         more = ClusterStatus(usage=self.ledger.usage(with_prefixes=with_prefixes), shared_options=self.shared_options)
         return {**status, **more}
 
+    def health_report(self) -> HealthReport:
+        collector = self.health.collector
+        return HealthReport(
+            impairment=self.health.impairment,
+            is_known=True,
+            can_lead=can_lead(self()),
+            fsyncs_s=collector.facts.fsyncs_s,
+            idle_s=collector.idle_s,
+            leader_priority=self.config.node.leader_priority,
+            leader_held_s=self.leadership.held_s(),
+        )
+
     def for_store(self) -> StoreStatus:
         return {**self(), "limited_names": self.ledger.limited_names()}
 
     def __call__(self) -> NodeFacts:
         machine, status, config = self.machine, self.engine.status(), self.config
-        reasons = self.reasons()
+        reasons, impairment = self.reasons(), self.health.impairment
         findings = [*self._engine_findings(status), *self.findings()]
         return {
             "node_id": config.node.id,
@@ -270,7 +285,7 @@ class NodeStatus:
             "term": status.term,
             "leader_changes": self.leader_changes(),
             "leader_priority": config.node.leader_priority,
-            "leader_held_s": self.preferred_leader.held_s(),
+            "leader_held_s": self.leadership.held_s(),
             "zone": config.node.zone,
             "commit_index": status.commit_index,
             "applied_index": machine.applied.index,
@@ -296,6 +311,8 @@ class NodeStatus:
             "pid": os.getpid(),
             "ready": not reasons,
             "reasons": reasons,
+            "impaired": impairment is not None,
+            "impairment": impairment._asdict() if impairment else None,
             "sealed": self._sealed(),
             "move": machine.identity.move._asdict() if machine.identity.move else None,
             "findings": [each._asdict() for each in findings],

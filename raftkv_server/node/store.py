@@ -24,7 +24,7 @@ from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.buffered_reads import BufferedReads
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.status import NodeStatus
-from raftkv_server.node.survey import ask_members, ask_others, member_ids
+from raftkv_server.node.survey import AskHealth, ask_members, ask_others, member_ids
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
@@ -78,6 +78,7 @@ class LocalStore(ReadingStore):
         admission: Admission,
         engine: Consensus,
         status: NodeStatus,
+        ask_health: AskHealth,
         standing: Callable[[], Standing],
         advertiser: Advertiser,
         backup: Callable[[], Awaitable[Snapshot]],
@@ -109,6 +110,7 @@ class LocalStore(ReadingStore):
         self._admission = admission
         self._engine = engine
         self._status = status
+        self._ask_health = ask_health
         self.standing = standing
         self._advertiser = advertiser
         self._backup = backup
@@ -175,7 +177,7 @@ class LocalStore(ReadingStore):
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
         self._status.restart_check.ask()
-        return await ask_members(self._engine, self._status.config.node.id, self._extended_status)
+        return await ask_members(self._engine, self._node_id, self._extended_status, self._ask_health)
 
     async def scrub(self) -> None:
         members = [each for each in member_ids(self._engine) if each != self._node_id]
@@ -244,8 +246,7 @@ class LocalStore(ReadingStore):
         await self._engine.remove_member(node_id, self._resolve_timeout(timeout_s))
 
     async def transfer_leadership(self, node_id: str | None, *, timeout_s: float | None = None) -> None:
-        self._status.preferred_leader.hold()
-        await self._engine.transfer_leadership(node_id, self._resolve_timeout(timeout_s))
+        await self._status.leadership.transfer_for_operator(node_id, self._resolve_timeout(timeout_s))
 
     async def close(self) -> None:
         await self.checks.close()

@@ -11,13 +11,16 @@ import msgspec
 
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Consensus
+from raftkv_core.values import Finding
+from raftkv_server.node.health.report import HealthReport
 
-__all__ = ["Status", "ask_members", "ask_others", "describe", "member_ids"]
+__all__ = ["AskHealth", "Status", "ask_members", "ask_others", "describe", "member_ids"]
 
 TIMEOUT_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.05
 
 Status = dict[str, Any]
+AskHealth = Callable[[str], Awaitable[HealthReport | None]]
 
 
 def member_ids(engine: Consensus) -> list[str]:
@@ -34,20 +37,25 @@ def describe(status: Callable[[], Status], logger: Any) -> bytes:
         return b""
 
 
-async def ask_members(engine: Consensus, node_id: str, own: Callable[[], Awaitable[Status]]) -> dict[str, Status]:
+async def ask_members(
+    engine: Consensus, node_id: str, own: Callable[[], Awaitable[Status]], ask_health: AskHealth
+) -> dict[str, Status]:
     """Implement `Store.statuses`. A member that is checking its files or connections is asked again, until
-    `TIMEOUT_S` has passed."""
+    `TIMEOUT_S` has passed. If a member's health report arrives but its status does not, this node gets a finding
+    about that member."""
     now = asyncio.get_running_loop().time
     deadline = now() + TIMEOUT_S
+    reports: dict[str, HealthReport | None] = {}
 
     async def ask(member: str) -> Status | None:
         status = None
+        reports[member] = await ask_health(member)  # first, as a status may block a link that drops large packets
         with suppress(Unavailable):
             while True:
                 if member == node_id:
                     status = await own()
                 else:
-                    status = await _ask_status(engine, member, deadline - now())
+                    status = await _ask_status(engine, member, max(POLL_INTERVAL_S, deadline - now()))
                 if status.get("restart_check") != "running" or now() + 2 * POLL_INTERVAL_S > deadline:
                     break
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -55,7 +63,18 @@ async def ask_members(engine: Consensus, node_id: str, own: Callable[[], Awaitab
 
     members = list(dict.fromkeys([node_id, *member_ids(engine)]))
     answers = await asyncio.gather(*map(ask, members))
-    return {member: status for member, status in zip(members, answers, strict=True) if status is not None}
+    statuses = {member: status for member, status in zip(members, answers, strict=True) if status is not None}
+    for member, report in reports.items():
+        if member not in statuses and report is not None and report.is_known:
+            statuses[node_id]["findings"].append(_explain_missing_status(member, report)._asdict())
+    return statuses
+
+
+def _explain_missing_status(member: str, report: HealthReport) -> Finding:
+    if report.impairment is not None:
+        return report.impairment.finding(f"{member} is impaired, as")
+    summary = f"a small response from {member} arrived, but a large one did not"
+    return Finding("large_packets", "warning", summary, "If this lasts, check the MTU of the network between the two")
 
 
 async def ask_others(engine: Consensus, members: Sequence[str]) -> dict[str, Status]:

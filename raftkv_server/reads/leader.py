@@ -30,6 +30,7 @@ class Monitor:
     def __init__(self, check_node: Callable[[], None] = lambda: None) -> None:
         """`check_node` raises while the node process hangs, as `state` is out of date then."""
         self.state = LeaderState.PRESENT
+        self.impairment = ""
         self._guards: set[Guard] = set()
         self._check_node = check_node
 
@@ -46,7 +47,8 @@ class Monitor:
     def require_leader(self) -> None:
         if self.state is not LeaderState.PRESENT:
             self._check_node()
-            raise Unavailable("this node has no leader; use another node, or retry later", code="no_leader")
+            problem = "receives no entries from its leader" if self.impairment == "no_entries" else "has no leader"
+            raise Unavailable(f"this node {problem}; use another node, or retry later", code="no_leader")
 
     def raise_if_cut_off(self) -> None:
         self._check_node()
@@ -61,10 +63,21 @@ class LeaderTimer:
     """Derives the state from the roles that the consensus engine reports."""
 
     def __init__(self, publish: Callable[[LeaderState], None]) -> None:
-        self._publish = publish
+        self._on_state = publish
+        self._state = LeaderState.PRESENT
+        self._is_starved = False
         self._had_leader = False
         self._timer: asyncio.TimerHandle | None = None
         """Set for as long as there is no leader."""
+
+    def set_starved(self, is_starved: bool) -> None:
+        """A node that receives no entries counts as cut off, even though it knows a leader."""
+        self._is_starved = is_starved
+        self._publish(self._state)
+
+    def _publish(self, state: LeaderState) -> None:
+        self._state = state
+        self._on_state(LeaderState.CUT_OFF if self._is_starved else state)
 
     def on_role(self, role: Role, leader: str | None) -> None:
         """A node that starts or stops says nothing about its cluster's leader, so only the timeout applies to it."""

@@ -106,6 +106,8 @@ class NodeFacts(TypedDict):
     pid: Annotated[int, _USERS]
     ready: Annotated[bool, _USERS]
     reasons: Annotated[list[str], _USERS]
+    impaired: Annotated[bool, _USERS]
+    impairment: Annotated[_Object | None, _USERS]
     sealed: Annotated[_Object | None, _USERS]
     move: Annotated[_Object | None, _USERS]
     findings: Annotated[list[_Object], _Shown(Audience.ADMINS, _reduce_findings)]

@@ -73,6 +73,8 @@ class DurableLog(Contents):
             disk, directory, self._reserve, segment_bytes, random_bytes, sync=sync
         )
         self.on_synced = on_synced
+        self.on_sync_time: Callable[[float], None] = lambda _seconds: None
+        """Called with the duration of each synced write."""
         self.history_id = pointer.value.history_id
         """16 bytes, or b"" until `set_history` or `reset` has set one."""
         self.cuts = recovered.cuts
@@ -298,6 +300,7 @@ class DurableLog(Contents):
             self._sync_s_last = report.seconds
             self._sync_s_max = max(self._sync_s_max, report.seconds)
             self._sync_s_total += report.seconds
+            self.on_sync_time(report.seconds)
             if report.reset_count == self._writer.reset_count:
                 self._enter(report)
         else:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from raftkv_core.errors import ConfigError, InvalidRequest, OutcomeUnknown, RaftkvError, Unavailable
-from raftkv_core.interfaces.consensus import Member
+from raftkv_core.interfaces.consensus import Consensus, Member
 from raftkv_testing.consensus.cluster import LIMIT_S, ClusterMember, ClusterUnderTest, until, within
 from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
 
@@ -31,6 +31,20 @@ class MembershipContract(ConsensusKit):
         await cluster.settle()
         await _agree(cluster, set(cluster.members))
         await newcomer.write()
+
+    @needs("membership")
+    @on_cluster()
+    async def test_stepping_down_survives_a_second_failure(self, cluster: ClusterUnderTest) -> None:
+        """Another member leads after `step_down`. If that one stops at once, the remaining two elect a leader."""
+        first = await cluster.leader()
+        await cluster.settle()
+        if type(first.engine).step_down is Consensus.step_down:
+            return  # the method is optional
+        await first.engine.step_down(3.0)
+        await until(lambda: not first.leads, lambda: f"{first} still leads after `step_down`")
+        await (await cluster.leader()).stop()
+        for member in cluster.running:
+            await member.write_at_last()
 
     @needs("membership")
     @on_cluster()

@@ -49,6 +49,12 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the history is larger than the space left for writes"}
 
+      - alert: RaftkvMemberImpaired
+        expr: raftkv_node_impaired{job="RAFTKV_JOB"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} is slow or half-connected; `raftkv doctor` names the cause"}
+
       - alert: RaftkvDiskSlow
         expr: >-
           raftkv_node_figures_consensus_waiting_s{job="RAFTKV_JOB"} > 1 or
@@ -80,7 +86,7 @@ groups:
         annotations: {summary: "{{ $labels.instance }}: changes of {{ $value | humanizeDuration }} are in no backup"}
 
       - alert: RaftkvFinding
-        expr: raftkv_node_findings{job="RAFTKV_JOB", severity!="note", check!~"alarm|backup_late|certificates|digests|disk_space|quota"} > 0
+        expr: raftkv_node_findings{job="RAFTKV_JOB", severity!="note", check!~"alarm|backup_late|certificates|digests|disk_space|impaired|quota"} > 0
         for: 2m
         annotations: {summary: "{{ $labels.instance }}: the check {{ $labels.check }} fails; run `raftkv doctor`"}
 

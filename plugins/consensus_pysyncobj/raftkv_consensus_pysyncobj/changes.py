@@ -244,9 +244,11 @@ class Changes:
             raise InvalidRequest(f"{node_id} is not a member", code="no_such_member")
         if not others:
             raise InvalidRequest("there is no other member to lead", code="last_member")
+        deadline = engine.deadline(min(timeout_s, TRANSFER_TIMEOUT_S))
+        if node_id is not None:
+            await self._wait_for_successor(node_id, deadline)
         if engine.handing_over:
             raise Unavailable("a leadership transfer is already in progress; retry")
-        deadline = engine.deadline(min(timeout_s, TRANSFER_TIMEOUT_S))
         asked: set[str] = set()
         engine.handing_over = True
         try:
@@ -270,6 +272,20 @@ class Changes:
         finally:
             engine.handing_over = False
             engine.wake()
+
+    async def _wait_for_successor(self, node_id: str, deadline: float) -> None:
+        """Raise Unavailable unless a member responds and has the current log. Writes continue meanwhile."""
+        engine, raft = self._engine, self._engine.raft
+        term, last_index, last_round = raft.term, engine.log.last_index, raft.round
+
+        def is_ready() -> bool:
+            return raft.match(node_id) >= last_index and raft.followers[node_id].answered > last_round
+
+        engine.send_soon()
+        if not await engine.until(lambda: not engine.leads_in(term) or is_ready(), deadline):
+            raise Unavailable(
+                f"{node_id} did not take over in time (unreachable or behind); {engine.me} is still the leader"
+            )
 
     async def _check_leader(self, node_id: str | None, deadline: float) -> None:
         """Raise OutcomeUnknown unless the requested member leads, or any other if none was named: the old leader may

@@ -59,7 +59,7 @@ class Append(_Message, tag="append"):
 
 
 class Beat(_Message, tag="beat"):
-    """Heartbeat for a peer that is receiving a snapshot; says nothing about logs."""
+    """A heartbeat that says nothing about logs: for reads, and for a peer that is receiving a snapshot."""
 
     term: int
     round: int

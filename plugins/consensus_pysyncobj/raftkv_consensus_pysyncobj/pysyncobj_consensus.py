@@ -558,6 +558,12 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.replicator.may_lead = False
             self.wake()
 
+    async def step_down(self, abstain_s: float) -> None:
+        if self.leads and self.others():
+            self.replicator.abstains_until = self.deadline(abstain_s + self.settings.election_max_ms / 1_000)
+            self.raft.election.step_down(self.raft.term)
+            self.wake()
+
     async def _leave(self) -> None:
         """Hand over leadership, as this node must not lead."""
         term = self.raft.term

@@ -21,6 +21,7 @@ RETRY_INTERVAL_S: Final = 0.05
 
 async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
     """Return the index that a read must see; see `Consensus.read_index`."""
+    attempt_s = engine.settings.election_max_ms / 1_000
     while True:
         leader, term = await engine.find_leader(deadline), engine.raft.term
 
@@ -30,8 +31,10 @@ async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
         try:
             if leader == engine.me:
                 return await _lead(engine, level, deadline)
-            return await _ask(engine, leader, level, deadline, over)
+            # The response travels on the leader's connection to this node, and is lost if that one breaks.
+            return await _ask(engine, leader, level, min(deadline, engine.deadline(attempt_s)), over)
         except Unavailable:
+            attempt_s *= 2  # the link may only be slow
             await engine.until(over, min(deadline, engine.deadline(RETRY_INTERVAL_S)))
             if engine.deadline(0) >= deadline:
                 raise
@@ -61,7 +64,7 @@ async def _lead(engine: RaftNode, level: Level, deadline: float, confirmed_by: s
         return index
     if level == "lease" and rounds.has_lease():
         return index
-    engine.replicator.begin_round()  # begin at once: waiting for the next turn would delay the read
+    engine.replicator.begin_read_round()  # begin at once: waiting for the next turn would delay the read
     asked = raft.round
     await engine.until(lambda: not engine.leads_in(term) or rounds.agreed() >= asked, deadline)
     if not engine.leads_in(term) or rounds.agreed() < asked:

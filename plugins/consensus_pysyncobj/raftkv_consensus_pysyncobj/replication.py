@@ -266,11 +266,10 @@ class Replicator(Votes):
     def begin_round(self) -> None:
         """Send every follower the entries that it lacks, or a heartbeat if it lacks none or must wait."""
         raft, clock = self.raft, self._context.clock
-        self.rounds_begun += 1
         self.unsent = False
         self.sent_commit = raft.commit  # the messages below carry it
         raft.sent_at = clock.monotonic()
-        raft.round = max(raft.round + 1, int(clock.boottime() * ROUNDS_PER_SECOND))
+        self._next_round()
         append, size = None, 0
         for peer, follower in raft.followers.items():
             if not follower.connected:
@@ -285,6 +284,17 @@ class Replicator(Votes):
                     append.marks = self._marks.collect()
             self._serve(follower, append, size)
         self.marks_due = False
+
+    def begin_read_round(self) -> None:
+        """Ask the voters to confirm this leader's term. They acknowledge a `Beat` without waiting for an fsync."""
+        self._next_round()
+        beat = Beat(self.raft.term, self.raft.round)
+        for voter in self.raft.voters:
+            self._send(voter.node_id, beat)
+
+    def _next_round(self) -> None:
+        self.rounds_begun += 1
+        self.raft.round = max(self.raft.round + 1, int(self._context.clock.boottime() * ROUNDS_PER_SECOND))
 
     def serve_lagging(self) -> None:
         """Send more entries to lagging followers that may be sent more."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any
 
 from msgspec.structs import replace
@@ -52,6 +53,8 @@ class Votes(ABC):
         """Whether a store is being installed; no entries are accepted meanwhile."""
         self.may_lead = True
         """Whether this node may stand for election."""
+        self.abstains_until = -inf
+        """Monotonic time before which this node does not campaign, because it has stepped down."""
         self.elections = 0
         """Number of elections that this node stood for since its start."""
         self._heard_at = context.clock.boottime()  # a vote given before a restart may still back a leader's lease
@@ -83,9 +86,12 @@ class Votes(ABC):
         """Whether a leader was heard so recently that it may hold a lease."""
         return self._context.clock.boottime() < self._heard_at + self._election_min_s
 
+    def _may_campaign(self) -> bool:
+        return self.may_lead and not self._marks.awaited() and self._context.clock.monotonic() >= self.abstains_until
+
     def ask_for_election(self) -> None:
         """No leader for an election timeout: send pre-vote requests."""
-        if not self.may_lead or self._marks.awaited():
+        if not self._may_campaign():
             return
         term = self.raft.term + 1
         self._asked_term, self._prevotes = term, set()
@@ -155,7 +161,7 @@ class Votes(ABC):
     def _on_takeover(self, peer: str, takeover: Takeover) -> None:
         raft = self.raft
         is_asked = takeover.term == raft.term and raft.election.leader == peer
-        if is_asked and self._election.voter and self.may_lead and not self.installing and not self._marks.awaited():
+        if is_asked and self._election.voter and not self.installing and self._may_campaign():
             self._campaign(raft.term + 1, takeover=True)
 
     def _voters(self) -> list[str]:

@@ -75,7 +75,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     disk_timeout_ms: Annotated[
         int,
         Meta(
-            description="the sidecar exits if one write to its log takes longer, in milliseconds",
+            description="the sidecar exits if one append to its log takes longer, in milliseconds; a vote may take "
+            "twice as long",
             ge=100,
             le=10 * _MINUTE_MS,
         ),

@@ -421,6 +421,13 @@ class SidecarConsensus(Consensus):
     def refuse_to_lead(self, reason: str) -> None:
         self.supervisor.refuse_to_lead(reason)
 
+    async def step_down(self, abstain_s: float) -> None:
+        session = self._serving()
+        try:
+            await session.ask(session.stub.StepDown, pb.StepDownRequest(abstain_ms=timeout_ms(abstain_s)), abstain_s)
+        except CallFailed as error:
+            raise Unavailable(f"{error}; retry") from error
+
     def trim(self, index: int) -> None:
         session = self.supervisor.serving
         if session is not None:

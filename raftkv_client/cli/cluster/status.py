@@ -112,6 +112,8 @@ def _row(member: Mapping[str, Any], is_away: bool) -> list[str]:
         state = "AWAY"
     elif member["answered"]:
         state = "ready" if member["ready"] else "not ready"
+        if member["impairment"]:
+            state += f", impaired ({member['impairment']['reason']})"
     else:
         state = "connected" if member["reachable"] else "-"
     lag = "-" if member["lag"] is None or is_away else f"{member['lag']:,}"

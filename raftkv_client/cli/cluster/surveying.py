@@ -91,13 +91,14 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
     histories = Counter(status.get("history_id") for status in statuses.values())
     given_up = {status.get("succeeds") for status in statuses.values()} - {None, ""}
 
-    def rank(url: str) -> tuple[bool, int, bool, bool]:
+    def rank(url: str) -> tuple[bool, int, bool, bool, bool]:
         status = statuses[url]
         return (
             status.get("history_id") not in given_up,
             histories[status.get("history_id")],
             bool(status["leader"]),
             "older_members" in status,
+            not status.get("impaired"),  # such a member may blame the others for its own links
         )
 
     best = max(statuses, key=rank)

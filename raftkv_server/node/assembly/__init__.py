@@ -99,6 +99,8 @@ class Assembly:
             self.store: LocalStore = self._make_store()
             self.server: NodeServer = self._make_server()
 
+            reads.health.on_change = self._on_impairment
+            damage.member_service.health = self.status.health_report
             state.on_watches = self._on_watches
             state.committer.on_visible, state.committer.on_durable = self._on_visible, consensus.on_durable
             node_machine.on_applied += (
@@ -172,6 +174,7 @@ class Assembly:
             admission=admission,
             engine=self.engine,
             status=self.status,
+            ask_health=self.consensus.ask_health,
             standing=lambda: self.server.standing,
             advertiser=self.writes.advertiser,
             backup=self._begin_backup,
@@ -233,6 +236,11 @@ class Assembly:
         self.writes.on_leadership(term if role == "leader" else None)
         self.env.logger.info("role", role=role, term=term, leader=leader)
 
+    def _on_impairment(self, reason: str) -> None:
+        self.store.leader_monitor().impairment = reason
+        self.server.publish_impairment(reason)
+        self._leader_timer.set_starved(reason == "no_entries")
+
     def _publish_standing(self) -> None:
         machine = self.machine
         term = max(self.node_machine.role[1], machine.applied.term)
@@ -255,6 +263,14 @@ class Assembly:
         self.writes.timekeeper.replay_index = last_index = 0 if log is None else log.last.index
         self.state.triage.has_old_entries = last_index > 1
         return log
+
+    async def leave_leadership_when_impaired(self) -> None:
+        await self.status.leadership.leave_when_impaired(
+            self.reads.health,
+            self.consensus.ask_voters_health,
+            self.state.is_sending_snapshot,
+            self.status.findings.note,
+        )
 
     @property
     def full(self) -> bool:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from raftkv_core.config import Config
 from raftkv_core.config.checks import capabilities
 from raftkv_core.config.cluster_secret import read_secret
-from raftkv_core.errors import DataDirectoryError, IdentityMismatch, StorageError
+from raftkv_core.errors import DataDirectoryError, IdentityMismatch, StorageError, Unavailable
 from raftkv_core.interfaces.consensus import (
     Consensus,
     ConsensusContext,
@@ -21,7 +23,9 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_core.values import Outcome
 from raftkv_server.node.assembly.state import StateParts
+from raftkv_server.node.damage.copies import ask_health
 from raftkv_server.node.faults import Blame
+from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.join import find_member
 from raftkv_server.node.storage.checks import (
     check_core_log,
@@ -32,6 +36,7 @@ from raftkv_server.node.storage.checks import (
 )
 from raftkv_server.node.storage.log_retention import log_budget
 from raftkv_server.node.storage.log_trimmer import LogTrimmer
+from raftkv_server.node.storage.sync_times import log_slow_sync
 from raftkv_server.node.survey import member_ids
 from raftkv_server.wal import DurableLog
 
@@ -39,6 +44,7 @@ __all__ = ["ConsensusParts", "EngineCallbacks", "EngineFactory", "Spawn", "confi
 
 QUESTIONS_FORMAT: Final = 8
 """Members that can read this format answer questions about rows and digests, whatever format the store has."""
+HEALTH_TIMEOUT_S: Final = 1.0
 
 EngineFactory = Callable[[ConsensusContext, Any], Consensus]
 Spawn = Callable[[Coroutine[Any, Any, None], str], Any]
@@ -139,10 +145,23 @@ class ConsensusParts:
         return [member.node_id for member in self.engine.members()]
 
     def askable_ids(self) -> list[str]:
-        """Return the other voters that know all requests of `damage/copies.py`."""
+        """Return the other voters that may be sent the requests of `damage/copies.py`."""
         reports, members = self._machine.members, [] if self.stopping else self.voter_ids()
         others = (each for each in members if each in reports and each != self._env.config.node.id)
         return [each for each in others if QUESTIONS_FORMAT in reports[each].formats]
+
+    async def ask_health(self, member: str) -> HealthReport | None:
+        """Return another voter's health report; None if it does not respond."""
+        if member not in self.askable_ids() or type(self.engine).ask_member is Consensus.ask_member:
+            return HealthReport()
+        try:
+            return await ask_health(self.engine, member, HEALTH_TIMEOUT_S)
+        except Unavailable:
+            return None
+
+    async def ask_voters_health(self) -> dict[str, HealthReport | None]:
+        others = [member for member in self.voter_ids() if member != self._env.config.node.id]
+        return dict(zip(others, await asyncio.gather(*map(self.ask_health, others)), strict=True))
 
     @property
     def is_new(self) -> bool:
@@ -205,6 +224,7 @@ class ConsensusParts:
             random_bytes=self._env.random_bytes,
         )
         self._opened.callback(log.close)
+        log.on_sync_time = partial(log_slow_sync, self._env.logger, "the log")
         for cut in log.cuts:
             self._env.logger.info("the log was cut after a crash", what=cut)
         if self._env.free_bytes(data.log) < config.limits.space_low_bytes:

@@ -12,6 +12,8 @@ from raftkv_core.interfaces.consensus import (
 from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.damage.copies import ask_digests
+from raftkv_server.node.health.facts import Sample
+from raftkv_server.node.health.monitor import HealthMonitor
 from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.buffered_reads import BufferedReads
@@ -45,12 +47,20 @@ class ReadParts:
             logger=env.logger,
         )
         self.barrier = ReadBarrier(self._read_index, state.committer.visible)
+        self.hang_monitor = HangMonitor(config, lambda: state.committer.job, env.clock, env.logger)
         self.buffered = BufferedReads(
-            machine, state.committer, state.watched, self.make_apply_barrier(), lambda: node_machine.is_alone
+            machine,
+            state.committer,
+            state.watched,
+            self.make_apply_barrier(),
+            is_alone=lambda: node_machine.is_alone,
+            is_stalled=self.hang_monitor.is_stalled,
         )
         has_read_index = {"replicated", "linearizable_reads"} <= consensus.capabilities
-        self.lag_monitor = LagMonitor(machine, consensus.engine, env.clock, alone=not has_read_index)
-        self.hang_monitor = HangMonitor(config, lambda: state.committer.job, consensus.engine, env.clock, env.logger)
+        self.lag_monitor = LagMonitor(
+            machine, consensus.engine, env.clock, alone=not has_read_index, timeout_s=config.limits.request_timeout_s
+        )
+        self.health = HealthMonitor(self._sample_health, env.clock, env.logger)
         self.users = UserPublisher(
             machine,
             proposer.propose,
@@ -73,6 +83,18 @@ class ReadParts:
         """Fail the reads that wait for a barrier."""
         await self.buffered.barrier.close()
         await self.barrier.close()
+
+    def _sample_health(self) -> Sample:
+        return Sample(
+            self._consensus.engine.status(),
+            voters=len(self._consensus.voter_ids()),
+            applied_index=self._state.machine.applied.index,
+            leader_commit_index=self.lag_monitor.wanted,
+            behind_s=self.lag_monitor.behind_s or 0,
+            barrier_wait_s=self.lag_monitor.barrier_wait_s,
+            is_installing=bool(self._state.incoming.reason()),
+            hung_storage=self.hang_monitor.reason(),
+        )
 
     def _on_faulty(self, reason: str) -> None:
         self._consensus.engine.refuse_to_lead(reason)

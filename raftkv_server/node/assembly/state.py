@@ -28,6 +28,7 @@ from raftkv_server.node.storage.incoming_copy import IncomingCopy
 from raftkv_server.node.storage.snapshot_file import SnapshotFile, make_storage
 from raftkv_server.node.storage.snapshot_sender import SenderLimits
 from raftkv_server.node.storage.space import Reserves, commit_bytes_max, low_bytes_of
+from raftkv_server.node.storage.sync_times import log_slow_sync
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 
 __all__ = ["StateParts"]
@@ -64,6 +65,7 @@ class StateParts:
             blame=self.blame,
             thread=env.thread,
             snapshot_file=self.snapshot_file,
+            on_sync_time=partial(log_slow_sync, env.logger, "storage"),
         )
         self.on_watches: Callable[[bool], None] = lambda _is_watched: None
         """Told whether anybody watches, whenever that may have changed."""
@@ -82,6 +84,7 @@ class StateParts:
             now=env.clock.monotonic,
             logger=env.logger,
         )
+        self._sender_limits: list[SenderLimits] = []
         self.begin_for_backup, self.begin_for_member = self._make_senders(), self._make_senders()
         self.maintenance_due = False
         """A reader process ended, and may have left stale readers in storage."""
@@ -121,6 +124,7 @@ class StateParts:
             store_bytes_max=limit_bytes and limit_bytes - self.low_bytes,
             revision=lambda: self.machine.revision,
         )
+        self._sender_limits.append(allowed)
 
         def begin(read: Callable[[], ReadTransaction]) -> Awaitable[Snapshot]:
             if self.triage.scans_crash:
@@ -128,6 +132,9 @@ class StateParts:
             return env.begin_snapshot(read, allowed)
 
         return begin
+
+    def is_sending_snapshot(self) -> bool:
+        return any(limits.senders for limits in self._sender_limits)
 
     def _on_watched(self, is_watched: bool) -> None:
         self.committer.watch(is_watched)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from raftkv_core.config.checks import config_warnings, insecure_listeners
@@ -12,8 +13,9 @@ from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.assembly.writes import WriteParts
 from raftkv_server.node.catch_up import CatchUpMonitor
 from raftkv_server.node.damage.repair import Repair
+from raftkv_server.node.environment import SystemNetwork
 from raftkv_server.node.history_reach import HistoryReach
-from raftkv_server.node.preferred_leader import PreferredLeader
+from raftkv_server.node.leadership import Leadership
 from raftkv_server.node.removal import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.shared_options import shared_options, unenforced_rules, write_checks
@@ -47,8 +49,8 @@ def make_status(
         capabilities=sorted(consensus.capabilities),
         insecure_listeners=insecure_listeners(config, env.registry),
         exposed_listeners=exposed_listeners(config, env.registry),
-        preferred_leader=PreferredLeader(
-            config.node.leader_priority,
+        leadership=Leadership(
+            config.node,
             consensus.engine,
             env.clock,
             logger,
@@ -69,6 +71,7 @@ def make_status(
         },
         replaying=lambda: not consensus.started,
         lag_monitor=reads.lag_monitor,
+        health=reads.health,
         hang_monitor=reads.hang_monitor,
         removal_check=RemovalCheck(config.node, consensus.engine, env.clock),
         incoming=state.incoming,
@@ -91,7 +94,8 @@ def make_status(
             config,
             env.registry,
             consensus.engine,
-            context_for=consensus.context,
+            # A restarted node would not have the cached DNS results.
+            context_for=lambda changed: replace(consensus.context(changed), network=SystemNetwork()),
             is_new=lambda: consensus.is_new,
             logger=logger,
         ),

@@ -1,7 +1,8 @@
 """What members ask of each other through `Consensus.ask_member`: a scrub, the chunks of a copy of the store,
-whether they can read some rows, and their digests.
+whether they can read some rows, their digests, and their health.
 
-Never ask a member of release 0.1.4, which knows no such message. Release 0.1.5 refuses all but the first two.
+Never ask a member of release 0.1.4, which knows no such message. Release 0.1.5 refuses all but the first two, and
+releases up to 0.1.7 the last.
 """
 
 from __future__ import annotations
@@ -17,9 +18,19 @@ import msgspec
 from raftkv_core.errors import RaftkvError, Unavailable
 from raftkv_core.interfaces.consensus import Consensus, Position, Snapshot
 from raftkv_server.node.damage.bad_rows import NamedRows
+from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.storage.digest_check import Digests
 
-__all__ = ["TIMEOUT_S", "MemberService", "Readability", "ask_digests", "ask_rows", "pull_copy", "request_scrub"]
+__all__ = [
+    "TIMEOUT_S",
+    "MemberService",
+    "Readability",
+    "ask_digests",
+    "ask_health",
+    "ask_rows",
+    "pull_copy",
+    "request_scrub",
+]
 
 CHUNK_TIMEOUT_S: Final = 60.0
 """Before the first chunk, the source makes its store durable. A source drops a copy that nobody pulls for as long."""
@@ -46,6 +57,10 @@ class _Digests(msgspec.Struct, tag="digests", array_like=True):
     position: Position
 
 
+class _Health(msgspec.Struct, tag="health", array_like=True):
+    pass
+
+
 class Readability(msgspec.Struct, array_like=True):
     """Whether a member can read the rows of each command, and its `Census.bad_keys`."""
 
@@ -59,7 +74,7 @@ class _Answer(msgspec.Struct, array_like=True):
     refusal: str = ""
 
 
-_Request = _Scrub | _Pull | _Rows | _Digests
+_Request = _Scrub | _Pull | _Rows | _Digests | _Health
 _REQUESTS: Final[msgspec.msgpack.Decoder[_Request]] = msgspec.msgpack.Decoder(_Request)
 
 
@@ -88,11 +103,22 @@ async def ask_digests(engine: Consensus, node_id: str, history_id: bytes, positi
     return digests
 
 
-async def _ask(engine: Consensus, node_id: str, request: _Request, timeout_s: float) -> bytes:
+async def ask_health(engine: Consensus, node_id: str, timeout_s: float) -> HealthReport:
+    """Return a member's report, which is empty if its release sends none. Raises Unavailable."""
+    answer = await _exchange(engine, node_id, _Health(), timeout_s)
+    return HealthReport() if answer.refusal else msgspec.msgpack.decode(answer.chunk, type=HealthReport)
+
+
+async def _exchange(engine: Consensus, node_id: str, request: _Request, timeout_s: float) -> _Answer:
     encoded = await engine.ask_member(node_id, msgspec.msgpack.encode(request), timeout_s)
     answer = _Answer(refusal="it runs an older release")
     with suppress(msgspec.DecodeError):
         answer = msgspec.msgpack.decode(encoded, type=_Answer)
+    return answer
+
+
+async def _ask(engine: Consensus, node_id: str, request: _Request, timeout_s: float) -> bytes:
+    answer = await _exchange(engine, node_id, request, timeout_s)
     if answer.refusal:
         raise Unavailable(f"{node_id} refused: {answer.refusal}")
     return answer.chunk
@@ -110,6 +136,8 @@ class MemberService:
         bad_keys: Callable[[], list[bytes]],
         digests_at: Callable[[bytes, Position], Digests | None],
     ) -> None:
+        self.health: Callable[[], HealthReport] = HealthReport
+        """Set once the node's status exists."""
         self._digests_at = digests_at
         self._can_read = can_read
         self._bad_keys = bad_keys
@@ -126,6 +154,8 @@ class MemberService:
         try:
             if isinstance(asked := _REQUESTS.decode(request), _Scrub):
                 self._scrub()
+            elif isinstance(asked, _Health):
+                answer.chunk = msgspec.msgpack.encode(self.health())
             elif isinstance(asked, _Rows):
                 answer.chunk = msgspec.msgpack.encode(await self._try_rows(asked))
             elif isinstance(asked, _Digests):

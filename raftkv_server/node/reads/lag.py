@@ -12,20 +12,26 @@ from typing import Final
 from raftkv_core.interfaces.consensus import Clock, Consensus
 from raftkv_server.fsm.state import StateMachine
 
-__all__ = ["LagMonitor"]
+__all__ = ["BEHIND_S", "LagMonitor"]
 
 ROUND_S: Final = 1.0
-"""Interval between requests to the leader, and their timeout."""
+"""Interval between requests to the leader."""
 BEHIND_S: Final = 3.0
 """A node that takes longer to reach the index is lagging, and not just delayed by a busy disk."""
+NO_BARRIER_S: Final = 10.0
+"""A node is not ready once its read barriers have failed for this long."""
 POLL_INTERVAL_S: Final = 0.02
 
 
 class LagMonitor:
     """Compares the applied index with the leader's commit index for as long as `run` is running."""
 
-    def __init__(self, machine: StateMachine, engine: Consensus, clock: Clock, *, alone: bool) -> None:
-        """Set `alone` if the engine has no other members, or cannot report their commit index."""
+    def __init__(
+        self, machine: StateMachine, engine: Consensus, clock: Clock, *, alone: bool, timeout_s: float
+    ) -> None:
+        """Set `alone` if the engine has no other members, or cannot report their commit index. `timeout_s` is
+        the timeout of clients' requests."""
+        self._timeout_s = timeout_s
         self._machine = machine
         self._engine = engine
         self._clock = clock
@@ -35,15 +41,22 @@ class LagMonitor:
         """The cluster's commit index at the last request."""
         self._complete_at: float | None = None
         """Boot time of the newest request whose index is applied here."""
+        self._waiting_since: float | None = None
+        """Boot time of the first request since the last one that succeeded."""
+        self._has_failed = False
 
     async def run(self) -> None:
         while not self._alone:
             asked_at = self._clock.boottime()
+            if self._waiting_since is None:
+                self._waiting_since = asked_at
             try:
-                self.wanted = await self._engine.read_index("linearizable", ROUND_S)
-            except Exception:  # noqa: BLE001 - a read reports this error itself; a missing leader shows in the status
+                self.wanted = await self._engine.read_index("linearizable", self._timeout_s)
+            except Exception:  # noqa: BLE001 - a read reports this error itself; `reason` reports lasting failures
+                self._has_failed = True
                 await self._clock.sleep(POLL_INTERVAL_S)
                 continue
+            self._waiting_since, self._has_failed = None, False
             late = self._clock.monotonic() + BEHIND_S
             while self._machine.applied.index < self.wanted:
                 await self._clock.sleep(POLL_INTERVAL_S)
@@ -52,7 +65,7 @@ class LagMonitor:
             # False: many writes arrived meanwhile, so ask again at once
             self._in_step = self._clock.monotonic() < late
             if self._in_step:
-                await self._clock.sleep(ROUND_S)
+                await self._clock.sleep(max(0.0, asked_at + ROUND_S - self._clock.boottime()))
 
     @property
     def lag(self) -> int:
@@ -71,8 +84,15 @@ class LagMonitor:
         applied. None until the first check after a start."""
         return None if self._complete_at is None else round(self._clock.boottime() - self._complete_at, 3)
 
+    @property
+    def barrier_wait_s(self) -> float:
+        """How long this node has been requesting a read index without success."""
+        return 0.0 if self._waiting_since is None else self._clock.boottime() - self._waiting_since
+
     def reason(self) -> str:
         """Return why the node is not ready, or ""."""
+        if self._has_failed and self.barrier_wait_s >= NO_BARRIER_S:
+            return f"the leader has confirmed no read for over {NO_BARRIER_S:g} s"
         if self._in_step:
             return ""
         applied = self._machine.applied.index

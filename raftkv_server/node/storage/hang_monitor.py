@@ -9,41 +9,32 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from raftkv_core.config import Config, NodeSettings
-from raftkv_core.errors import RequestError, Unavailable
-from raftkv_core.interfaces.consensus import Clock, Consensus
+from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.consensus import Clock
 from raftkv_core.values import Finding
 from raftkv_server.process.heartbeat import set_stuck
 
 __all__ = ["HangMonitor"]
 
 POLL_INTERVAL_S: Final = 1.0
-HAND_OVER_S: Final = 5.0
-"""Time for one attempt to hand over, and the pause after it: the next leader's storage may hang too."""
 
 
 class HangMonitor:
     """Watches for as long as `run` is running. It counts its polls, so that a suspended machine shows no hang."""
 
-    def __init__(
-        self, config: Config, current_job: Callable[[], object], engine: Consensus, clock: Clock, logger: Any
-    ) -> None:
+    def __init__(self, config: Config, current_job: Callable[[], object], clock: Clock, logger: Any) -> None:
         """`current_job` identifies the work of the writer thread; it returns None while that is idle."""
         self._storage_name = config.storage.name
         self._timeout_s = config.node.hang_timeout_s or NodeSettings().hang_timeout_s
         self._current_job = current_job
-        self._engine = engine
         self._clock = clock
         self._logger = logger
         self._job: object = None
         self._job_s = 0.0
 
     async def run(self) -> None:
-        hand_over_at = 0.0
         while True:
             self._poll()
-            if self.reason() and self._clock.monotonic() >= hand_over_at:
-                await self._hand_over()
-                hand_over_at = self._clock.monotonic() + HAND_OVER_S
             await self._clock.sleep(POLL_INTERVAL_S)
 
     def _poll(self) -> None:
@@ -54,13 +45,9 @@ class HangMonitor:
         if reason and not was_stuck:
             self._logger.error(reason)
 
-    async def _hand_over(self) -> None:
-        if self._engine.status().role != "leader" or len(self._engine.members()) < 2:
-            return
-        try:
-            await self._engine.transfer_leadership(None, HAND_OVER_S)
-        except RequestError as error:
-            self._logger.warning("nobody took over yet", reason=str(error))
+    def is_stalled(self) -> bool:
+        """Return whether the current write has outlasted a poll interval."""
+        return self._job_s > 0
 
     def reason(self) -> str:
         """Return why the node is not ready, or ""."""

@@ -57,7 +57,8 @@ class SenderLimits:
     """Size of the store's files from which pinned pages could keep it from writing; 0 if it has no limit."""
     revision: Callable[[], int] = int
     """Returns the store's current revision, in any thread."""
-    senders: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(SENDERS_MAX))
+    senders: set[SnapshotSender] = field(default_factory=set)
+    """Those that are running."""
 
 
 class _ClosedError(Exception):
@@ -89,9 +90,10 @@ class SnapshotSender:
     @classmethod
     async def begin(cls, read: Callable[[], ReadTransaction], limits: SenderLimits) -> SnapshotSender:
         """Pin the transaction that `read` opens. Raises StorageError, or Overloaded if too many are being sent."""
-        if not limits.senders.acquire(blocking=False):
+        if len(limits.senders) >= SENDERS_MAX:
             raise Overloaded(f"this node is sending its store {SENDERS_MAX} times already; retry when one has ended")
         sender = cls(asyncio.get_running_loop(), limits)
+        limits.senders.add(sender)
         threading.Thread(target=sender._run, args=(read,), name="raftkv-stream", daemon=True).start()
         try:
             await sender._begun
@@ -127,7 +129,7 @@ class SnapshotSender:
                     self._check()
         except BaseException as error:  # noqa: BLE001 - the caller on the event loop gets it
             self._error = error
-        self._limits.senders.release()
+        self._limits.senders.remove(self)
         self._call_on_loop(self._finish)
 
     def _read(self, txn: ReadTransaction, spool: IO[bytes]) -> None:

@@ -9,10 +9,23 @@ from collections.abc import Callable, Mapping
 from itertools import accumulate
 from typing import Any, Final
 
-__all__ = ["Durations", "RecentSyncs"]
+__all__ = ["Durations", "RecentSyncs", "log_slow_sync", "sync_totals"]
 
+SLOW_SYNC_S: Final = 1.0
 POLLS_KEPT: Final = 300
 _BOUNDS_S: Final = [0.001 * 2**power for power in range(14)]
+
+
+def log_slow_sync(logger: Any, what: str, seconds: float) -> None:
+    """Log a synced write if it took longer than `SLOW_SYNC_S`."""
+    if seconds > SLOW_SYNC_S:
+        logger.warning(f"slow fsync of {what}", duration_s=round(seconds, 3))
+
+
+def sync_totals(figures: Mapping[str, float]) -> tuple[float, float]:
+    """Return the number and the total duration of the log's fsyncs, from an engine's metrics."""
+    count = figures.get("log_syncs", figures.get("groups", 0))
+    return count, figures.get("log_sync_seconds", figures.get("sync_s_total", 0.0))
 
 
 class Durations:
@@ -48,11 +61,10 @@ class RecentSyncs:
         self.durations = Durations("log_syncs")
 
     def poll(self) -> None:
-        figures = self._figures()
-        syncs = figures.get("log_syncs", figures.get("groups", 0))
+        syncs, seconds = sync_totals(self._figures())
         if syncs < self._totals[-1][0]:  # a new sidecar counts from 0
             self._totals = deque([(0, 0.0)], POLLS_KEPT)
-        self._totals.append((syncs, figures.get("log_sync_seconds", figures.get("sync_s_total", 0.0))))
+        self._totals.append((syncs, seconds))
         self.durations.note(*self._totals[-1])
 
     def metrics(self) -> dict[str, float]:

@@ -7,6 +7,7 @@ lease for longer than the lease lives. So large commands wait in the proposer's 
 from __future__ import annotations
 
 from collections import deque
+from statistics import median_low
 from typing import Final
 
 from raftkv_server.node.writes.batches import Batch, Proposal, take_entry
@@ -18,6 +19,9 @@ TARGET_S: Final = 0.5
 BYTES_MIN: Final = 256 << 10
 """So much may always be in flight. While less is waiting, the proposer does not use this window."""
 GROWTH_MAX: Final = 2.0
+RECENT_ENTRIES: Final = 4
+LATENCY_MARGIN: Final = 2.0
+"""A command is sent only if it has this many times the latency of recent entries left."""
 SMALL_BYTES: Final = 4 << 10
 """Batches up to this size pass larger ones that wait."""
 PASSING_BYTES: Final = 32 << 10
@@ -35,6 +39,16 @@ class ByteWindow:
         self.in_flight: dict[Proposal, int] = {}
         """Each entry, with the bytes that were in flight once it was sent."""
         self.passing: set[Proposal] = set()
+        self._latencies_s = deque([0.0], maxlen=RECENT_ENTRIES)
+
+    def take_hopeless(self, queue: deque[Batch], now: float) -> list[Batch]:
+        """Take the large batches at the head of the queue that would expire in flight. Under lasting overload, every
+        batch arrives there shortly before its deadline, so the link would carry only writes that time out."""
+        hopeless = []  # never the last batch, whose latency keeps the estimate current
+        earliest = now + LATENCY_MARGIN * median_low(self._latencies_s)
+        while len(queue) > 1 and queue[0].deadline < earliest and not _may_pass(queue[0]):
+            hopeless.append(queue.popleft())
+        return hopeless
 
     def take_next(self, queue: deque[Batch], now: float) -> Proposal | None:
         """Take an entry from the head of the queue, if any room is left. It has one command at least."""
@@ -68,6 +82,7 @@ class ByteWindow:
         if applied_after_s is None:
             self._size_bytes = BYTES_MIN
             return
+        self._latencies_s.append(applied_after_s)
         fitting = int(sent_bytes * TARGET_S / max(applied_after_s, TARGET_S / GROWTH_MAX))
         self._size_bytes = max(fitting, BYTES_MIN if applied_after_s > TARGET_S else self._size_bytes)
 

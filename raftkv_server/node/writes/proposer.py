@@ -294,6 +294,9 @@ class Proposer:
 
     def _pump_by_bytes(self, now: float) -> None:
         window = self._byte_window
+        if hopeless := window.take_hopeless(self._queue, now):
+            report("overload", "writes were refused, as they could not be replicated before their deadline")
+            self._refuse_queued(hopeless, Overloaded("this write cannot be replicated in time; retry later"))
         while len(self._proposals) - self._in_doubt < self._window + len(window.passing) and (
             proposal := window.take_next(self._queue, now)
         ):

@@ -426,6 +426,16 @@ class RefuseToLeadResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class StepDownRequest(_message.Message):
+    __slots__ = ("abstain_ms",)
+    ABSTAIN_MS_FIELD_NUMBER: _ClassVar[int]
+    abstain_ms: int
+    def __init__(self, abstain_ms: _Optional[int] = ...) -> None: ...
+
+class StepDownResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class TrimRequest(_message.Message):
     __slots__ = ("index", "budget")
     INDEX_FIELD_NUMBER: _ClassVar[int]

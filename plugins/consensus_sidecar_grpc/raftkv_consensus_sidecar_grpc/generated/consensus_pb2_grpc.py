@@ -101,6 +101,11 @@ class RaftNodeStub(object):
                 request_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.RefuseToLeadRequest.SerializeToString,
                 response_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.RefuseToLeadResponse.FromString,
                 _registered_method=True)
+        self.StepDown = channel.unary_unary(
+                '/consensus.RaftNode/StepDown',
+                request_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.StepDownRequest.SerializeToString,
+                response_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.StepDownResponse.FromString,
+                _registered_method=True)
         self.Trim = channel.unary_unary(
                 '/consensus.RaftNode/Trim',
                 request_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.TrimRequest.SerializeToString,
@@ -215,6 +220,14 @@ class RaftNodeServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def StepDown(self, request, context):
+        """Makes a leader give up leadership without a successor, and keeps it from campaigning for a limited time. It still
+        votes. Has no effect on a follower or on the only voter.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Trim(self, request, context):
         """Allows removing the log up to an index: storage is durable there, and no follower needs the entries. The sidecar
         first verifies the former (StateMachine.MakeDurable). It also limits the log's size by itself.
@@ -290,6 +303,11 @@ def add_RaftNodeServicer_to_server(servicer, server):
                     servicer.RefuseToLead,
                     request_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.RefuseToLeadRequest.FromString,
                     response_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.RefuseToLeadResponse.SerializeToString,
+            ),
+            'StepDown': grpc.unary_unary_rpc_method_handler(
+                    servicer.StepDown,
+                    request_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.StepDownRequest.FromString,
+                    response_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.StepDownResponse.SerializeToString,
             ),
             'Trim': grpc.unary_unary_rpc_method_handler(
                     servicer.Trim,
@@ -650,6 +668,33 @@ class RaftNode(object):
             '/consensus.RaftNode/RefuseToLead',
             raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.RefuseToLeadRequest.SerializeToString,
             raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.RefuseToLeadResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StepDown(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/consensus.RaftNode/StepDown',
+            raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.StepDownRequest.SerializeToString,
+            raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.StepDownResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -15,6 +15,8 @@ __all__ = ["LIVE_CHECKS", "READY_CHECKS", "Health"]
 
 LIVE_CHECKS: Final = ("serializable_read",)
 READY_CHECKS: Final = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")
+LIVENESS_TIMEOUT_S: Final = 0.5
+"""Below the second that Kubernetes allows a probe by default."""
 WATCH_INTERVAL_S: Final = 1.0
 
 
@@ -38,12 +40,16 @@ class Health:
                 case "non_learner":
                     if (await store.status())["role"] == "learner":
                         return "this node is a learner"
-                case _:
-                    await store.get(FIRST_KEY, level="linearizable" if check == "linearizable_read" else "stale")
+                case "linearizable_read":
+                    await store.get(FIRST_KEY)
+                case _ if is_liveness:
+                    await store.get(FIRST_KEY, level="stale", timeout_s=LIVENESS_TIMEOUT_S)
+                case _:  # as a client's serializable read, which never goes back behind an earlier response
+                    await store.get(FIRST_KEY, level="stale", min_revision=self._node.newest_sent)
         except RaftkvError as error:
             code = getattr(error, "code", "")
             is_waiting = check == "serializable_read" and code == "no_data"  # to be added; a restart would not help
-            return "" if is_waiting or (is_liveness and code == "node_away") else str(error)
+            return "" if is_waiting or (is_liveness and code in ("node_away", "revision_not_reached")) else str(error)
         return ""
 
     async def check(self, request: HealthCheckRequest, _address: str) -> HealthCheckResponse:

@@ -63,7 +63,14 @@ class WorkerState:
 
     def renew_date(self) -> None:
         """Set the header `Date`. Call this at least once a second."""
-        self.fixed["date"] = formatdate(usegmt=True)
+        self.set_header("date", formatdate(usegmt=True))
+
+    def set_header(self, name: str, value: str) -> None:
+        """Add a header to every later response; an empty value removes it."""
+        if value:
+            self.fixed[name] = value
+        else:
+            self.fixed.pop(name, None)
         self.cached_headers = self.common_headers()
 
     def application_at(self, server: tuple[Any, ...]) -> Application:

@@ -21,14 +21,14 @@ POLL_INTERVAL_S: Final = 1.0
 
 
 async def announce(store: Store, shared: WorkerState) -> None:
-    """Keep the header `Raftkv-Succeeds` current, until this is cancelled."""
+    """Keep the headers `Raftkv-Succeeds` and `Raftkv-Impaired` current, until this is cancelled."""
     known = b""
     while True:
+        shared.set_header("raftkv-impaired", store.leader_monitor().impairment)
         if (epoch := store.standing().history_id) != known:
             with suppress(RequestError):  # the next round asks again
                 if former := (await store.status()).get("succeeds"):
-                    shared.fixed["raftkv-succeeds"] = former
-                    shared.renew_date()
+                    shared.set_header("raftkv-succeeds", former)
                 known = epoch
         await asyncio.sleep(POLL_INTERVAL_S)
 

@@ -20,7 +20,7 @@ class Cluster:
         self.machine: Any = SimpleNamespace(applied=Position(0, 0))
         loop = asyncio.get_running_loop()
         clock: Any = SimpleNamespace(monotonic=loop.time, boottime=loop.time, sleep=asyncio.sleep)
-        self.catching_up = LagMonitor(self.machine, self, clock, alone=False)  # type: ignore[arg-type]
+        self.catching_up = LagMonitor(self.machine, self, clock, alone=False, timeout_s=5)  # type: ignore[arg-type]
         self.task = loop.create_task(self.catching_up.run())
 
     async def read_index(self, _level: str, _timeout_s: float) -> int:
@@ -60,6 +60,23 @@ def test_a_restarted_node_is_ready_when_it_has_what_it_missed() -> None:
     run_virtual(told())
 
 
+def test_node_is_not_ready_after_ten_seconds_without_a_read_barrier() -> None:
+    """Shorter failures leave the node ready, and one successful barrier makes it ready again."""
+
+    async def scenario() -> None:
+        cluster = Cluster()
+        cluster.committed = 1
+        assert await cluster.after(0.5, 1) == ("", 0)
+        cluster.committed = None
+        assert await cluster.after(9.0, 1) == ("", 0)
+        assert await cluster.after(2.0, 1) == ("the leader has confirmed no read for over 10 s", 0)
+        cluster.committed = 1
+        assert await cluster.after(0.1, 1) == ("", 0)
+        cluster.task.cancel()
+
+    run_virtual(scenario())
+
+
 def test_a_lone_node_lacks_nothing() -> None:
     """Solo has nobody to ask."""
-    assert LagMonitor(None, None, None, alone=True).reason() == ""  # type: ignore[arg-type]
+    assert LagMonitor(None, None, None, alone=True, timeout_s=5).reason() == ""  # type: ignore[arg-type]

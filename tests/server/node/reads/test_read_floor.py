@@ -6,6 +6,7 @@ Storage commits here only when somebody asks for it, so each test can count what
 from __future__ import annotations
 
 import asyncio
+import random
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
@@ -22,9 +23,9 @@ from raftkv_server.frontend import worker
 from raftkv_server.ipc.acknowledged import IndexReader
 from raftkv_server.ipc.messages import Call
 from raftkv_server.locks import Claims, HolderInfo
-from raftkv_server.node.reads.buffered_reads import OVERLAYS_BEFORE_COMMIT
+from raftkv_server.node.reads.buffered_reads import OVERLAYS_BEFORE_COMMIT, RANGE_CHANGES_MAX
 from raftkv_server.node.storage import committer
-from raftkv_server.reads import feed, revision_notifier
+from raftkv_server.reads import feed, revision_notifier, scheduler
 
 
 class Bench:
@@ -71,6 +72,7 @@ def bench(start_node: Any, layout: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     """`async with bench() as at`. A wait for the pause between commits would never end."""
     monkeypatch.setattr(committer, "WATCHED_PAUSE_S", 3_600.0)
     monkeypatch.setattr(feed, "LINGER_S", 3_600.0)
+    monkeypatch.setattr(scheduler, "COMMIT_WAIT_S", 3_600.0)
     monkeypatch.setattr(revision_notifier, "LINGER_S", 3_600.0)  # its end is a message, which tests would count
 
     @asynccontextmanager
@@ -290,12 +292,16 @@ def test_gets_and_unchanged_ranges_need_no_commit(run, member):
 
 
 @pytest.mark.parametrize(("start", "end", "keys"), [(b"a", b"b", [b"a"]), (b"b", None, [b"old"])])
-def test_a_range_with_a_buffered_change_waits_for_its_commit(run, member, start, end, keys):
-    """That holds for a new key and for a deleted one."""
+def test_range_waits_for_a_commit_only_if_many_of_its_keys_changed(run, member, start, end, keys):
+    """A new key and a deleted one come from the write buffer."""
 
     async def work():
         async with member() as (at, store):
             assert [key for key, _record in (await store.range(start, end)).rows] == keys
+            assert at.cost() == {"BarrierRequest": 1}
+            puts = [commands.op_put(b"%s%d" % (start, number), b"") for number in range(RANGE_CHANGES_MAX)]
+            await at.node.store.propose(commands.txn([], puts, []))
+            assert len((await store.range(start, end)).rows) == RANGE_CHANGES_MAX + 1
             assert at.cost() == {"BarrierRequest": 1, "commits": 1}
 
     run(work())
@@ -378,5 +384,54 @@ def test_a_stale_get_sees_a_moved_key_that_a_get_has_seen(run, bench):
                 record, _info = await store.get(key)
                 assert record.value == b"1"
                 assert (await store.get(key, level="stale"))[0] == record
+
+    run(work())
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_lists_of_buffered_changes_agree_with_a_model(run, member, seed):
+    """Random lists with limits, counts and both directions follow random puts and deletes; most need no commit."""
+    draw, keys = random.Random(seed), [bytes([letter]) for letter in b"abcdefghijklmnop"]
+    model = {b"a": b"1", b"old": b"0"}
+
+    async def work():
+        async with member() as (at, store):
+            for step in range(200):
+                if (key := draw.choice(keys)) in model and draw.random() < 0.6:
+                    del model[key]
+                    await store.propose(commands.delete(key))
+                else:
+                    model[key] = b"%d" % step
+                    await store.propose(commands.put(key, model[key]))
+                start, end = draw.choice([sorted(draw.sample(keys, 2)), (key, None), (b"", None)])
+                limit = draw.choice([0, 1, 2, 3, 5, 8, 100, 1_000])
+                flags = {name: draw.random() < 0.25 for name in ("count", "reverse", "keys_only")}
+                page = await store.range(start, end, limit=limit, **flags)
+                found = sorted((key for key in model if start <= key < (end or b"z")), reverse=flags["reverse"])
+                expected = [(key, b"" if flags["keys_only"] else model[key]) for key in found[:limit]]
+                assert [(key, record.value) for key, record in page.rows] == expected
+                assert page[1:3] == (len(found) > limit, len(found) if flags["count"] else None)
+                outcome = await store.query(commands.txn([], [commands.op_get(b"a", b"z", limit=3)], []))
+                assert [row[0] for row in outcome.payload[1][0]] == sorted(model)[:3]
+            assert at.cost()["commits"] < 100
+
+    run(work())
+
+
+def test_stale_reads_continue_on_stalled_storage(run, member, monkeypatch):
+    """After a get has raised the read floor, stale reads neither fail nor go back behind it."""
+    monkeypatch.setattr(scheduler, "COMMIT_WAIT_S", 0.001)
+
+    async def work():
+        async with member() as (at, worker_store):
+            with monkeypatch.context() as stalled:
+                stalled.setattr(at.node.parts.state.committer, "_paused", True)
+                revision = (await worker_store.get(b"a"))[1].revision
+                for store in (worker_store, at.node.store, await at.worker("socket")):
+                    for limit in (10, 1_000):
+                        page = await store.range(b"g", None, level="stale", limit=limit)
+                        assert ([key for key, _record in page.rows], page.info.revision) == ([b"old"], revision)
+                    assert (await store.get(b"a", level="stale"))[0].value == b"1"
+                assert "commits" not in at.cost()
 
     run(work())

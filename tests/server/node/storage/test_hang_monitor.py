@@ -1,9 +1,9 @@
-"""A node whose storage does not finish a write says so, and stops leading."""
+"""A node whose storage does not finish a write says so."""
 
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,21 +14,18 @@ from raftkv_testing.simulation.virtual import run_virtual
 
 
 def test_only_one_write_that_outlasts_the_timeout_is_a_hang() -> None:
-    """Slow writes in a row change nothing. A hang refuses reads and hands over, until the write ends."""
+    """Slow writes in a row change nothing. A hang refuses reads until the write ends."""
 
     async def work() -> None:
         config, job = Mock(node=Mock(hang_timeout_s=10)), Mock()
         config.storage.name = "lmdb"
-        engine = Mock(status=lambda: Mock(role="leader"), members=lambda: "abc", transfer_leadership=AsyncMock())
-        monitor = HangMonitor(config, job, engine, SimulatedClock(), Mock())
+        monitor = HangMonitor(config, job, SimulatedClock(), Mock())
         watching = asyncio.ensure_future(monitor.run())
         for _ in range(3):
             job.return_value = object()
             await asyncio.sleep(9)
             assert not monitor.reason()
-        engine.transfer_leadership.assert_not_awaited()
         await asyncio.sleep(3)
-        engine.transfer_leadership.assert_awaited_once()
         assert [each.check for each in monitor.findings()] == ["hung_storage"]
         with pytest.raises(Unavailable, match="its storage 'lmdb' has not finished"):
             monitor.refuse()

@@ -2595,6 +2595,86 @@ func (*RefuseToLeadResponse) Descriptor() ([]byte, []int) {
 	return file_consensus_proto_rawDescGZIP(), []int{40}
 }
 
+type StepDownRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	AbstainMs     uint64                 `protobuf:"varint,1,opt,name=abstain_ms,json=abstainMs,proto3" json:"abstain_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StepDownRequest) Reset() {
+	*x = StepDownRequest{}
+	mi := &file_consensus_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StepDownRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StepDownRequest) ProtoMessage() {}
+
+func (x *StepDownRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_consensus_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StepDownRequest.ProtoReflect.Descriptor instead.
+func (*StepDownRequest) Descriptor() ([]byte, []int) {
+	return file_consensus_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *StepDownRequest) GetAbstainMs() uint64 {
+	if x != nil {
+		return x.AbstainMs
+	}
+	return 0
+}
+
+type StepDownResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StepDownResponse) Reset() {
+	*x = StepDownResponse{}
+	mi := &file_consensus_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StepDownResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StepDownResponse) ProtoMessage() {}
+
+func (x *StepDownResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_consensus_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StepDownResponse.ProtoReflect.Descriptor instead.
+func (*StepDownResponse) Descriptor() ([]byte, []int) {
+	return file_consensus_proto_rawDescGZIP(), []int{42}
+}
+
 type TrimRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`  // 0: remove nothing
@@ -2605,7 +2685,7 @@ type TrimRequest struct {
 
 func (x *TrimRequest) Reset() {
 	*x = TrimRequest{}
-	mi := &file_consensus_proto_msgTypes[41]
+	mi := &file_consensus_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2617,7 +2697,7 @@ func (x *TrimRequest) String() string {
 func (*TrimRequest) ProtoMessage() {}
 
 func (x *TrimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[41]
+	mi := &file_consensus_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2630,7 +2710,7 @@ func (x *TrimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimRequest.ProtoReflect.Descriptor instead.
 func (*TrimRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{41}
+	return file_consensus_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *TrimRequest) GetIndex() uint64 {
@@ -2659,7 +2739,7 @@ type LogBudget struct {
 
 func (x *LogBudget) Reset() {
 	*x = LogBudget{}
-	mi := &file_consensus_proto_msgTypes[42]
+	mi := &file_consensus_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2671,7 +2751,7 @@ func (x *LogBudget) String() string {
 func (*LogBudget) ProtoMessage() {}
 
 func (x *LogBudget) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[42]
+	mi := &file_consensus_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2684,7 +2764,7 @@ func (x *LogBudget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogBudget.ProtoReflect.Descriptor instead.
 func (*LogBudget) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{42}
+	return file_consensus_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LogBudget) GetAwayEntries() uint64 {
@@ -2717,7 +2797,7 @@ type TrimResponse struct {
 
 func (x *TrimResponse) Reset() {
 	*x = TrimResponse{}
-	mi := &file_consensus_proto_msgTypes[43]
+	mi := &file_consensus_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2729,7 +2809,7 @@ func (x *TrimResponse) String() string {
 func (*TrimResponse) ProtoMessage() {}
 
 func (x *TrimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[43]
+	mi := &file_consensus_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2742,7 +2822,7 @@ func (x *TrimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimResponse.ProtoReflect.Descriptor instead.
 func (*TrimResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{43}
+	return file_consensus_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *TrimResponse) GetFirstIndex() uint64 {
@@ -2761,7 +2841,7 @@ type HandshakeRequest struct {
 
 func (x *HandshakeRequest) Reset() {
 	*x = HandshakeRequest{}
-	mi := &file_consensus_proto_msgTypes[44]
+	mi := &file_consensus_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2773,7 +2853,7 @@ func (x *HandshakeRequest) String() string {
 func (*HandshakeRequest) ProtoMessage() {}
 
 func (x *HandshakeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[44]
+	mi := &file_consensus_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2786,7 +2866,7 @@ func (x *HandshakeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandshakeRequest.ProtoReflect.Descriptor instead.
 func (*HandshakeRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{44}
+	return file_consensus_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *HandshakeRequest) GetProtocol() uint32 {
@@ -2807,7 +2887,7 @@ type ApplyEntriesRequest struct {
 
 func (x *ApplyEntriesRequest) Reset() {
 	*x = ApplyEntriesRequest{}
-	mi := &file_consensus_proto_msgTypes[45]
+	mi := &file_consensus_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2819,7 +2899,7 @@ func (x *ApplyEntriesRequest) String() string {
 func (*ApplyEntriesRequest) ProtoMessage() {}
 
 func (x *ApplyEntriesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[45]
+	mi := &file_consensus_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2832,7 +2912,7 @@ func (x *ApplyEntriesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyEntriesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyEntriesRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{45}
+	return file_consensus_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ApplyEntriesRequest) GetPrevIndex() uint64 {
@@ -2865,7 +2945,7 @@ type MakeDurableRequest struct {
 
 func (x *MakeDurableRequest) Reset() {
 	*x = MakeDurableRequest{}
-	mi := &file_consensus_proto_msgTypes[46]
+	mi := &file_consensus_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2877,7 +2957,7 @@ func (x *MakeDurableRequest) String() string {
 func (*MakeDurableRequest) ProtoMessage() {}
 
 func (x *MakeDurableRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[46]
+	mi := &file_consensus_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2890,7 +2970,7 @@ func (x *MakeDurableRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MakeDurableRequest.ProtoReflect.Descriptor instead.
 func (*MakeDurableRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{46}
+	return file_consensus_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *MakeDurableRequest) GetIndex() uint64 {
@@ -2908,7 +2988,7 @@ type SnapshotRequest struct {
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_consensus_proto_msgTypes[47]
+	mi := &file_consensus_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2920,7 +3000,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[47]
+	mi := &file_consensus_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2933,7 +3013,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{47}
+	return file_consensus_proto_rawDescGZIP(), []int{49}
 }
 
 type SnapshotResponse struct {
@@ -2949,7 +3029,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_consensus_proto_msgTypes[48]
+	mi := &file_consensus_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2961,7 +3041,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[48]
+	mi := &file_consensus_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2974,7 +3054,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{48}
+	return file_consensus_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SnapshotResponse) GetPart() isSnapshotResponse_Part {
@@ -3031,7 +3111,7 @@ type RestoreRequest struct {
 
 func (x *RestoreRequest) Reset() {
 	*x = RestoreRequest{}
-	mi := &file_consensus_proto_msgTypes[49]
+	mi := &file_consensus_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3043,7 +3123,7 @@ func (x *RestoreRequest) String() string {
 func (*RestoreRequest) ProtoMessage() {}
 
 func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[49]
+	mi := &file_consensus_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3056,7 +3136,7 @@ func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{49}
+	return file_consensus_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *RestoreRequest) GetPart() isRestoreRequest_Part {
@@ -3110,7 +3190,7 @@ type StreamHeader struct {
 
 func (x *StreamHeader) Reset() {
 	*x = StreamHeader{}
-	mi := &file_consensus_proto_msgTypes[50]
+	mi := &file_consensus_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3122,7 +3202,7 @@ func (x *StreamHeader) String() string {
 func (*StreamHeader) ProtoMessage() {}
 
 func (x *StreamHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[50]
+	mi := &file_consensus_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3135,7 +3215,7 @@ func (x *StreamHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamHeader.ProtoReflect.Descriptor instead.
 func (*StreamHeader) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{50}
+	return file_consensus_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *StreamHeader) GetLabel() *Position {
@@ -3320,7 +3400,11 @@ const file_consensus_proto_rawDesc = "" +
 	"\x04code\x18\x03 \x01(\tR\x04code\"-\n" +
 	"\x13RefuseToLeadRequest\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\"\x16\n" +
-	"\x14RefuseToLeadResponse\"Q\n" +
+	"\x14RefuseToLeadResponse\"0\n" +
+	"\x0fStepDownRequest\x12\x1d\n" +
+	"\n" +
+	"abstain_ms\x18\x01 \x01(\x04R\tabstainMs\"\x12\n" +
+	"\x10StepDownResponse\"Q\n" +
 	"\vTrimRequest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12,\n" +
 	"\x06budget\x18\x02 \x01(\v2\x14.consensus.LogBudgetR\x06budget\"l\n" +
@@ -3378,7 +3462,7 @@ const file_consensus_proto_rawDesc = "" +
 	"\fROLE_LEARNER\x10\x04\x12\x11\n" +
 	"\rROLE_STARTING\x10\x05\x12\x10\n" +
 	"\fROLE_STOPPED\x10\x06\x12\x11\n" +
-	"\rROLE_OBSERVER\x10\a2\xc5\a\n" +
+	"\rROLE_OBSERVER\x10\a2\x8a\b\n" +
 	"\bRaftNode\x129\n" +
 	"\aPropose\x12\x12.consensus.Command\x1a\x1a.consensus.ProposeResponse\x12:\n" +
 	"\x05Hello\x12\x17.consensus.HelloRequest\x1a\x18.consensus.HelloResponse\x12a\n" +
@@ -3392,7 +3476,8 @@ const file_consensus_proto_rawDesc = "" +
 	"\vListMembers\x12\x1d.consensus.ListMembersRequest\x1a\x1e.consensus.ListMembersResponse\x12J\n" +
 	"\x0eDescribeMember\x12 .consensus.DescribeMemberRequest\x1a\x16.consensus.Description\x12=\n" +
 	"\x06Change\x12\x18.consensus.ChangeRequest\x1a\x19.consensus.ChangeResponse\x12O\n" +
-	"\fRefuseToLead\x12\x1e.consensus.RefuseToLeadRequest\x1a\x1f.consensus.RefuseToLeadResponse\x127\n" +
+	"\fRefuseToLead\x12\x1e.consensus.RefuseToLeadRequest\x1a\x1f.consensus.RefuseToLeadResponse\x12C\n" +
+	"\bStepDown\x12\x1a.consensus.StepDownRequest\x1a\x1b.consensus.StepDownResponse\x127\n" +
 	"\x04Trim\x12\x16.consensus.TrimRequest\x1a\x17.consensus.TrimResponse2\x8e\x03\n" +
 	"\fStateMachine\x125\n" +
 	"\x05Apply\x12\x12.consensus.Command\x1a\x18.consensus.ApplyResponse\x12>\n" +
@@ -3415,7 +3500,7 @@ func file_consensus_proto_rawDescGZIP() []byte {
 }
 
 var file_consensus_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_consensus_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
+var file_consensus_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
 var file_consensus_proto_goTypes = []any{
 	(Frame)(0),                         // 0: consensus.Frame
 	(Outcome)(0),                       // 1: consensus.Outcome
@@ -3462,17 +3547,19 @@ var file_consensus_proto_goTypes = []any{
 	(*ChangeResponse)(nil),             // 42: consensus.ChangeResponse
 	(*RefuseToLeadRequest)(nil),        // 43: consensus.RefuseToLeadRequest
 	(*RefuseToLeadResponse)(nil),       // 44: consensus.RefuseToLeadResponse
-	(*TrimRequest)(nil),                // 45: consensus.TrimRequest
-	(*LogBudget)(nil),                  // 46: consensus.LogBudget
-	(*TrimResponse)(nil),               // 47: consensus.TrimResponse
-	(*HandshakeRequest)(nil),           // 48: consensus.HandshakeRequest
-	(*ApplyEntriesRequest)(nil),        // 49: consensus.ApplyEntriesRequest
-	(*MakeDurableRequest)(nil),         // 50: consensus.MakeDurableRequest
-	(*SnapshotRequest)(nil),            // 51: consensus.SnapshotRequest
-	(*SnapshotResponse)(nil),           // 52: consensus.SnapshotResponse
-	(*RestoreRequest)(nil),             // 53: consensus.RestoreRequest
-	(*StreamHeader)(nil),               // 54: consensus.StreamHeader
-	nil,                                // 55: consensus.Status.FiguresEntry
+	(*StepDownRequest)(nil),            // 45: consensus.StepDownRequest
+	(*StepDownResponse)(nil),           // 46: consensus.StepDownResponse
+	(*TrimRequest)(nil),                // 47: consensus.TrimRequest
+	(*LogBudget)(nil),                  // 48: consensus.LogBudget
+	(*TrimResponse)(nil),               // 49: consensus.TrimResponse
+	(*HandshakeRequest)(nil),           // 50: consensus.HandshakeRequest
+	(*ApplyEntriesRequest)(nil),        // 51: consensus.ApplyEntriesRequest
+	(*MakeDurableRequest)(nil),         // 52: consensus.MakeDurableRequest
+	(*SnapshotRequest)(nil),            // 53: consensus.SnapshotRequest
+	(*SnapshotResponse)(nil),           // 54: consensus.SnapshotResponse
+	(*RestoreRequest)(nil),             // 55: consensus.RestoreRequest
+	(*StreamHeader)(nil),               // 56: consensus.StreamHeader
+	nil,                                // 57: consensus.Status.FiguresEntry
 }
 var file_consensus_proto_depIdxs = []int32{
 	1,  // 0: consensus.ApplyResponse.outcome:type_name -> consensus.Outcome
@@ -3495,17 +3582,17 @@ var file_consensus_proto_depIdxs = []int32{
 	3,  // 17: consensus.Status.role:type_name -> consensus.Role
 	11, // 18: consensus.Status.membership:type_name -> consensus.Membership
 	40, // 19: consensus.Status.members:type_name -> consensus.MemberStatus
-	55, // 20: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
+	57, // 20: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
 	34, // 21: consensus.Status.findings:type_name -> consensus.Finding
 	40, // 22: consensus.ListMembersResponse.members:type_name -> consensus.MemberStatus
 	10, // 23: consensus.MemberStatus.member:type_name -> consensus.Member
 	3,  // 24: consensus.MemberStatus.role:type_name -> consensus.Role
 	10, // 25: consensus.ChangeRequest.add:type_name -> consensus.Member
 	1,  // 26: consensus.ChangeResponse.outcome:type_name -> consensus.Outcome
-	46, // 27: consensus.TrimRequest.budget:type_name -> consensus.LogBudget
+	48, // 27: consensus.TrimRequest.budget:type_name -> consensus.LogBudget
 	9,  // 28: consensus.ApplyEntriesRequest.entries:type_name -> consensus.Entry
-	54, // 29: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
-	54, // 30: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
+	56, // 29: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
+	56, // 30: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
 	8,  // 31: consensus.StreamHeader.label:type_name -> consensus.Position
 	5,  // 32: consensus.RaftNode.Propose:input_type -> consensus.Command
 	13, // 33: consensus.RaftNode.Hello:input_type -> consensus.HelloRequest
@@ -3520,35 +3607,37 @@ var file_consensus_proto_depIdxs = []int32{
 	37, // 42: consensus.RaftNode.DescribeMember:input_type -> consensus.DescribeMemberRequest
 	41, // 43: consensus.RaftNode.Change:input_type -> consensus.ChangeRequest
 	43, // 44: consensus.RaftNode.RefuseToLead:input_type -> consensus.RefuseToLeadRequest
-	45, // 45: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
-	5,  // 46: consensus.StateMachine.Apply:input_type -> consensus.Command
-	48, // 47: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
-	50, // 48: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
-	51, // 49: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
-	53, // 50: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
-	38, // 51: consensus.StateMachine.Describe:input_type -> consensus.DescribeRequest
-	6,  // 52: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
-	14, // 53: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
-	16, // 54: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
-	18, // 55: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
-	22, // 56: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
-	20, // 57: consensus.RaftNode.ForgetWitness:output_type -> consensus.Refusal
-	24, // 58: consensus.RaftNode.Start:output_type -> consensus.StartResponse
-	26, // 59: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
-	33, // 60: consensus.RaftNode.Watch:output_type -> consensus.Status
-	36, // 61: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
-	39, // 62: consensus.RaftNode.DescribeMember:output_type -> consensus.Description
-	42, // 63: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
-	44, // 64: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
-	47, // 65: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
-	7,  // 66: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
-	12, // 67: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
-	12, // 68: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
-	52, // 69: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
-	12, // 70: consensus.StateMachine.Restore:output_type -> consensus.NodeState
-	39, // 71: consensus.StateMachine.Describe:output_type -> consensus.Description
-	52, // [52:72] is the sub-list for method output_type
-	32, // [32:52] is the sub-list for method input_type
+	45, // 45: consensus.RaftNode.StepDown:input_type -> consensus.StepDownRequest
+	47, // 46: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
+	5,  // 47: consensus.StateMachine.Apply:input_type -> consensus.Command
+	50, // 48: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
+	52, // 49: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
+	53, // 50: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
+	55, // 51: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
+	38, // 52: consensus.StateMachine.Describe:input_type -> consensus.DescribeRequest
+	6,  // 53: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
+	14, // 54: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
+	16, // 55: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
+	18, // 56: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
+	22, // 57: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
+	20, // 58: consensus.RaftNode.ForgetWitness:output_type -> consensus.Refusal
+	24, // 59: consensus.RaftNode.Start:output_type -> consensus.StartResponse
+	26, // 60: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
+	33, // 61: consensus.RaftNode.Watch:output_type -> consensus.Status
+	36, // 62: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
+	39, // 63: consensus.RaftNode.DescribeMember:output_type -> consensus.Description
+	42, // 64: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
+	44, // 65: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
+	46, // 66: consensus.RaftNode.StepDown:output_type -> consensus.StepDownResponse
+	49, // 67: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
+	7,  // 68: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
+	12, // 69: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
+	12, // 70: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
+	54, // 71: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
+	12, // 72: consensus.StateMachine.Restore:output_type -> consensus.NodeState
+	39, // 73: consensus.StateMachine.Describe:output_type -> consensus.Description
+	53, // [53:74] is the sub-list for method output_type
+	32, // [32:53] is the sub-list for method input_type
 	32, // [32:32] is the sub-list for extension type_name
 	32, // [32:32] is the sub-list for extension extendee
 	0,  // [0:32] is the sub-list for field type_name
@@ -3565,11 +3654,11 @@ func file_consensus_proto_init() {
 		(*ChangeRequest_Remove)(nil),
 		(*ChangeRequest_Transfer)(nil),
 	}
-	file_consensus_proto_msgTypes[48].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[50].OneofWrappers = []any{
 		(*SnapshotResponse_Header)(nil),
 		(*SnapshotResponse_Chunk)(nil),
 	}
-	file_consensus_proto_msgTypes[49].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[51].OneofWrappers = []any{
 		(*RestoreRequest_Header)(nil),
 		(*RestoreRequest_Chunk)(nil),
 	}
@@ -3579,7 +3668,7 @@ func file_consensus_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_consensus_proto_rawDesc), len(file_consensus_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   52,
+			NumMessages:   54,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -56,6 +56,7 @@ const (
 	RaftNode_DescribeMember_FullMethodName     = "/consensus.RaftNode/DescribeMember"
 	RaftNode_Change_FullMethodName             = "/consensus.RaftNode/Change"
 	RaftNode_RefuseToLead_FullMethodName       = "/consensus.RaftNode/RefuseToLead"
+	RaftNode_StepDown_FullMethodName           = "/consensus.RaftNode/StepDown"
 	RaftNode_Trim_FullMethodName               = "/consensus.RaftNode/Trim"
 )
 
@@ -100,6 +101,9 @@ type RaftNodeClient interface {
 	// declines leadership; if it leads, it hands over at once. It still votes and keeps the log. May come before or
 	// after Start, and may be repeated.
 	RefuseToLead(ctx context.Context, in *RefuseToLeadRequest, opts ...grpc.CallOption) (*RefuseToLeadResponse, error)
+	// Makes a leader give up leadership without a successor, and keeps it from campaigning for a limited time. It still
+	// votes. Has no effect on a follower or on the only voter.
+	StepDown(ctx context.Context, in *StepDownRequest, opts ...grpc.CallOption) (*StepDownResponse, error)
 	// Allows removing the log up to an index: storage is durable there, and no follower needs the entries. The sidecar
 	// first verifies the former (StateMachine.MakeDurable). It also limits the log's size by itself.
 	Trim(ctx context.Context, in *TrimRequest, opts ...grpc.CallOption) (*TrimResponse, error)
@@ -261,6 +265,16 @@ func (c *raftNodeClient) RefuseToLead(ctx context.Context, in *RefuseToLeadReque
 	return out, nil
 }
 
+func (c *raftNodeClient) StepDown(ctx context.Context, in *StepDownRequest, opts ...grpc.CallOption) (*StepDownResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(StepDownResponse)
+	err := c.cc.Invoke(ctx, RaftNode_StepDown_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *raftNodeClient) Trim(ctx context.Context, in *TrimRequest, opts ...grpc.CallOption) (*TrimResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(TrimResponse)
@@ -312,6 +326,9 @@ type RaftNodeServer interface {
 	// declines leadership; if it leads, it hands over at once. It still votes and keeps the log. May come before or
 	// after Start, and may be repeated.
 	RefuseToLead(context.Context, *RefuseToLeadRequest) (*RefuseToLeadResponse, error)
+	// Makes a leader give up leadership without a successor, and keeps it from campaigning for a limited time. It still
+	// votes. Has no effect on a follower or on the only voter.
+	StepDown(context.Context, *StepDownRequest) (*StepDownResponse, error)
 	// Allows removing the log up to an index: storage is durable there, and no follower needs the entries. The sidecar
 	// first verifies the former (StateMachine.MakeDurable). It also limits the log's size by itself.
 	Trim(context.Context, *TrimRequest) (*TrimResponse, error)
@@ -363,6 +380,9 @@ func (UnimplementedRaftNodeServer) Change(context.Context, *ChangeRequest) (*Cha
 }
 func (UnimplementedRaftNodeServer) RefuseToLead(context.Context, *RefuseToLeadRequest) (*RefuseToLeadResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RefuseToLead not implemented")
+}
+func (UnimplementedRaftNodeServer) StepDown(context.Context, *StepDownRequest) (*StepDownResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method StepDown not implemented")
 }
 func (UnimplementedRaftNodeServer) Trim(context.Context, *TrimRequest) (*TrimResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Trim not implemented")
@@ -608,6 +628,24 @@ func _RaftNode_RefuseToLead_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _RaftNode_StepDown_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(StepDownRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RaftNodeServer).StepDown(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RaftNode_StepDown_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RaftNodeServer).StepDown(ctx, req.(*StepDownRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _RaftNode_Trim_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(TrimRequest)
 	if err := dec(in); err != nil {
@@ -676,6 +714,10 @@ var RaftNode_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RefuseToLead",
 			Handler:    _RaftNode_RefuseToLead_Handler,
+		},
+		{
+			MethodName: "StepDown",
+			Handler:    _RaftNode_StepDown_Handler,
 		},
 		{
 			MethodName: "Trim",

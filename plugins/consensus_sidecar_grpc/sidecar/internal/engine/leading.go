@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"raftkv/sidecar/internal/config"
 )
 
 // RefuseToLead keeps this member from leading from now on, because the node's data is faulty. The library has no
@@ -16,6 +18,15 @@ func (e *Engine) RefuseToLead(reason string) {
 		e.logger.Error("this member leads no more", "reason", reason)
 		close(e.refusing)
 	})
+}
+
+// StepDown makes a leader give up leadership, and not campaign for a while. The library has no call for that, so the
+// transport withholds this leader's messages until its lease expires and the followers time out.
+func (e *Engine) StepDown(abstain time.Duration) {
+	running, err := e.now()
+	if err == nil && running.raft.State() == raft.Leader && len(voters(running.raft)) > 1 {
+		running.transport.Abstain(abstain + 2*config.Milliseconds(e.config.HeartbeatTimeoutMS))
+	}
 }
 
 // mayLead reports whether this member may lead.

@@ -95,3 +95,38 @@ func TestStopAsksAnother(t *testing.T) {
 	rest[0].mustSubmit("y")
 	agree(t, rest, "kept", "y")
 }
+
+// A leader that steps down is replaced, and its vote elects a third leader while it still abstains.
+func TestStepDownWithASecondFailure(t *testing.T) {
+	t.Parallel()
+	c := begin(t, 3, nil)
+	first := c.leader()
+	first.mustSubmit("before")
+	first.engine.StepDown(time.Hour)
+	second := leaderOf(t, c.others(first))
+	second.mustSubmit("replaced")
+	agree(t, c.members, "before", "replaced")
+	second.stop()
+	third := leaderOf(t, c.others(second))
+	third.mustSubmit("with its vote")
+	if third == first {
+		t.Fatal("it led while it abstained")
+	}
+}
+
+// If no other member can lead, a leader that stepped down is elected again.
+func TestAbstentionEnds(t *testing.T) {
+	t.Parallel()
+	c := begin(t, 3, nil)
+	first := c.leader()
+	for _, other := range c.others(first) {
+		other.engine.RefuseToLead("its data differs")
+	}
+	term := first.engine.Standing().GetTerm()
+	waitFor(t, "it to step down", func() bool {
+		first.engine.StepDown(time.Millisecond)
+		return first.engine.Standing().GetRole() != pb.Role_ROLE_LEADER
+	})
+	waitFor(t, "a new term", func() bool { return first.engine.Standing().GetTerm() > term })
+	leaderOf(t, []*member{first}).mustSubmit("again")
+}

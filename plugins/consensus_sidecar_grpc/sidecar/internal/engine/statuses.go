@@ -63,6 +63,7 @@ func (e *Engine) probe(ctx context.Context, address peers.Address) (*peerpb.Prob
 
 // probed returns this member's answer to a probe.
 func (e *Engine) probed() *peerpb.ProbeResponse {
+	e.counters.peerProbes.Add(1)
 	answer := &peerpb.ProbeResponse{Last: &pb.Position{}, DirectoryId: e.config.DirectoryID}
 	running, err := e.now()
 	if err != nil {
@@ -327,6 +328,9 @@ func (e *Engine) figures() map[string]float64 {
 		"log_syncs":            float64(log.Syncs),
 		"log_sync_seconds":     log.SyncSeconds,
 		"log_sync_seconds_max": log.SyncSecondsMax,
+		"waiting_s":            log.WaitingSeconds,
+		"peer_probes":          float64(e.counters.peerProbes.Load()),
+		"bulk_bytes_received":  float64(e.port.BulkBytes.Load()),
 		"memory_bytes":         float64(memory.Sys),
 		"goroutines":           float64(runtime.NumGoroutine()),
 	}

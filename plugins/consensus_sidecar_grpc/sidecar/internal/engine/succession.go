@@ -81,7 +81,7 @@ func (e *Engine) candidacy(running *running) *peerpb.Candidacy {
 	votes := slices.ContainsFunc(voters(running.raft), func(each raft.Server) bool { return each.ID == e.me })
 	return &peerpb.Candidacy{
 		NodeId: e.config.NodeID, Term: running.raft.CurrentTerm(), Last: e.position(running.raft.LastIndex()),
-		MayLead: votes && e.mayLead() && running.raft.State() == raft.Follower,
+		MayLead: votes && e.mayLead() && !running.transport.Abstains() && running.raft.State() == raft.Follower,
 	}
 }
 

@@ -132,6 +132,7 @@ func (e *Engine) watchNode(ctx context.Context, running *running) {
 
 func (e *Engine) keepProbing(ctx context.Context) {
 	for {
+		e.port.DropSilent()
 		e.probeAll(ctx, probeEvery)
 		e.changed.fire()
 		e.grown()

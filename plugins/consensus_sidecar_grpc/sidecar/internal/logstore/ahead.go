@@ -2,6 +2,7 @@ package logstore
 
 import (
 	"math"
+	"time"
 
 	"github.com/hashicorp/raft"
 )
@@ -53,7 +54,7 @@ func (s *Store) Await(index uint64) {
 			continue
 		}
 		queue := s.queue
-		s.queue, s.writing = nil, true
+		s.queue, s.writing, s.writeBegan = nil, true, time.Now()
 		s.mu.Unlock()
 		s.write(queue)
 		s.mu.Lock()

@@ -35,16 +35,17 @@ type Store struct {
 	closed  atomic.Bool
 	shared  atomic.Pointer[func() bool]
 
-	mu       sync.Mutex
-	queue    []written // waiting for the disk
-	writing  bool
-	unsynced uint64     // index of the first unsynced entry, or 0
-	synced   *sync.Cond // signalled after each write
-	sizes    sizes
-	limit    uint64 // entries at or below it may be removed
-	expected map[*byte]*Proposal
-	noop     uint64 // newest entry that Raft may not show to its state machine; after the start, this may be any entry
-	figures  Figures
+	mu         sync.Mutex
+	queue      []written // waiting for the disk
+	writing    bool
+	unsynced   uint64     // index of the first unsynced entry, or 0
+	synced     *sync.Cond // signalled after each write
+	sizes      sizes
+	limit      uint64 // entries at or below it may be removed
+	expected   map[*byte]*Proposal
+	noop       uint64 // newest entry that Raft may not show to its state machine; after the start, this may be any entry
+	figures    Figures
+	writeBegan time.Time // of the write that is running, while `writing` is set
 
 	// Base returns the index up to which entries are committed and durable in the node's store. If Raft removes
 	// entries from above it, they were never committed.
@@ -52,12 +53,17 @@ type Store struct {
 	// OnNoop is called when an entry was stored that Raft does not show to its state machine; OnGrowth when the log
 	// has grown.
 	OnNoop, OnGrowth func()
+	// OnSlowSync is called after each write that took longer than slowSync.
+	OnSlowSync func(time.Duration)
 }
+
+const slowSync = time.Second
 
 // Figures are counted since the start, except for the log's size.
 type Figures struct {
 	Syncs                       uint64
 	SyncSeconds, SyncSecondsMax float64
+	WaitingSeconds              float64 // the age of a sync that is still running
 	Entries, Bytes              uint64
 }
 
@@ -67,6 +73,7 @@ func Open(disk Disk, faults report.Faults, timeout time.Duration, cacheBytes int
 		disk: disk, faults: faults, timeout: timeout, cache: newCache(cacheBytes),
 		expected: map[*byte]*Proposal{},
 		Base:     func() uint64 { return math.MaxUint64 }, OnNoop: func() {}, OnGrowth: func() {},
+		OnSlowSync: func(time.Duration) {},
 	}
 	s.synced = sync.NewCond(&s.mu)
 	first, err := disk.FirstIndex()
@@ -205,14 +212,17 @@ func (s *Store) GetUint64(key []byte) (uint64, error) { return s.disk.GetUint64(
 
 // guarded runs a disk operation, and ends the process if it fails or takes too long.
 func (s *Store) guarded(what string, counted bool, work func() error) {
-	began := time.Now()
+	began, timeout := time.Now(), s.timeout
+	if !counted { // not an append but a change of the metadata, which takes two syncs
+		timeout *= 2
+	}
 	// The last part of the time begins only when this process runs: one that was suspended has not seen the answer yet.
-	recheck := min(time.Second, s.timeout/2)
+	recheck := min(time.Second, timeout/2)
 	var answered atomic.Bool
-	watch := time.AfterFunc(s.timeout-recheck, func() {
+	watch := time.AfterFunc(timeout-recheck, func() {
 		time.Sleep(recheck)
 		if !answered.Load() {
-			s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log was not %s within %v: its disk stalls", what, s.timeout))
+			s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log was not %s within %v: its disk stalls", what, timeout))
 		}
 	})
 	err := work()
@@ -220,6 +230,9 @@ func (s *Store) guarded(what string, counted bool, work func() error) {
 	watch.Stop()
 	if err != nil {
 		s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log could not be %s: %v", what, err))
+	}
+	if took := time.Since(began); took > slowSync {
+		s.OnSlowSync(took)
 	}
 	if counted {
 		s.mu.Lock()
@@ -283,6 +296,9 @@ func (s *Store) Figures() Figures {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	f := s.figures
+	if s.writing {
+		f.WaitingSeconds = time.Since(s.writeBegan).Seconds()
+	}
 	f.Entries, f.Bytes = s.sizes.entries(), s.sizes.bytes()
 	return f
 }

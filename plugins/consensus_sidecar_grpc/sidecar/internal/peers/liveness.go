@@ -80,3 +80,20 @@ func (p *Port) dropStuck(nodeID string) {
 		}
 	}
 }
+
+// A connection is silent after this many retransmissions in a row, which take three seconds on a local network, or
+// after this many keepalive probes. The kernel of a peer that is merely busy acknowledges both.
+const silentRetransmits, silentProbes = 4, 3
+
+func isSilent(state unix.TCPInfo) bool {
+	return state.Retransmits >= silentRetransmits || state.Probes >= silentProbes
+}
+
+// DropSilent closes the connections whose packets are lost, as when a NAT has forgotten them. Their users reconnect.
+func (p *Port) DropSilent() {
+	for _, connection := range p.connections(func(otherEnd) bool { return true }) {
+		if isSilent(connection.state()) {
+			_ = connection.Close()
+		}
+	}
+}

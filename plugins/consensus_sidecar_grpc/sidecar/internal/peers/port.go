@@ -40,6 +40,10 @@ type Port struct {
 	end      context.CancelFunc
 	clones   clones
 	spares   spares
+	resolver *resolver
+
+	// BulkBytes grows while large entries or a snapshot arrive, but not with heartbeats.
+	BulkBytes atomic.Uint64
 
 	// displacedFrom is this node's listed address while nothing shows that it runs there; else nil.
 	displacedFrom atomic.Pointer[string]
@@ -69,7 +73,8 @@ func Listen(c *config.Config, greeter *Greeter, logger *slog.Logger) (*Port, err
 	}
 	p := &Port{
 		config: c, greeter: greeter, logger: logger, listener: listener, tls: secured,
-		timeout: config.Milliseconds(c.PeerTimeoutMS), lines: map[peerpb.Kind]*line{},
+		resolver: newResolver(net.DefaultResolver.LookupHost),
+		timeout:  config.Milliseconds(c.PeerTimeoutMS), lines: map[peerpb.Kind]*line{},
 		greeting: make(chan struct{}, greetingsMax), open: map[*trackedConnection]otherEnd{},
 		meetings: map[string]*peerpb.Meeting{}, saidAt: map[string]time.Time{}, HungUp: make(chan struct{}, 1),
 		spares: spares{ready: map[Address][]*greeted{}, opening: map[Address]int{}},
@@ -180,7 +185,7 @@ func (p *Port) receive(connection net.Conn) {
 	isRaft := greeting.GetKind() == peerpb.Kind_KIND_RAFT
 	p.noteOtherEnd(tracked, otherEnd{greeting.GetNodeId(), greeting.GetIntroduction().GetProcess(), isRaft, onlyAsks})
 	if isRaft {
-		accepted = &raftConnection{Conn: accepted, patience: p.timeout}
+		accepted = &raftConnection{Conn: accepted, patience: p.timeout, bulkBytes: &p.BulkBytes}
 	}
 	waiting := p.lines[greeting.GetKind()]
 	if waiting == nil {
@@ -344,7 +349,7 @@ func (p *Port) dialWithEitherSecret(ctx context.Context, address Address, kind p
 }
 
 func (p *Port) dial(ctx context.Context, address Address, kind peerpb.Kind, encrypt bool, greeter *Greeter) (*greeted, error) {
-	connection, err := (&net.Dialer{KeepAliveConfig: keepAlive}).DialContext(ctx, "tcp", address.HostPort)
+	connection, err := p.resolver.dial(ctx, address.HostPort)
 	if err != nil {
 		return nil, err
 	}
@@ -466,9 +471,13 @@ func (p *Port) hangUpOnOthers(kept Process) bool {
 // would hold up Raft for any length of time. Between messages there is no limit.
 type raftConnection struct {
 	net.Conn
-	patience time.Duration
-	within   bool
+	patience  time.Duration
+	within    bool
+	bulkBytes *atomic.Uint64
 }
+
+// bulkReadBytes is more than a message without entries, and less than a full packet.
+const bulkReadBytes = 1000
 
 func (c *raftConnection) Read(into []byte) (int, error) {
 	deadline := time.Time{}
@@ -479,6 +488,9 @@ func (c *raftConnection) Read(into []byte) (int, error) {
 		return 0, err
 	}
 	n, err := c.Conn.Read(into)
+	if n >= bulkReadBytes {
+		c.bulkBytes.Add(uint64(n))
+	}
 	c.within = c.within || n > 0
 	return n, err
 }

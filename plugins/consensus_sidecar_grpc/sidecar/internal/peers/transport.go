@@ -63,8 +63,9 @@ type Transport struct {
 	// leader's lease.
 	Patience time.Duration
 
-	mayLead  func() bool
-	standing atomic.Pointer[Standing]
+	mayLead     func() bool
+	standing    atomic.Pointer[Standing]
+	abstentions atomic.Int32 // calls of Abstain that are in force
 }
 
 // Standing gives access to this member's state in Raft.
@@ -296,7 +297,7 @@ func commitCompared(request *raft.AppendEntriesRequest) {
 func (t *Transport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, request *raft.RequestPreVoteRequest,
 	answer *raft.RequestPreVoteResponse,
 ) error {
-	if !t.mayLead() {
+	if !t.mayLead() || t.Abstains() {
 		answer.Term = request.Term
 		return nil
 	}
@@ -307,7 +308,7 @@ func (t *Transport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, 
 func (t *Transport) RequestVote(id raft.ServerID, target raft.ServerAddress, request *raft.RequestVoteRequest,
 	answer *raft.RequestVoteResponse,
 ) error {
-	if !t.mayLead() {
+	if !t.mayLead() || t.Abstains() {
 		answer.Term = request.Term
 		return nil
 	}
@@ -369,8 +370,17 @@ func (t *Transport) Ask(standing Standing) { t.standing.Store(&standing) }
 
 func (t *Transport) leads(term uint64) bool {
 	standing := t.standing.Load()
-	return standing != nil && standing.Leads(term)
+	return standing != nil && standing.Leads(term) && !t.Abstains()
 }
+
+// Abstain withholds this member's heartbeats, entries and vote requests for a duration. It still votes and follows.
+func (t *Transport) Abstain(duration time.Duration) {
+	t.abstentions.Add(1)
+	time.AfterFunc(duration, func() { t.abstentions.Add(-1) })
+}
+
+// Abstains reports whether Abstain is in force.
+func (t *Transport) Abstains() bool { return t.abstentions.Load() > 0 }
 
 // isWanted reports whether to wait for a member or send it further messages. A member that was removed gets its last
 // entries only once.
@@ -501,6 +511,9 @@ func (t *Transport) refuse(command any) error {
 		}
 		if !t.mayLead() {
 			return ErrMustNotLead
+		}
+		if t.Abstains() {
+			return errors.New("it has just stepped down")
 		}
 	}
 	return nil

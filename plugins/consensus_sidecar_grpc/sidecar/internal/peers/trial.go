@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"sync"
 	"time"
 
@@ -73,7 +74,8 @@ func Try(c *config.Config, members map[string]string) (map[string]string, error)
 		return nil, err
 	}
 	p := &Port{
-		config: c, greeter: greeter, logger: quiet, tls: secured, ctx: context.Background(),
+		resolver: newResolver(net.DefaultResolver.LookupHost),
+		config:   c, greeter: greeter, logger: quiet, tls: secured, ctx: context.Background(),
 		timeout: min(trialTimeMax, config.Milliseconds(c.PeerTimeoutMS)), open: map[*trackedConnection]otherEnd{},
 	}
 	failed := map[string]string{}

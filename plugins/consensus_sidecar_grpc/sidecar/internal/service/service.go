@@ -244,6 +244,12 @@ func (s *Service) RefuseToLead(_ context.Context, request *pb.RefuseToLeadReques
 	return &pb.RefuseToLeadResponse{}, nil
 }
 
+// StepDown makes a leader give up leadership, and abstain for a limited time.
+func (s *Service) StepDown(_ context.Context, request *pb.StepDownRequest) (*pb.StepDownResponse, error) {
+	s.engine.StepDown(time.Duration(request.GetAbstainMs()) * time.Millisecond)
+	return &pb.StepDownResponse{}, nil
+}
+
 // Trim removes old entries from the log.
 func (s *Service) Trim(ctx context.Context, request *pb.TrimRequest) (*pb.TrimResponse, error) {
 	if budget := request.GetBudget(); budget != nil {

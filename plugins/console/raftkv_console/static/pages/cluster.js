@@ -1,4 +1,4 @@
-// Whether the cluster is well: its members, its load, and the doctor's findings.
+// Whether the cluster is healthy: its members, its load, and the doctor's findings.
 
 import { get, repeat } from "../lib/api.js";
 import { fromText, shellWord } from "../lib/bytes.js";
@@ -24,7 +24,7 @@ import {
 
 const INTERVAL_MS = 2000;
 const VERDICTS = {
-  ok: "The cluster is well",
+  ok: "The cluster is healthy",
   warning: "The cluster needs attention",
   critical: "The cluster is in trouble",
 };
@@ -60,18 +60,24 @@ function meanMs(before, after, seconds, events) {
   return number > 0 ? (1000 * time) / number : null;
 }
 
+/** A mean over all members would hide one slow disk, which also completes the fewest fsyncs. */
+function slowestFsyncMs(before, after) {
+  const means = after.members.map((member) => meanMs(before, { members: [member] }, "sync_s_total", "syncs_total"));
+  return means.some((mean) => mean !== null) ? Math.max(...means) : null;
+}
+
 function graphs() {
   const series = (measure) => samples.slice(1).map((sample, index) => [sample.time, measure(samples[index], sample)]);
   const writes = series((old, now) => Math.max(0, (1000 * (now.revision - old.revision)) / (now.time - old.time)));
-  const delays = (seconds, events) => series((old, now) => meanMs(old, now, seconds, events));
+  const latencies = series((old, now) => meanMs(old, now, "commit_s_total", "entries_total"));
   return el(
     "div",
     { class: "graphs" },
     graph("Writes", "a second", writes),
     me.metrics
       ? [
-          graph("Delay of a write", "ms", delays("commit_s_total", "entries_total")),
-          graph("Sync to disk", "ms", delays("sync_s_total", "syncs_total")),
+          graph("Write latency", "ms", latencies),
+          graph("Slowest member's fsync", "ms", series(slowestFsyncMs)),
         ]
       : graph(
           "Round trip from this browser",
@@ -116,6 +122,7 @@ function stateOf(member) {
   if (isAway(member)) return badge("away", "critical");
   if (member.ready === false) return badge("not ready", "warning");
   if (member.space_low) return badge("disk full", "critical");
+  if (member.impairment) return badge(`impaired: ${member.impairment.reason.replaceAll("_", " ")}`, "warning");
   return member.answered || member.reachable ? badge("up", "ok") : badge("unknown");
 }
 
@@ -158,7 +165,7 @@ function findingsCard({ findings }) {
     : notice(
         "note",
         "Your token sees only the basics",
-        el("p", {}, "Disks, releases, delays and the doctor's findings need the permission metrics."),
+        el("p", {}, "Disks, releases, latencies and the doctor's findings need the permission metrics."),
       );
   const each = findings.map((finding) =>
     notice(

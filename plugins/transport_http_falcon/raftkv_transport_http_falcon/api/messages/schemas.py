@@ -343,6 +343,7 @@ class MemberHealth(Struct, kw_only=True):
     copy: Copy | None
     answered: bool
     ready: bool | None
+    impairment: dict[str, str] | None
     release: str | None
     uptime_s: Seconds | None
     revision: Number | None

@@ -1,0 +1,1 @@
+"""Decides whether this member is healthy or impaired; see DESIGN.md."""

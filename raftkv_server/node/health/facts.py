@@ -1,0 +1,96 @@
+"""Turns one sample a second into the facts that the health verdict needs.
+
+Durations are counted in polls and not read from a clock, so that a suspended process or machine shows no stall.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, NamedTuple
+
+from raftkv_core.interfaces.consensus import ConsensusStatus
+from raftkv_server.node.health.verdict import SLOW_FSYNC_S, Facts
+from raftkv_server.node.reads.lag import BEHIND_S
+from raftkv_server.node.storage.sync_times import sync_totals
+
+__all__ = ["POLL_INTERVAL_S", "FactCollector", "Sample"]
+
+POLL_INTERVAL_S: Final = 1.0
+FSYNC_POLLS_KEPT: Final = 5
+FSYNC_AGE_S_MAX: Final = 30
+"""An idle member forgets its fsyncs after this long, or it would stay impaired until the next write."""
+LEADERLESS_S: Final = 3
+"""A member that has no leader for this long is not ready, and its silence says nothing about its own health."""
+
+
+class Sample(NamedTuple):
+    """The member's state at one poll."""
+
+    engine: ConsensusStatus
+    voters: int
+    applied_index: int
+    leader_commit_index: int = 0
+    """The result of the newest read barrier."""
+    behind_s: float = 0
+    barrier_wait_s: float = 0
+    is_installing: bool = False
+    """Whether it receives or installs a snapshot."""
+    hung_storage: str = ""
+
+
+class FactCollector:
+    """Call `add` every `POLL_INTERVAL_S`."""
+
+    def __init__(self) -> None:
+        self.facts = Facts()
+        self.idle_s = 0.0
+        """How long the member has had no entries to receive, sync or apply."""
+        self._previous: Sample | None = None
+        self._elapsed_s = 0.0
+        self._leaderless_s = 0.0
+        self._fsyncs: deque[tuple[float, float]] = deque(maxlen=FSYNC_POLLS_KEPT)
+        """The time of a poll, and the fsync latency that it saw."""
+
+    def add(self, sample: Sample) -> None:
+        before, now, facts = (self._previous or sample).engine, sample.engine, self.facts
+        self._previous = sample
+        self._elapsed_s += POLL_INTERVAL_S
+        self._leaderless_s = _extend(self._leaderless_s, now.leader is None)
+        if latency_s := _fsync_latency_s(before, now):
+            self._fsyncs.append((self._elapsed_s, latency_s))
+
+        def has_changed(figure: str) -> bool:
+            return now.figures.get(figure) != before.figures.get(figure)
+
+        is_applying = sample.applied_index < min(now.commit_index, now.last_index)
+        is_working = is_applying or sample.is_installing or now.figures.get("waiting_s", 0) > POLL_INTERVAL_S
+        is_receiving = now.last_index != before.last_index or has_changed("bulk_bytes_received")
+        self.idle_s = _extend(self.idle_s, not (is_working or is_receiving))
+
+        leads = now.role == "leader" and now.term == before.term and sample.voters > 1
+        follows = now.role not in ("leader", "learner") and self._leaderless_s < LEADERLESS_S
+        is_stalled = before.commit_index == now.commit_index < now.last_index and not is_working
+        is_uncalled = "peer_probes" in now.figures and not has_changed("peer_probes")
+        barrier_fails = sample.barrier_wait_s > POLL_INTERVAL_S
+        may_lack_entries = barrier_fails or now.commit_index < sample.leader_commit_index
+        self.facts = Facts(
+            fsyncs_s=tuple(seconds for at_s, seconds in self._fsyncs if self._elapsed_s - at_s < FSYNC_AGE_S_MAX),
+            hung_storage=sample.hung_storage,
+            commit_stalled_s=_extend(facts.commit_stalled_s, leads and is_stalled),
+            no_requests_s=_extend(facts.no_requests_s, leads and is_uncalled),
+            no_entries_s=_extend(facts.no_entries_s, follows and may_lack_entries and self.idle_s > 0),
+            no_barrier_s=_extend(facts.no_barrier_s, follows and barrier_fails),
+            lagging_s=_extend(facts.lagging_s, follows and sample.behind_s > BEHIND_S),
+        )
+
+
+def _extend(duration_s: float, still_holds: bool) -> float:
+    return duration_s + POLL_INTERVAL_S if still_holds else 0.0
+
+
+def _fsync_latency_s(before: ConsensusStatus, now: ConsensusStatus) -> float:
+    """Return the mean of the fsyncs between two polls, or the age of a slower one that still runs; 0 without any."""
+    (count_before, total_before_s), (count, total_s) = sync_totals(before.figures), sync_totals(now.figures)
+    mean_s = (total_s - total_before_s) / (count - count_before) if count > count_before else 0.0
+    running_s = now.figures.get("waiting_s", 0.0)
+    return max(mean_s, running_s if running_s > SLOW_FSYNC_S else 0.0)

@@ -1,0 +1,46 @@
+"""Resolves the host names of members, and falls back on the last result while DNS is slow or fails.
+
+An outdated address is harmless: the handshake between members checks the identity of the peer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Final
+
+__all__ = ["Resolver"]
+
+LOOKUP_TIMEOUT_S: Final = 15.0
+REFRESH_WAIT_S: Final = 0.1
+"""How long a caller waits for a lookup if an earlier result exists. The lookup continues in the background."""
+
+
+class Resolver:
+    def __init__(self) -> None:
+        self._addresses: dict[str, list[str]] = {}
+        self._lookups: dict[str, asyncio.Task[Exception | None]] = {}
+
+    async def resolve(self, host: str) -> list[str]:
+        """Return the IP addresses of a host. Raises OSError, or ValueError for a malformed name."""
+        with suppress(ValueError):
+            return [str(ip_address(host))]
+        lookup = self._lookups.get(host)
+        if lookup is None or lookup.done():
+            lookup = self._lookups[host] = asyncio.create_task(self._look_up(host))
+        await asyncio.wait([lookup], timeout=REFRESH_WAIT_S if host in self._addresses else LOOKUP_TIMEOUT_S)
+        if host in self._addresses:
+            return self._addresses[host]
+        error = lookup.result() if lookup.done() else None
+        raise error or OSError(f"DNS did not resolve {host} within {LOOKUP_TIMEOUT_S:g} s")
+
+    async def _look_up(self, host: str) -> Exception | None:
+        """Return an error instead of raising it, because all callers may have stopped waiting."""
+        try:
+            records = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        except (OSError, ValueError) as error:
+            return error
+        self._addresses[host] = [str(address[0]) for *_, address in records]
+        return None

@@ -1,0 +1,129 @@
+"""A member's samples become a verdict, which reaches its log, its status, its workers and the other members."""
+
+from unittest.mock import AsyncMock, Mock
+
+import msgspec
+import pytest
+
+from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.consensus import ConsensusStatus, Member
+from raftkv_server.auth.checks import NoChecks
+from raftkv_server.frontend import worker
+from raftkv_server.node.damage.copies import ask_health
+from raftkv_server.node.health.facts import Sample
+from raftkv_server.node.health.monitor import HealthMonitor
+from raftkv_server.node.health.report import HealthReport
+from raftkv_server.node.health.verdict import Facts, judge
+from raftkv_server.node.survey import ask_members
+
+
+def sample(role="follower", *, leader="a", term=1, commit=9, last=9, applied=None, figures=(), voters=3, **more):
+    engine = ConsensusStatus(role, term, leader, commit, last, dict(figures))
+    return Sample(engine, voters, commit if applied is None else applied, **more)
+
+
+def fsyncs(count, seconds):
+    return sample(figures={"log_syncs": count, "log_sync_seconds": seconds})
+
+
+def verdicts(sample_at, polls=40, logger=None):
+    """Return each change of the verdict, by the second of its poll."""
+    changes, second = {}, 0
+    monitor = HealthMonitor(lambda: sample_at(second), Mock(monotonic=lambda: second), logger or Mock())
+    monitor.on_change = lambda reason: changes.update({second: reason})
+    while second < polls:
+        monitor.poll()
+        second += 1
+    return changes
+
+
+CASES = {
+    "engine without facts": (lambda _: sample("leader"), {}),
+    "fast disk": (lambda t: fsyncs(100 * t, t), {}),
+    "slow disk after a fast past": (lambda t: fsyncs(10**6 + 2 * t, 100 + t), {3: "slow_disk"}),
+    "rare writes to a slow disk": (lambda t: fsyncs(t // 5, t // 5), {15: "slow_disk"}),
+    "one slow fsync": (lambda t: fsyncs(t, t / 100 + (t > 5)), {}),
+    "fsync that still runs": (lambda t: sample(figures={"waiting_s": t}), {3: "slow_disk"}),
+    "disk recovers": (lambda t: fsyncs(t, t / 100 + min(t, 5)), {3: "slow_disk", 8: ""}),
+    "slow disk becomes idle": (lambda t: fsyncs(min(t, 3), min(t, 3)), {3: "slow_disk", 31: ""}),
+    "sidecar restarts": (lambda t: fsyncs(100 * (t % 2), t % 2), {}),
+    "commits stall": (lambda t: sample("leader", last=10 + t), {4: "cannot_commit"}),
+    "overloaded leader": (lambda t: sample("leader", commit=t // 3, last=1_000 * t), {}),
+    "leader applies a large entry": (lambda _: sample("leader", last=10, applied=8), {}),
+    "leader waits for its disk": (lambda t: sample("leader", last=10, figures={"waiting_s": t}), {3: "slow_disk"}),
+    "firewalled leader": (lambda _: sample("leader", figures={"peer_probes": 7}), {4: "unreachable"}),
+    "probed leader": (lambda t: sample("leader", figures={"peer_probes": t // 2}), {}),
+    "only voter": (lambda _: sample("leader", voters=1, figures={"peer_probes": 0}), {}),
+    "entries do not arrive": (lambda _: sample(leader_commit_index=10), {4: "no_entries"}),
+    "large entry arrives": (lambda t: sample(leader_commit_index=10, figures={"bulk_bytes_received": t}), {}),
+    "snapshot arrives": (lambda _: sample(leader_commit_index=10, is_installing=True), {}),
+    "barriers fail": (lambda t: sample(last=9 + t, barrier_wait_s=t), {6: "no_read_barrier"}),
+    "no leader": (lambda t: sample(leader=None, barrier_wait_s=t, behind_s=t), {}),
+    "flapping link": (lambda t: sample(leader="a" if t % 2 else None, barrier_wait_s=t), {6: "no_entries"}),
+    "applies late": (lambda t: sample(applied=1, behind_s=t), {8: "lagging"}),
+    "resumed after a suspension": (lambda t: sample(behind_s=600 * (t == 5), barrier_wait_s=600 * (t == 5)), {}),
+    "hung storage": (lambda _: sample(hung_storage="it hangs"), {0: "hung_storage"}),
+}
+
+
+@pytest.mark.parametrize(("sample_at", "changes"), CASES.values(), ids=CASES)
+def test_verdict(sample_at, changes):
+    """Each fault is named within seconds, and ordinary load or an election impairs no member."""
+    assert verdicts(sample_at) == changes
+
+
+def test_flapping_impairment_is_logged_once_a_minute():
+    """Each warning is followed by one line about the recovery."""
+    logger = Mock()
+    verdicts(lambda t: sample(hung_storage="it hangs" * (t % 2)), 120, logger)
+    assert (logger.warning.call_count, logger.info.call_count) == (2, 2)
+
+
+def test_member_without_entries_ends_waits_and_stays_ready(run, start_node, layout, eventually, monkeypatch):
+    """Workers learn the verdict and its end. The status and the report for other members name it."""
+    impairment = judge(Facts(no_entries_s=5))
+
+    async def scenario():
+        async with start_node() as node:
+            store = worker.SocketStore(worker.resolved_config(layout.resolved_file), layout, NoChecks)
+            await store.start()
+            monitor = store.leader_monitor()
+            with monkeypatch.context() as patched:
+                patched.setattr("raftkv_server.node.health.monitor.judge", lambda _facts: impairment)
+                await eventually(lambda: monitor.impairment == "no_entries")
+                status = await store.status()
+                with pytest.raises(Unavailable, match="receives no entries"):
+                    monitor.raise_if_cut_off()
+                assert (status["ready"], status["impaired"], status["impairment"]) == (
+                    True,
+                    True,
+                    impairment._asdict(),
+                )
+                assert "impaired" in [finding["check"] for finding in status["findings"]]
+                peer = Mock(ask_member=lambda _id, request, _s: node.parts.damage.member_service.answer(request))
+                report = await ask_health(peer, "node1", 1)
+                assert (report.impairment, report.can_lead) == (impairment, False)
+                assert len(msgspec.msgpack.encode(report)) < 500
+            node.parts.reads.health.poll()
+            await store.status()
+            monitor.raise_if_cut_off()
+            await store.close()
+
+    run(scenario())
+
+
+def test_older_member_is_unknown(run):
+    """Release 0.1.7 refuses the request for a report."""
+    engine = Mock(ask_member=AsyncMock(return_value=msgspec.msgpack.encode([b"", "Invalid value 'health'"])))
+    assert not run(ask_health(engine, "b", 1)).is_known
+
+
+def test_impairment_is_reported_when_the_status_is_too_large_to_arrive(run):
+    """The asked node names the member and the cause from its small report."""
+    engine = Mock(members=lambda: [Member("b", "b:1")], observers=tuple)
+    engine.ask_description = AsyncMock(side_effect=Unavailable("timeout"))
+    report = HealthReport(is_known=True, impairment=judge(Facts(commit_stalled_s=5)))
+    statuses = run(ask_members(engine, "a", AsyncMock(return_value={"findings": []}), AsyncMock(return_value=report)))
+    (finding,) = statuses["a"]["findings"]
+    assert finding["severity"] == "critical"
+    assert finding["summary"].startswith("b is impaired, as writes cannot commit")

@@ -1,0 +1,23 @@
+"""On a saturated link, the proposer sends only writes that can still finish."""
+
+from collections import deque
+from unittest.mock import Mock
+
+from raftkv_server.node.writes.batches import Batch
+from raftkv_server.node.writes.byte_window import ByteWindow
+
+
+def test_writes_that_would_expire_in_flight_are_refused():
+    """One slow entry refuses nothing. After several, a write needs twice their latency, unless it is the last."""
+    window = ByteWindow(0)
+
+    def queue_of(*deadlines):
+        return deque(Batch(Mock(), 0, [bytes(50_000)], deadline) for deadline in deadlines)
+
+    def refused_after_a_slow_entry(*deadlines):
+        window.end(window.take_next(queue_of(5), 0), 1.0)
+        return [batch.deadline for batch in window.take_hopeless(queue_of(*deadlines), 0)]
+
+    assert refused_after_a_slow_entry(0.5, 1.5, 2.5, 5) == []
+    assert refused_after_a_slow_entry(0.5, 1.5, 2.5, 5) == [0.5, 1.5]
+    assert refused_after_a_slow_entry(0.5, 1.5) == [0.5]
