@@ -7,6 +7,9 @@ rounds. Each round has new clusters, one after the other. A pause of 3 s lasted 
 
 With --restart nothing is killed. Instead, each node in turn is stopped normally and started again, as for an upgrade.
 The output shows the longest time in each round between two acknowledged writes of a client that retries.
+
+With --impaired the leader keeps running, with a slow disk or a faulty link. The output shows the median time until
+puts at the other two members are quick again. This needs root, nftables and strace.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
+from benchmarks.rig.impaired_leader import LIMIT_S, impair_leader
 from benchmarks.rig.peers import GRPC, VALUE, answer, etcd, etcd_urls, raftkv
 from benchmarks.rig.processes import command_line, processes
 from raftkv_client import Client, RequestError
@@ -33,6 +37,7 @@ from raftkv_server.process.python_build import this_python
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_block
 from tools.go.programs import build
+from tools.testing.gray_faults import FAULTS
 
 ATTEMPT_S = 0.25
 """Timeout after which the client tries again."""
@@ -153,15 +158,27 @@ def longest_gap(urls: list[str], number: int) -> float:
     return longest
 
 
+def compare_impaired(stores: list[str], rounds: int) -> None:
+    print(f"| fault at the leader | {' | '.join(stores)} |\n|---|{'---|' * len(stores)}")
+    for fault in FAULTS:
+        medians = [statistics.median(impair_leader(store, fault) for _ in range(rounds)) for store in stores]
+        cells = [f"{seconds:.1f} s" if seconds < LIMIT_S else f"over {LIMIT_S:g} s" for seconds in medians]
+        print(f"| {fault} | {' | '.join(cells)} |", flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kills", type=int, default=9, help="number of kills, or of rounds with --restart")
+    parser.add_argument("--kills", type=int, default=9, help="number of kills, or of rounds")
     parser.add_argument("--restart", action="store_true", help="restart the nodes normally, one after the other")
     parser.add_argument("--engine", default="", help="only this consensus engine")
     parser.add_argument("--silent", action="store_true", help="stop the leader instead of killing it")
+    parser.add_argument("--impaired", action="store_true", help="make the leader slow or half-connected")
     arguments = parser.parse_args()
     print(this_python(), flush=True)
     engines = [arguments.engine] if arguments.engine else ["sidecar", "pysyncobj"]
+    if arguments.impaired:
+        compare_impaired(["etcd", *engines], arguments.kills)
+        return
     if arguments.restart:
         for engine in engines:
             with (

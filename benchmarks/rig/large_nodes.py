@@ -56,6 +56,8 @@ class Member(ABC):
         self.client, self.bind, self.http, self.management = (f"127.0.0.1:{port}" for port in free_ports(4))
         self.peer = self.bind
         """Where the other members reach it."""
+        self.enter: Sequence[str] = ()
+        """A prefix for its command."""
         self.process: subprocess.Popen[bytes] | None = None
         self._channel = grpc.insecure_channel(self.client, _CHANNEL)
 
@@ -85,7 +87,9 @@ class Member(ABC):
 
     def _spawn(self, argv: Sequence[str], environ: Mapping[str, str]) -> None:
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(argv, stdout=log, stderr=log, env={**os.environ, **environ})
+            self.process = subprocess.Popen(
+                [*self.enter, *argv], stdout=log, stderr=log, env={**os.environ, **environ}
+            )
 
     def stop(self) -> None:
         if self.process is not None:

@@ -27,7 +27,7 @@ from raftkv_testing.mounts import Image, Mounts
 from raftkv_testing.namespaces import Network
 from raftkv_testing.ports import free_ports
 from tests.robustness.client import ADMIN_TOKEN, AS_ADMIN
-from tests.robustness.invariants import duplicate_leaders, rows, unsound
+from tests.robustness.invariants import LED, duplicate_leaders, rows, unsound
 
 __all__ = ["AUDITED", "KEEP_ENTRIES", "NAMES", "Cluster", "SoakNode", "output_tail"]
 
@@ -281,7 +281,13 @@ class Cluster:
 
     def duplicate_leaders(self) -> list[str]:
         """Describe each term that had two leaders since the first start, counting nodes that are gone."""
-        return duplicate_leaders(log.read_text(errors="replace") for log in self._folder.glob("*/output.log"))
+        return duplicate_leaders(self._logs())
+
+    def terms_led(self) -> set[int]:
+        return {int(term) for log in self._logs() for _node_id, term in LED.findall(log)}
+
+    def _logs(self) -> Iterator[str]:
+        return (log.read_text(errors="replace") for log in self._folder.glob("*/output.log"))
 
     def differences(self, patience_s: float = PATIENCE_S) -> list[str]:
         """Describe each difference between the nodes, and each inconsistency within one. Writes must have stopped."""

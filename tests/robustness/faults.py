@@ -17,7 +17,7 @@ import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import combinations, product
 from typing import Final
@@ -26,10 +26,12 @@ from raftkv_core._util.files import sync
 from raftkv_testing.deployment import Deployment, ProcessKind, wait_for
 from raftkv_testing.namespaces import Host, Network
 from tests.robustness.cluster import PATIENCE_S, Cluster, output_tail
+from tests.robustness.gray import GRAY
 from tests.robustness.hangs import ENGINE_HANGS, HANGS
 from tests.robustness.heavy import HEAVY
 from tests.robustness.overload import Period
 from tests.robustness.workload import Workload
+from tools.testing.gray_faults import firewall
 
 __all__ = [
     "COMPACTIONS",
@@ -72,6 +74,8 @@ class Run:
     """Time until every node served again, after each fault and restart."""
     replaced: Counter[tuple[int, ProcessKind]] = field(default_factory=Counter)
     """Hung processes that were replaced, by their supervisor's pid and their kind."""
+    unexplained: Counter[str] = field(default_factory=Counter)
+    """Leader changes that the fault of the time does not explain, by that fault."""
     periods: list[Period] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
@@ -80,12 +84,17 @@ class Run:
 
     def do(self, name: str) -> None:
         """Inject one fault and wait for the recovery."""
-        began = time.monotonic()
+        began, terms = time.monotonic(), self.cluster.terms_led()
         try:
             self.happen(name)
             self.recover()
+            if name in KEEP_THE_LEADER:
+                self.note_leader_changes(name, terms, explained=0)
         finally:
             self.periods.append(Period(name, began, time.monotonic()))
+
+    def note_leader_changes(self, name: str, terms_before: set[int], *, explained: int) -> None:
+        self.unexplained += Counter({name: max(0, len(self.cluster.terms_led() - terms_before) - explained)})
 
     def recover(self) -> None:
         """Return when every node serves and writes go on."""
@@ -420,17 +429,8 @@ def reject_one_way(run: Run) -> None:
         run.a_while(1.0)
 
 
-@contextmanager
-def _rejecting(run: Run, machine: str, which: str) -> Iterator[None]:
-    nft = [*run.network.hosts[machine].enter, "nft"]
-    rule = f"iifname eth0 {which} meta l4proto tcp reject with tcp reset"
-    subprocess.run(
-        [*nft, f"table ip wall {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}"], check=True
-    )
-    try:
-        yield
-    finally:
-        subprocess.run([*nft, "delete table ip wall"], check=True)
+def _rejecting(run: Run, machine: str, which: str) -> AbstractContextManager[None]:
+    return firewall(run.network.hosts[machine], f"{which} meta l4proto tcp reject with tcp reset")
 
 
 def lose_packets(run: Run) -> None:
@@ -568,6 +568,13 @@ COMPACTIONS: Final[dict[str, Callable[[Run], None]]] = {
     "compact at the newest revision": compact_at_the_newest_revision,
     "restart under compactions": restart_under_compactions,
 }
+KEEP_THE_LEADER: Final = {
+    *HEAVY,
+    "kill a follower",
+    "kill a worker",
+    "kill a master",
+    "compact at the newest revision",
+}
 FAULTS: Final = (
     PROCESSES | ENGINES | MEMBERS | OBSERVERS | NETWORK | REJECTS | DISK | COMPACTIONS | HEAVY | HANGS | ENGINE_HANGS
-)
+) | GRAY

@@ -84,6 +84,8 @@ class Outcome:
     """The fault during which the run ended early, if the machine was not overloaded then."""
     slow: list[str] = field(default_factory=list)
     """Pauses in writes that the caller has found too long."""
+    unexplained: Counter[str] = field(default_factory=Counter)
+    """See `Run`."""
     notes: list[str] = field(default_factory=list)
     broken_off: list[str] = field(default_factory=list)
     """The reason why the run ended early, and the checks that could not run then."""
@@ -126,6 +128,7 @@ class Outcome:
             *(f"long turn of an event loop: {turn}" for turn in (self.turns or [])[:TURNS_SHOWN] if turn.seconds),
             f"differences between the nodes: {_found(self.differences)}",
             f"terms with two leaders: {_found(self.duplicate_leaders)}",
+            f"leader changes that no fault explains: {_counted(self.unexplained) or 'none'}",
             f"verdict: {verdict} ({verdict.keys} keys, at most {verdict.longest} operations each)",
             *(f"overload: {span}" for span in self.overload or ["none"]),
             *(f"too slow: {pause}" for pause in self.slow),
@@ -246,6 +249,7 @@ def run(
             history=history.path,
             overload=describe_overload(samples, done.periods),
             quiet_failure=failed_in.name if failed_in and not was_overloaded(samples, failed_in) else "",
+            unexplained=done.unexplained,
             notes=done.notes,
             broken_off=broken_off,
             interrupted=interrupted,

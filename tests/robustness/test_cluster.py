@@ -15,6 +15,7 @@ from raftkv_testing.namespaces import Network
 from tests.robustness.cluster import NAMES, Cluster
 from tests.robustness.engines import ALL, APART, IN_THE_NODE
 from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, Run
+from tests.robustness.gray import GRAY, NEEDS
 from tests.robustness.hangs import HANGS, SERVICE
 from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run
@@ -114,6 +115,18 @@ def test_networks_that_part(tmp_path: Path, engine: str, report: Report) -> None
     report(outcome)
     assert outcome.faults == []
     assert outcome.happened == dict.fromkeys(NETWORK, 1)
+
+
+@each_engine
+@pytest.mark.needs(*NEEDS)
+@pytest.mark.long
+def test_slow_and_half_connected_members(tmp_path: Path, engine: str, report: Report) -> None:
+    """Clients of the other two members return to normal latency while each fault lasts."""
+    with Network(NAMES) as network:
+        outcome = run(tmp_path, each_of(GRAY), engine=engine, network=network)
+    report(outcome)
+    assert outcome.faults == []
+    assert outcome.pauses_s.keys() == GRAY.keys()
 
 
 @pytest.mark.parametrize("engine", IN_THE_NODE)

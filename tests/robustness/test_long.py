@@ -36,6 +36,7 @@ from tests.robustness.faults import (
     Run,
     set_role,
 )
+from tests.robustness.gray import GRAY, NEEDS, slow_recoveries
 from tests.robustness.hangs import ENGINE_HANGS, HANGS, SERVICE
 from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run, slow_restarts
@@ -78,6 +79,7 @@ def test_everything_together(
         for needs, faults, option, made in (
             (("root", "namespaces", "packet_filters"), NETWORK, "network", lambda: Network(machines)),
             (("root", "namespaces", "packet_filters", "nft"), REJECTS, "network", None),
+            (NEEDS, GRAY, "network", None),
             (("root", "loop_devices", "mount"), DISK, "mounts", Mounts),
         ):
             if reasons := [reason for need in needs if (reason := missing(need))]:
@@ -107,7 +109,7 @@ def test_everything_together(
             **options,
         )
     if minutes:  # never in a short run, which may meet one slow moment and no other
-        outcome.slow = slow_restarts(outcome.pauses_s)
+        outcome.slow = slow_restarts(outcome.pauses_s) + slow_recoveries(outcome.pauses_s)
         missed = [name for name in names if name not in outcome.happened]
         notes.append(f"faults that the run did not reach: {', '.join(missed) or 'none'}")
     outcome.notes += notes
@@ -117,6 +119,7 @@ def test_everything_together(
     assert outcome.tried["read"]
     if minutes:
         assert outcome.compactions
+        assert not outcome.unexplained
 
 
 @pytest.mark.parametrize("engine", ALL)
