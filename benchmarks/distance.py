@@ -56,6 +56,10 @@ def advertise(binds: Sequence[str], round_trip_ms: float, stack: ExitStack) -> S
 def start(store: str, folder: Path, round_trip_ms: float, stack: ExitStack) -> Sequence[Member]:
     folder.mkdir()
     members = [Etcd(folder, name) if store == "etcd" else Raftkv(folder, name, store) for name in NAMES]
+    return start_members(members, round_trip_ms, stack)
+
+
+def start_members(members: Sequence[Member], round_trip_ms: float, stack: ExitStack) -> Sequence[Member]:
     for member, address in zip(
         members, advertise([each.bind for each in members], round_trip_ms, stack), strict=True
     ):

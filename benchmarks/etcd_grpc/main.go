@@ -76,7 +76,11 @@ func main() {
 	case "watch":
 		found = watch(clients, *workers, duration)
 	default:
-		found = run(prepare, clients, *workers, *keys, duration)
+		if *rate > 0 {
+			found = offer(prepare, clients, *keys, duration)
+		} else {
+			found = run(prepare, clients, *workers, *keys, duration)
+		}
 	}
 	if err := json.NewEncoder(os.Stdout).Encode(found); err != nil {
 		fail(err)

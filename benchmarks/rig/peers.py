@@ -35,6 +35,7 @@ __all__ = [
     "median",
     "need",
     "progress",
+    "python_path",
     "raftkv",
     "wrk",
 ]
@@ -129,9 +130,7 @@ def raftkv(
     environ = {"RAFTKV_LOG__SYNC": "false"} if change == "unsynced" else {}
     environ.update(settings or {})
     if source is not None:
-        own = (_metadata(source, folder), source, *sorted((source / "plugins").iterdir()))
-        paths = (*os.environ.get("PYTHONPATH", "").split(os.pathsep), *own)
-        environ["PYTHONPATH"] = os.pathsep.join(map(str, filter(None, paths)))
+        environ["PYTHONPATH"] = python_path(source, folder)
     urls = [f"http://127.0.0.1:{port + number}" for number in range(nodes)]
     with running(argv, [f"{url}/readyz" for url in urls], folder / f"{name}.log", environ, source) as process:
         yield leader_first(urls), process
@@ -145,6 +144,13 @@ def etcd_urls(urls: list[str], etcd_port: int) -> list[str]:
     """Return the addresses for etcd's clients of the nodes that `raftkv` yielded, in the same order."""
     ports = [urllib.parse.urlsplit(url).port or 0 for url in urls]
     return [f"http://127.0.0.1:{etcd_port + port - min(ports)}" for port in ports]
+
+
+def python_path(source: Path, folder: Path) -> str:
+    """Return the PYTHONPATH that runs another copy of this repository. Its metadata is written into `folder`."""
+    own = (_metadata(source, folder), source, *sorted((source / "plugins").iterdir()))
+    paths = (*os.environ.get("PYTHONPATH", "").split(os.pathsep), *own)
+    return os.pathsep.join(map(str, filter(None, paths)))
 
 
 def _metadata(source: Path, folder: Path) -> Path:
@@ -238,11 +244,19 @@ def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int
 
 
 def etcd_grpc(
-    url: str, operation: str, *, seconds: float, workers: int, connections: int, watches: int = 0, keys: int = 10_000
+    url: str,
+    operation: str,
+    *,
+    seconds: float,
+    workers: int,
+    connections: int,
+    watches: int = 0,
+    keys: int = 10_000,
+    rate: float = 0,
 ) -> Measured:
     """Run etcd's own client once: one of its operations, by a number of workers that share the connections.
     Meanwhile `watches` watch other keys. Raises RuntimeError if the program cannot be built or the server does not
-    answer."""
+    answer. With a `rate`, it offers that many requests a second instead."""
     arguments = {
         "url": url,
         "operation": operation,
@@ -251,6 +265,7 @@ def etcd_grpc(
         "connections": str(min(workers, connections)),
         "watches": str(watches),
         "keys": str(keys),
+        "rate": f"{rate:g}",
     }
     words = [word for name, value in arguments.items() for word in (f"-{name}", value)]
     found = json.loads(run_program(GRPC, words))
