@@ -7,7 +7,7 @@
 - Tests must leave no process behind.
 - Signals have their default actions, even if a background shell or nohup had them ignored.
 - Random examples are the same in each run, so that a failure comes from the change. `--hypothesis-profile=long` draws
-  new and more examples; `short` draws fewer, for the gate.
+  new and more examples; `short` draws fewer for the gate, and does not shrink a failure.
 - With TEST_REPORT=FILE, the results and the reasons for skips are written there for `make test`.
 """
 
@@ -32,7 +32,7 @@ import pytest
 
 try:
     import psutil
-    from hypothesis import HealthCheck, settings
+    from hypothesis import HealthCheck, Phase, settings
 
     from raftkv_core.registry.files import files_in_environment
     from raftkv_core.registry.loading import PluginEntryPoint, installed_entry_points, load_entry_point
@@ -48,7 +48,9 @@ gc.set_threshold(50_000)  # with the default, garbage collection takes a third o
 settings.register_profile(
     "patient", deadline=None, derandomize=True, database=None, suppress_health_check=[HealthCheck.too_slow]
 )
-settings.register_profile("short", settings.get_profile("patient"), max_examples=10)
+settings.register_profile(
+    "short", settings.get_profile("patient"), max_examples=10, phases=[Phase.explicit, Phase.generate]
+)
 settings.register_profile("long", max_examples=1_500, deadline=None, print_blob=True)
 settings.load_profile("patient")  # unless --hypothesis-profile says otherwise
 

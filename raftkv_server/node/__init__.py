@@ -38,6 +38,7 @@ Read it in this order:
     shared_options         what all members must have in common
     health/                whether this member is healthy or impaired
     leadership             moving leadership away from an impaired member, and to the highest priority
+    resolver               the addresses of members, also while DNS fails
     systemd                telling systemd that the node is ready
     users, audit           sending the users to workers; the audit log
     environment, faults    the clock and network given to plugins; blaming a plugin for its errors

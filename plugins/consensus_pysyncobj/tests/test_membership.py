@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from unittest import mock
 
 import pytest
+from raftkv_consensus_pysyncobj.messages import Takeover
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ
 from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 from raftkv_consensus_pysyncobj.wire import Wire
@@ -151,7 +152,14 @@ class TestMembers(Nodes):
         target = cluster.others(leader)[0]
         await leader.write()
         await cluster.settle()
-        cluster.network.cut(leader.node_id, target.node_id)
+        send = engine_of(leader).send
+
+        def cut_before_takeover(peer, message):
+            if isinstance(message, Takeover):
+                cluster.network.cut(leader.node_id, target.node_id)
+            return send(peer, message)
+
+        engine_of(leader).send = cut_before_takeover
         with pytest.raises(OutcomeUnknown, match="did not take over in time"):
             await soon(leader.engine.transfer_leadership(target.node_id, 0.2))
         cluster.network.heal()

@@ -411,3 +411,19 @@ async def test_a_refusal_without_a_witness_awaits_all_that_are_members(rig: Rig)
     left = encode_members({each.node_id: each.address for each in rig.members[:2]})
     await rig.follow(Entry(2, 5, EntryKind.CONFIG, left))
     assert Vote(6) in await rig.hear("node2", VoteRequest(6, 9, 5, takeover=True))
+
+
+@on_rig
+async def test_new_leader_changes_no_membership_before_its_first_commit(rig: Rig) -> None:
+    """A former leader's uncommitted change could otherwise form a second majority."""
+    await rig.follow(entry(2, 5), commit=2)
+    term = await rig.lead()
+    no_op = rig.engine.log.last_index
+    change = asyncio.ensure_future(rig.engine.remove_member("node3", 5))
+    for peer in ("node2", "node3") * 3:
+        await rig.hear(peer, Ack(term, rig.engine.raft.round, True, no_op - 1))
+    assert rig.engine.log.last_index == no_op
+    await rig.hear("node2", Ack(term, rig.engine.raft.round, True, no_op))
+    assert rig.engine.membership.index == no_op + 1
+    await rig.hear("node2", Ack(term, rig.engine.raft.round, True, no_op + 1))
+    await change

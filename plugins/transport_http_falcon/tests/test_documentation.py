@@ -41,7 +41,10 @@ def test_every_header_is_described() -> None:
     """The reference has all of our own headers."""
     code = "".join(source.read_text() for source in SOURCES)
     found = set(
-        re.findall(r"[\"f](raftkv-(?:revision|epoch|left|level|node|deleted|lease|replayed|succeeds|writer))\b", code)
+        re.findall(
+            r"[\"f](raftkv-(?:revision|epoch|left|level|node|deleted|lease|replayed|succeeds|impaired|writer))\b",
+            code,
+        )
     )
     documented = {name.lower() for name in re.findall(r"`(Raftkv-\w+)`", section("One key"))}
     assert found == documented

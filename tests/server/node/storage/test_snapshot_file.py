@@ -302,7 +302,8 @@ def test_few_streams_run_at_once_and_none_stalls_for_ever(
     """A receiver that takes nothing loses its place, even if it never goes away."""
 
     async def work() -> None:
-        limits = SenderLimits(tmp_path, tmp_path, 3_600.0, senders=threading.Semaphore(1))
+        monkeypatch.setattr(snapshot_sender, "SENDERS_MAX", 1)
+        limits = SenderLimits(tmp_path, tmp_path, 3_600.0)
         stalled = await SnapshotSender.begin(storage.read, limits)
         with pytest.raises(Overloaded, match="retry when one has ended"):
             await SnapshotSender.begin(storage.read, limits)
