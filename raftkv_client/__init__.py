@@ -15,7 +15,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from raftkv_client._moved import MOVED, Finder
-from raftkv_client.client import Client
+from raftkv_client.client import Client, Lease, Lock, Stream, Watch
 from raftkv_client.errors import (
     ClientError,
     Compacted,
@@ -38,10 +38,15 @@ from raftkv_client.steps.quotas import Quota, Usage
 from raftkv_client.values import Change, Entry, Line, Transacted
 
 if TYPE_CHECKING:
-    from raftkv_client.aio import AsyncClient
+    from raftkv_client.aio import AsyncClient, AsyncLease, AsyncLock, AsyncStream, AsyncView
+    from raftkv_client.view import View
 
 __all__ = [
     "AsyncClient",
+    "AsyncLease",
+    "AsyncLock",
+    "AsyncStream",
+    "AsyncView",
     "Change",
     "Client",
     "ClientError",
@@ -52,7 +57,9 @@ __all__ = [
     "Held",
     "InvalidRequest",
     "KeyRevert",
+    "Lease",
     "Line",
+    "Lock",
     "Lost",
     "NoSpace",
     "OutcomeUnknown",
@@ -62,22 +69,23 @@ __all__ = [
     "QuotaExceeded",
     "RequestError",
     "RevertPlan",
+    "Stream",
     "Transacted",
     "Unauthorized",
     "Unavailable",
     "Usage",
     "Version",
+    "View",
+    "Watch",
 ]
 
 sys.meta_path.append(Finder())
 
 
 def __getattr__(name: str) -> object:
-    """Import AsyncClient on first use: asyncio takes longer to import than everything else here, and few need it."""
-    if name == "AsyncClient":
-        from raftkv_client.aio import AsyncClient  # noqa: PLC0415
-
-        return AsyncClient
+    """Import some classes on first use: asyncio and logging take longer to import than everything else here."""
+    if name in __all__:
+        return getattr(import_module("raftkv_client.view" if name == "View" else "raftkv_client.aio"), name)
     if f"{__name__}.{name}" in MOVED:
         return import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

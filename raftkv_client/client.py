@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
-from raftkv_client.background.abandoned import wait_for_releases
+from raftkv_client.background.abandoned import limit_releases, wait_for_releases
 from raftkv_client.background.renewal import THREAD_LIFE_MIN_S, renew_on_thread
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.request_log import is_logging_requests
@@ -78,6 +78,7 @@ class Client:
 
     def close(self) -> None:
         """Close idle connections, and a `file:` store that no other client uses. The client remains usable."""
+        limit_releases(self._operations)
         wait_for_releases(self._operations)
         self._pool.close()
         if local := self._operations.nodes.local:
@@ -375,8 +376,8 @@ class Client:
         """A lock for a `with` block: only one program at a time is inside. Threads that share it take turns.
 
         ttl: seconds after which others can take the lock if its holder stops renewing it.
-        wait: seconds to wait for the lock, without limit by default; 0: not at all. When they are over, `with` raises
-            Held.
+        wait: seconds to wait for other holders, without limit by default; 0: not at all. When they are over, `with`
+            raises Held. In an outage, the client's `timeout` comes on top.
         holder: the name that others see; by default the host name and process id.
         shared: hold it as a reader, together with other readers. Readers and writers get it in order of arrival.
         """

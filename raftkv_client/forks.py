@@ -6,18 +6,21 @@ belongs to one process also compares process ids.
 
 from __future__ import annotations
 
+import _thread
 import mmap
 import os
 import sys
+import threading
 from collections.abc import Callable
 from typing import Final
 
 from raftkv_client import system
 
-__all__ = ["call_after_fork", "is_uwsgi_master", "shared_float"]
+__all__ = ["call_after_fork", "is_uwsgi_master", "process_mutex", "shared_float", "start_daemon"]
 
 _UNUSED: Final[dict[int, list[memoryview[float]]]] = {}
 """Shared floats that were not handed out yet, by the process that may do so."""
+_MUTEXES: Final[dict[int, threading.RLock]] = {}
 
 
 def call_after_fork(function: Callable[[], None]) -> None:
@@ -41,6 +44,21 @@ def is_uwsgi_master() -> bool:
     if uwsgi is None or not hasattr(uwsgi, "worker_id"):
         return False
     return uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())  # 0: the first worker forks the others
+
+
+def process_mutex() -> threading.RLock:
+    """Return a mutex for brief bookkeeping. Each process has its own, as a child may inherit a locked one."""
+    return _MUTEXES.get(os.getpid()) or _MUTEXES.setdefault(os.getpid(), threading.RLock())
+
+
+def start_daemon(function: Callable[[], None], name: str | None = None) -> None:
+    """Run a function on a daemon thread, also from a fork hook. Raises RuntimeError if no thread can start."""
+    if "gevent.monkey" in sys.modules:
+        # `Thread.start` would run gevent's loop before gevent has reset it for the child, and a look-up would hang.
+        # And a `Thread` ends with a KeyError if gevent has patched since its start.
+        _thread.start_new_thread(function, ())
+    else:
+        threading.Thread(target=function, name=name, daemon=True).start()
 
 
 def shared_float(value: float) -> memoryview[float]:

@@ -5,6 +5,7 @@ Most are chosen by what Python offers at that moment, because eventlet removes c
 
 from __future__ import annotations
 
+import _socket
 import errno
 import io
 import os
@@ -76,8 +77,9 @@ def error_of_socket(code: int) -> OSError:
 
 def shut_down(sock: socket.socket) -> None:
     """End a connection that another thread may be using. Raises OSError."""
-    if hasattr(socket.socket, "shutdown"):
-        socket.socket.shutdown(sock, socket.SHUT_RDWR)  # the TLS socket's own method is not thread-safe
+    # A TLS socket's own method is not thread-safe. gevent may have replaced `socket.socket` since `sock` was made.
+    if _socket.socket in type(sock).__mro__:
+        _socket.socket.shutdown(sock, socket.SHUT_RDWR)
     else:
         sock.shutdown(socket.SHUT_RDWR)
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from inspect import iscoroutinefunction
 from typing import Final, TypeVar
 
@@ -12,7 +14,7 @@ from raftkv_client.base_view import BaseView, F
 from raftkv_client.connections.attempts import clock
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.sockets import BlockingPool, Stopped
-from raftkv_client.forks import is_uwsgi_master
+from raftkv_client.forks import is_uwsgi_master, start_daemon
 from raftkv_client.steps.mirror import Follower
 
 __all__ = ["View"]
@@ -20,6 +22,12 @@ __all__ = ["View"]
 V = TypeVar("V")
 CATCH_UP_S: Final = 1.0
 """How long reads in a new child process wait for a view that is behind: it may have stood still since the fork."""
+
+
+class _ThreadRole(threading.local):
+    """Marks a view's own thread. `current_thread()` would not do: its result changes when gevent patches late."""
+
+    is_follower = False
 
 
 class View(BaseView[V]):
@@ -65,7 +73,7 @@ class View(BaseView[V]):
             takes up to the view's `interval`, and so does a revision that changed no key of the view.
         """
         self._notice_fork()
-        is_reached = self._goal(revision, is_in_callback=threading.current_thread() is self._thread)
+        is_reached = self._goal(revision, is_in_callback=self._role.is_follower)
         if is_uwsgi_master():
             self._follow_here(is_reached, timeout)
         with self._mutex:
@@ -77,18 +85,19 @@ class View(BaseView[V]):
         self._mutex = threading.RLock()
         """Taken directly: Ctrl-C in the `with` of a Condition can leave its mutex taken."""
         self._progress = threading.Condition(self._mutex)
-        self._thread = threading.Thread(target=self._follow, name=f"view of {self._follower.prefix!r}", daemon=True)
+        self._role = _ThreadRole()
         if not (self._is_closed or is_uwsgi_master()):
-            self._thread.start()
+            start_daemon(partial(self._follow, pool), f"view of {self._follower.prefix!r}")
 
     def _after_fork(self) -> None:
         """Start at once, not at the next read: a worker may be idle for hours before its first request."""
         self._catch_up_until = clock() + CATCH_UP_S
+        self._pool.stop()  # under gevent, the parent's thread is a greenlet, which survives the fork
         self._start(BlockingPool())
 
     def _resume(self) -> None:
         self._notice_fork()
-        if self._catch_up_until and threading.current_thread() is not self._thread:
+        if self._catch_up_until and not self._role.is_follower:
             follower = self._follower
             with self._mutex:
                 self._progress.wait_for(
@@ -97,11 +106,11 @@ class View(BaseView[V]):
                 )
             self._catch_up_until = 0.0
 
-    def _follow(self) -> None:
-        pool = self._pool
+    def _follow(self, pool: BlockingPool) -> None:
+        self._role.is_follower = True
         try:
             with suppress(Stopped):
-                while not self._is_closed:
+                while not self._is_closed and pool is self._pool:
                     self._announce()
                     with background_work():
                         pool.run(self._follower.advance(), self._pause)
@@ -110,7 +119,7 @@ class View(BaseView[V]):
 
     def _follow_here(self, is_reached: Callable[[], bool], timeout: float) -> None:
         """Follow the store on the calling thread, in a process that must not have another."""
-        until, unused, self._thread = clock() + timeout, self._thread, threading.current_thread()
+        until, self._role.is_follower = clock() + timeout, True
         try:
             while not is_reached():
                 if clock() >= until:
@@ -118,16 +127,16 @@ class View(BaseView[V]):
                 self._pool.run(self._follower.advance())
                 self._announce()
         finally:
-            self._thread = unused
+            self._role.is_follower = False
 
     def _announce(self) -> None:
-        state = self._follower.state
+        state, process = self._follower.state, os.getpid()
         for callback in self._due_callbacks(state):
             try:
                 callback(state.changed)
             except BaseException as error:  # noqa: BLE001 - even `sys.exit` would only end this thread
                 self._log_failure(callback, error)
-            if threading.current_thread() is not self._thread:  # it has forked, and the child has a new thread
+            if os.getpid() != process:  # it has forked, and the child has a new thread
                 raise Stopped
         with self._mutex:
             self._announced = state

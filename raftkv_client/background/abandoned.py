@@ -1,4 +1,4 @@
-"""Releases the claims of callers that were cancelled or interrupted, as soon as the store answers.
+"""Releases the claims that a cancellation, an interrupt or an outage left behind, as soon as the store responds.
 
 Threads do that for both clients, because a cancelled task often takes its event loop with it.
 """
@@ -7,27 +7,39 @@ from __future__ import annotations
 
 import atexit
 import os
-import threading
+import time
 from collections import deque
 from contextlib import closing, suppress
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final
 
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.sockets import BlockingPool
+from raftkv_client.forks import process_mutex, start_daemon
 from raftkv_client.latch import Latch
 from raftkv_client.steps.leases import GIVE_UP_S, Hold, clock
 from raftkv_client.steps.operations import Operations
 
-__all__ = ["pending_releases", "release_later", "wait_for_releases"]
+__all__ = ["limit_releases", "pending_releases", "release_later", "wait_for_releases"]
 
 THREADS_MAX: Final = 8
 """For each client, as thousands of tasks may be cancelled at once."""
+OUTAGE_MAX_S: Final = 3_600.0
+"""How long a release is retried beyond its time to live, as leases do not age while the store is down."""
+_BACKOFF_S: Final = 0.2
 
 
-class _Release(NamedTuple):
-    hold: Hold
-    abandoned_at: float
-    done: Latch
+class _Release:
+    def __init__(self, hold: Hold) -> None:
+        self.hold = hold
+        self.abandoned_at = clock()
+        self.extra_s = OUTAGE_MAX_S
+        self.done = Latch()
+
+    @property
+    def left_s(self) -> float:
+        """How much longer it is retried."""
+        return self.abandoned_at + self.hold.ttl + self.extra_s - clock()
 
     @property
     def grace_s(self) -> float:
@@ -39,33 +51,41 @@ _Lane = tuple[int, Operations, int]
 """A process, a client, and the number of one of its threads."""
 _QUEUES: Final[dict[_Lane, deque[_Release]]] = {}
 """Each has a thread, which works on the first release."""
-_LOCKS: Final[dict[int, threading.RLock]] = {}
-"""By process, as a child may inherit a taken one."""
 
 
 def release_later(hold: Hold) -> Latch:
     """Release a hold that has ended. The result is set when that is done or given up."""
-    release = _Release(hold, clock(), Latch())
+    release = _Release(hold)
     lanes = [(os.getpid(), hold.operations, number) for number in range(THREADS_MAX)]
-    with _lock():
+    with process_mutex():
         lane = min(lanes, key=lambda each: len(_QUEUES.get(each, ())))
         if lane in _QUEUES:
             _QUEUES[lane].append(release)
         else:
             queue = deque([release])
             with suppress(RuntimeError):  # the program is ending, and the claim will expire
-                threading.Thread(target=_work, args=(lane, queue), daemon=True).start()
+                start_daemon(partial(_work, lane, queue))
                 _QUEUES[lane] = queue
     return release.done
 
 
+def limit_releases(operations: Operations) -> None:
+    """Retry the releases of a client that is being closed only for their time to live and the client's timeout."""
+    for release in _list_releases(operations):
+        release.extra_s = operations.timeout
+
+
 def pending_releases(operations: Operations | None = None) -> list[_Release]:
     """Return the releases of a client, or of all, that are still worth waiting for."""
+    return [release for release in _list_releases(operations) if release.grace_s > 0]
+
+
+def _list_releases(operations: Operations | None) -> list[_Release]:
     pending: list[_Release] = []
     for (process, client, _number), queue in _QUEUES.copy().items():
         if process == os.getpid() and operations in (None, client):
             pending += queue
-    return [release for release in pending if release.grace_s > 0]
+    return pending
 
 
 @atexit.register
@@ -75,19 +95,17 @@ def wait_for_releases(operations: Operations | None = None) -> None:
         release.done.wait(release.grace_s)
 
 
-def _lock() -> threading.RLock:
-    return _LOCKS.setdefault(os.getpid(), threading.RLock())
-
-
 def _work(lane: _Lane, queue: deque[_Release]) -> None:
     with closing(BlockingPool()) as pool, background_work():
         while queue:
-            hold, abandoned_at, done = queue[0]
-            left_s = abandoned_at + hold.ttl + hold.operations.timeout - clock()
-            if left_s > 0:
-                pool.run(hold.release(left_s))
-            done.set()
-            with _lock():
+            release = queue[0]
+            hold = release.hold
+            while hold.needs_release and release.left_s > 0 and not hold.is_inherited:
+                pool.run(hold.release(hold.operations.timeout))
+                if hold.needs_release:
+                    time.sleep(_BACKOFF_S)
+            release.done.set()
+            with process_mutex():
                 queue.popleft()
                 if not queue:
                     _QUEUES.pop(lane, None)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from typing import Final
 
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.sockets import BlockingPool, Stopped
+from raftkv_client.forks import start_daemon
 from raftkv_client.latch import Latch
 from raftkv_client.steps.keepalive import Renewer
 
@@ -34,5 +34,5 @@ def renew_on_thread(pool: BlockingPool, renewer: Renewer) -> Callable[[], object
         finally:
             renewer.end()
 
-    threading.Thread(target=keep, daemon=True).start()
+    start_daemon(keep)
     return left.set

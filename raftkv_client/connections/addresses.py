@@ -36,7 +36,7 @@ class Race:
     def __init__(self, node: Node, addresses: Addresses, timeout: float, rivals: Rivals) -> None:
         self.pending: dict[int, tuple[Node, socket.socket]] = {}
         self._node = node
-        self._untried = list(addresses)
+        self._untried = sorted(addresses, key=lambda each: node.routes.rank(each[4]))
         self._next = 0.0
         self._until = time.monotonic() + timeout
         self._rivals = rivals.without(node).nodes

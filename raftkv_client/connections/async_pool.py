@@ -17,9 +17,11 @@ from typing import Any, Final, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from raftkv_client.connections.addresses import Addresses, Race
-from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Pause, Steps
+from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Exchange, Pause, Steps
 from raftkv_client.connections.diagnosis import speaks_tls
 from raftkv_client.connections.nodes import Node, Rivals
+from raftkv_client.connections.overdue import POLL_INTERVAL_S, Overdue, Silent
+from raftkv_client.connections.routes import NO_ROUTE
 from raftkv_client.connections.semaphore import FifoSemaphore
 from raftkv_client.connections.sockets import IDLE_S, set_socket_options
 from raftkv_client.connections.wire import BrokenAnswer, NotSent, Response, SpeaksTls
@@ -44,6 +46,9 @@ class AsyncConnection(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.since = 0.0
+        self.route = NO_ROUTE
+        self.timer: asyncio.TimerHandle
+        self._is_complete = False
         self.transport: asyncio.Transport | None = None
         self.answer = Response()
         self._over: asyncio.Future[Response] | None = None
@@ -51,6 +56,7 @@ class AsyncConnection(asyncio.Protocol):
     def ask(self, data: bytes) -> asyncio.Future[Response]:
         """Send a request. The future returns the answer, or raises OSError."""
         self.answer = Response()
+        self.answer.route, self._is_complete = self.route, False
         self._over = over = asyncio.get_running_loop().create_future()
         if self.transport is None:
             self.fail(BrokenAnswer("the connection was closed"))
@@ -64,15 +70,16 @@ class AsyncConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         try:
-            is_over = self.answer.feed(data)
+            self._is_complete = self._is_complete or self.answer.feed(data)
         except BrokenAnswer as error:
             self.fail(error)
+            self.close()
         else:
-            if is_over and self._over is not None and not self._over.done():
+            if self._is_complete and self._over is not None and not self._over.done():
                 self._over.set_result(self.answer)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.abort()  # after a TLS error, Python 3.10 would warn of an unclosed transport
+        self.close()  # after a TLS error, Python 3.10 would warn of an unclosed transport
         self.transport = None
         if exc is None:
             self.data_received(b"")
@@ -83,7 +90,29 @@ class AsyncConnection(asyncio.Protocol):
         if self._over is not None and not self._over.done():
             self._over.set_exception(error)
 
-    def abort(self) -> None:
+    def limit(self, timeout: float, silence_s: float) -> None:
+        """Start `timer`, which fails the request after `timeout`, or after `silence_s` without a response."""
+        loop = asyncio.get_running_loop()
+        if silence_s < timeout:
+            self.timer = loop.call_later(silence_s, self._check_silence, timeout - silence_s)
+        else:
+            self.timer = loop.call_later(timeout, self.fail, TimeoutError("timed out"))
+
+    def _check_silence(self, left_s: float) -> None:
+        if self.answer.status:
+            self.limit(left_s, math.inf)
+        else:
+            self.fail(Silent(self))
+
+    def poll(self) -> Response | None:
+        """Return the response to an overdue request, if all of it has arrived. Raises OSError."""
+        if self._is_complete:
+            return self.answer
+        if self.transport is None:
+            raise BrokenAnswer("the connection was closed")
+        return None
+
+    def close(self) -> None:
         if self.transport is not None:
             self.transport.abort()
 
@@ -118,7 +147,8 @@ class AsyncPool:
                     step = next(steps)
                     continue
                 try:
-                    answer = await self._exchange(*step)
+                    overdue = step[3].overdue
+                    answer = await (self._race(step, overdue) if overdue else self._exchange(*step))
                 except OSError as error:
                     step = steps.throw(error)
                 else:
@@ -130,6 +160,19 @@ class AsyncPool:
             steps.close()  # now, not when the traceback is freed
             raise
 
+    async def _race(self, exchange: Exchange, overdue: Overdue) -> Response:
+        """Like `_exchange`, but return the result of an overdue attempt if that arrives first."""
+        retry = asyncio.ensure_future(self._exchange(*exchange))
+        try:
+            while (result := overdue.poll()) is None:
+                if retry.done():
+                    return retry.result()
+                await asyncio.wait([retry], timeout=POLL_INTERVAL_S)
+            return result
+        finally:
+            if not retry.cancel() and not retry.cancelled():
+                retry.exception()  # or asyncio would log the failure of a retry that is no longer needed
+
     async def _exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals) -> Response:
         """Send a request and return the answer. Raises OSError."""
         home = (os.getpid(), asyncio.get_running_loop())
@@ -140,39 +183,43 @@ class AsyncPool:
         if not await semaphore.acquire(timeout):
             raise NotSent(f"all {self._maximum} connections to it were in use")
         try:
-            kept = None if node.is_removed() else _take(idle)
-            connection = kept or await _connect(node, until - time.monotonic(), rivals)
+            kept = None if node.is_removed() else _take(node, idle)
+            connection = kept or await _connect(node, min(until - time.monotonic(), rivals.silence_s), rivals)
             try:
-                answer = await self._ask(connection, data, until - time.monotonic())
-            except ConnectionError as error:
-                if node.may_want_tls(connection.answer) and await in_own_thread(node, speaks_tls, node, timeout):
+                answer = await self._ask(connection, data, until - time.monotonic(), rivals.silence_s)
+            except OSError as error:
+                node.routes.retire(connection.route)
+                may_want_tls = isinstance(error, ConnectionError) and node.may_want_tls(connection.answer)
+                if may_want_tls and await in_own_thread(node, speaks_tls, node, timeout):
                     raise SpeaksTls from error
                 raise
             if answer.is_reusable:
                 connection.since = time.monotonic()
                 idle.append(connection)
             else:
-                connection.abort()
+                connection.close()
         finally:
             semaphore.release()
         return answer
 
-    async def _ask(self, connection: AsyncConnection, data: bytes, timeout: float) -> Response:
+    async def _ask(self, connection: AsyncConnection, data: bytes, timeout: float, silence_s: float) -> Response:
         over = connection.ask(data)
-        timer = asyncio.get_running_loop().call_later(timeout, connection.fail, TimeoutError("timed out"))
+        connection.limit(timeout, silence_s)
         try:
             return await over
+        except Silent:
+            raise
         except BaseException:  # closing the connection withdraws a claim that still waits
-            connection.abort()
+            connection.close()
             raise
         finally:
-            timer.cancel()
+            connection.timer.cancel()
 
     def close(self) -> None:
         """Close the idle connections of this event loop."""
         for _semaphore, idle in self._homes.get((os.getpid(), asyncio.get_running_loop()), {}).values():
             while idle:
-                idle.pop().abort()
+                idle.pop().close()
 
 
 async def in_own_thread(node: Node, function: Callable[..., T], *arguments: object) -> T:
@@ -210,12 +257,13 @@ def _close_unused_socket(done: Future[Any]) -> None:
         sock.close()
 
 
-def _take(idle: list[AsyncConnection]) -> AsyncConnection | None:
+def _take(node: Node, idle: list[AsyncConnection]) -> AsyncConnection | None:
     while idle:
         connection = idle.pop()
-        if connection.transport is not None and time.monotonic() - connection.since < IDLE_S:
+        is_fresh = time.monotonic() - connection.since < IDLE_S and node.routes.is_current(connection.route)
+        if is_fresh and connection.transport is not None:
             return connection
-        connection.abort()
+        connection.close()
     return None
 
 
@@ -229,7 +277,9 @@ async def _connect(node: Node, timeout: float, rivals: Rivals) -> AsyncConnectio
         task.result()
     except BaseException as error:
         task.cancel()
-        made.abort()
+        made.close()
+        if isinstance(error, OSError):
+            node.routes.retire(made.route)  # a hung node accepts connections, but completes no TLS handshake
         if isinstance(error, (OSError, UnicodeError)) and not isinstance(error, NotSent):
             raise NotSent(str(error) or type(error).__name__) from error
         raise
@@ -250,6 +300,7 @@ async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals:
                     race.join(rival, await _look_up(rival))
             wait = race.advance()
             await _writable(list(race.pending), wait)
+    connection.route = node.routes.identify(sock)
     context, name = (node.tls.context(), node.host) if node.tls else (None, None)
     await loop.create_connection(lambda: connection, sock=sock, ssl=context, server_hostname=name)
 

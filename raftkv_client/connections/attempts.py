@@ -5,6 +5,7 @@ an OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So 
 
 - After a failure, the next node is asked. Once all have failed, there is a pause, longer each time and partly random.
 - If a node is slow to accept a connection, the others are tried too, and the first to accept gets the request.
+- One address may lead to several nodes, so a silent request is repeated on a new connection (`overdue.py`).
 - A request that was certainly not applied is sent again if the server says that it may succeed.
 - So is one that may have been applied: it is idempotent, by nature or by its sequence number (`idempotency.py`).
 - A caller over its rate stays with its node, and waits as long as that says.
@@ -17,8 +18,10 @@ first *settles* the abandoned ones: see `settle`.
 
 from __future__ import annotations
 
+import math
 import os
 import sys
+import time
 from collections.abc import Callable, Generator, Mapping
 from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
@@ -27,6 +30,7 @@ from raftkv_client.connections.diagnosis import diagnose
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.local import CannotOpen
 from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
+from raftkv_client.connections.overdue import Overdue, Silent
 from raftkv_client.connections.request_log import is_logging_requests, log_attempt
 from raftkv_client.connections.retry_rules import Failure, Verdict, decide_retry, retry_window_s
 from raftkv_client.connections.wire import NotSent, Request, Response, document
@@ -41,14 +45,18 @@ Exchange = tuple[Node, bytes, float, Rivals]
 Steps = Generator["Exchange | Pause", Any, T]
 
 ATTEMPT_S: Final = NODE_TIMEOUT_S
-"""How long to wait for a node if there are others to ask."""
+"""How long to wait for a node before trying another node or connection."""
 ATTEMPT_MAX_S: Final = 1_000_000.0
 """Sockets accept timeouts of at most some weeks, but callers may pass more."""
 PAUSE_S: Final = 0.05
 PAUSE_MAX_S: Final = 1.0
 RATE_PAUSE_MAX_S: Final = 5.0
 """An admin may raise the limit meanwhile."""
+SETTLE_ALONE_S: Final = 1.0
+"""How long other callers leave an abandoned write to the caller that is settling it, whose loop may be blocked."""
+_SETTLE_POLL_S: Final = 0.02
 
+_NODE_FAILURES: Final = (502, 503, 504)
 _FULL: Final = ("overloaded", "dedupe_full", "too_many_leases", "too_many_watches")
 
 
@@ -63,6 +71,7 @@ class Call(Generic[T]):
         "absent",
         "is_patient",
         "is_sequenced",
+        "may_overlap",
         "needs_outcome",
         "only_reads",
         "read",
@@ -110,9 +119,11 @@ class Call(Generic[T]):
         self.only_reads = only_reads or request.method == "GET"
         self.is_patient = is_patient
         self.needs_outcome = needs_outcome and not self.only_reads
+        self.may_overlap = True
+        """Whether an attempt may stay open during the next."""
         self.tried = 0
         self.sent = 0.0
-        """When the last attempt began, by the clock passed to `attempts`."""
+        """When the last attempt began, or the one that succeeded, by the clock passed to `attempts`."""
 
 
 def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], float] = clock) -> Steps[T]:
@@ -127,19 +138,19 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
     progress = _Progress(nodes, call, clock, began, until)
     try:
         while True:
-            node, refused_epochs = nodes.current, nodes.refused_epochs
+            node = nodes.current
             exchange = progress.begin_attempt(node)
             try:
                 if is_logging_requests():
                     answer = yield from _exchange_and_log(exchange, progress.request, call.tried + progress.refusals)
                 else:
                     answer = yield exchange
-                if nodes.refused_epochs is not refused_epochs:
-                    _drop_superseded(nodes, answer, refused_epochs)
+                progress.check_origin(answer)
             except Overtaken as raised:
                 progress.follow_rival(raised.winner)
                 continue
             except OSError as raised:
+                progress.note_no_answer(raised)
                 refusal, progress.error = None, no_answer_error(node, raised, call)
             else:
                 progress.note_answer(answer)
@@ -152,6 +163,8 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
     except GeneratorExit:  # it was cancelled
         progress.abandon()
         raise
+    finally:
+        progress.close_overdue()
 
 
 class _Progress:
@@ -161,7 +174,11 @@ class _Progress:
     """The error of the last attempt, until `prepare_retry` has judged it."""
     refusals = 0
     """The attempts that were over the caller's rate."""
-    _may_be_applied = False
+    overdue: Overdue | None = None
+    _has_unknown_attempt = False
+    """Whether an attempt other than `overdue` may have been applied."""
+    _is_in_flight = False
+    _timeouts = 0
     _answer_s = 0.0
     """The least time for a further attempt, once a node has refused the write."""
 
@@ -174,20 +191,64 @@ class _Progress:
         self._rivals = nodes.rivals
         self.sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
 
+    @property
+    def _may_be_applied(self) -> bool:
+        if self.overdue and not self.overdue.is_refused and not self._call.only_reads:
+            return True
+        return self._has_unknown_attempt
+
     def begin_attempt(self, node: Node) -> Exchange:
-        """Encode the request. While there are other nodes to ask, this one gets only a part of the time."""
+        """Encode the request, and decide how long to wait for the response."""
         call = self._call
         call.tried += 1
         call.sent = self._clock()
-        timeout_s = min(ATTEMPT_MAX_S, max(self._until - call.sent, 0.001))
-        if len(self._nodes.all) > 1 and timeout_s > 1:
-            share_s = min(ATTEMPT_S, timeout_s / 2) * (PATIENCE if call.needs_outcome else 1.0)
-            timeout_s = min(timeout_s, call.waits + max(self._answer_s, share_s))
+        timeout_s, rivals = self._allot_time(min(ATTEMPT_MAX_S, max(self._until - call.sent, 0.001)))
+        self._refused_epochs, self._is_in_flight = self._nodes.refused_epochs, True
         self._node, self._head, self.request = node, node.head, call.request
         if timeout_s < REFUSAL_S and call.needs_outcome:
             self.request = with_deadline(call.request, timeout_s)
         head = self._head + self.sequence.head if self.sequence else self._head
-        return node, self.request.encode(head), timeout_s, self._rivals
+        return node, self.request.encode(head), timeout_s, rivals
+
+    def _allot_time(self, left_s: float) -> tuple[float, Rivals]:
+        """Return the timeout and the rivals of an attempt, so that time remains for another node."""
+        call, share_s = self._call, left_s
+        if self._nodes.local:
+            return left_s, self._rivals
+        has_one_address = len(self._nodes.all) == 1
+        if left_s > 1:
+            longest_s = ATTEMPT_S * (1 + self._timeouts) if has_one_address else ATTEMPT_S
+            share_s = min(longest_s, left_s / 2) * (PATIENCE if call.needs_outcome else 1.0)
+            share_s = min(left_s, call.waits + max(self._answer_s, share_s))
+        if not has_one_address:
+            return share_s, self._rivals
+        if not call.may_overlap:  # it is cut off only when even a slow node would have responded
+            return min(left_s, max(share_s, call.waits + REFUSAL_S)), self._rivals
+        if self.overdue and self.overdue.is_open:
+            return share_s, Rivals((), overdue=self.overdue)
+        return left_s, Rivals((), silence_s=share_s if share_s < left_s else math.inf)
+
+    def check_origin(self, answer: Response) -> None:
+        """Note which attempt a response belongs to. Raises ConnectionError if its cluster was superseded since."""
+        if self.overdue and answer is self.overdue.result:
+            self._call.sent, self._refused_epochs = self.overdue.sent, self.overdue.refused_epochs
+            if self._call.only_reads:  # the later attempts had no effect, so a view need not list its keys again
+                self._call.tried = self.overdue.number
+        if self._nodes.refused_epochs is not self._refused_epochs:
+            _drop_superseded(self._nodes, answer, self._refused_epochs)
+
+    def note_no_answer(self, raised: OSError) -> None:
+        if isinstance(raised, TimeoutError):
+            self._timeouts += 1
+        if isinstance(raised, Silent):
+            self._has_unknown_attempt = self._may_be_applied
+            self.overdue = Overdue(raised.connection, self._call.tried, self._call.sent, self._refused_epochs)
+            self._is_in_flight = False
+
+    def close_overdue(self) -> None:
+        if self.overdue:
+            self.overdue.close()
+            self.overdue = None
 
     def follow_rival(self, winner: Node) -> None:
         """Go to the node that has accepted a connection first. Rivals then begin later, because a distant node may be
@@ -197,14 +258,20 @@ class _Progress:
 
     def note_answer(self, answer: Response) -> None:
         self._node.has_answered = True
+        if answer.status in _NODE_FAILURES:
+            self._node.routes.retire(answer.route)
+        elif self._nodes.outage_log.is_reported and answer.status < 429:
+            self._nodes.outage_log.note_success("%s serves requests again", self._node.url)
+        if "x-raftkv-impaired" in answer.headers:
+            self._nodes.leave_impaired(self._node, answer.route, self._clock())
         if "raftkv-succeeds" in answer.headers:
             self._nodes.refuse_epoch(answer.headers["raftkv-succeeds"])
         if self.sequence and answer.status < 300:
             self._nodes.sequence_numbers.release(self.sequence)
 
     def abandon(self) -> None:
-        """Leave the write to `settle`, as it may still arrive."""
-        if self.sequence:
+        """Leave the write to `settle`, if it may still arrive."""
+        if self.sequence and (self._is_in_flight or self._may_be_applied):
             self._nodes.sequence_numbers.abandoned.add(self.sequence)
 
     def prepare_retry(self, answer: Response | None) -> Steps[None]:
@@ -214,7 +281,8 @@ class _Progress:
             if verdict is Verdict.HELD:
                 raise self.error
             if verdict is Verdict.NEW_CLIENT_ID:
-                self.sequence, self._may_be_applied = SequenceNumber(), False
+                self.close_overdue()
+                self.sequence, self._has_unknown_attempt = SequenceNumber(), False
             elif verdict is not Verdict.NEW_TOKEN:
                 self._note_failure(is_answered=answer is not None)
                 if verdict is Verdict.GIVE_UP:
@@ -242,8 +310,9 @@ class _Progress:
             self._answer_s = max(self._answer_s, retry_needs_s(self.request, self._clock() - call.sent))
         if error.outcome == "unknown" and call.only_reads:  # a proxy's page; a read changes nothing
             self.error = Unavailable(str(error), code=error.code, retryable=error.retryable)
-        elif error.outcome == "unknown":
-            self._may_be_applied = True
+        elif error.outcome == "unknown" and self._is_in_flight:  # otherwise it has become `overdue`
+            self._has_unknown_attempt = True
+        self._is_in_flight = False
 
     def _stay_for_rate(self) -> float:
         """Return the pause until the caller is within its rate."""
@@ -258,6 +327,8 @@ class _Progress:
 
     def _leave_node(self) -> float:
         """Go to the next node, and return the pause before asking it."""
+        if self._call.tried >= len(self._nodes.all):
+            self._nodes.outage_log.note_failure("requests to %s fail: %s", str(self._nodes), self.error.code)
         self._nodes.leave(self._node, reason=self.error.code)
         return _pause(*divmod(self._call.tried, len(self._nodes.all)), self.error)
 
@@ -309,27 +380,46 @@ def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> 
     """Make sure that no abandoned write is applied later. If this raises RequestError, the new write was not sent.
 
     An empty transaction takes each one's sequence number. Then the store either refuses the abandoned write, or
-    reports that it has already applied it. Threads may do this concurrently.
+    reports that it has already applied it. Concurrent callers share the work, and each waits for all of it.
     """
     until = clock() + timeout
-    for sequence in tuple(nodes.sequence_numbers.abandoned):
-        headers = {"content-type": "application/json", "idempotency-key": sequence.key}
-        call = Call(
-            Request("POST", "/v1/txn", headers, b"{}"),
-            lambda _answer: None,
-            timeout=until - clock(),
-            absent={"idempotency_mismatch": None, "turn_passed": None},
-            needs_outcome=False,
-        )
-        try:
-            yield from attempts(nodes, call, 0.0, clock)
-        except OutcomeUnknown as error:
-            raise Unavailable(
-                f"an earlier write may still be under way, so this one was not sent: {error}",
-                code="unsettled",
-                retryable=True,
-            ) from None
+    abandoned = nodes.sequence_numbers.abandoned
+    earlier = tuple(abandoned)
+    for waits_for_others in (False, True):
+        for sequence in earlier:
+            while sequence in abandoned:
+                if time.monotonic() - sequence.settling_since >= SETTLE_ALONE_S:
+                    yield from _settle_write(nodes, sequence, until - clock(), clock)
+                elif not waits_for_others:
+                    break
+                elif clock() >= until:
+                    raise _unsettled_error("timed out")
+                else:
+                    yield Pause(_SETTLE_POLL_S)
+
+
+def _settle_write(nodes: Nodes, sequence: SequenceNumber, timeout: float, clock: Callable[[], float]) -> Steps[None]:
+    headers = {"content-type": "application/json", "idempotency-key": sequence.key}
+    call = Call(
+        Request("POST", "/v1/txn", headers, b"{}"),
+        lambda _answer: None,
+        timeout=timeout,
+        absent={"idempotency_mismatch": None, "turn_passed": None},
+        needs_outcome=False,
+    )
+    sequence.settling_since = time.monotonic()
+    try:
+        yield from attempts(nodes, call, 0.0, clock)
         nodes.sequence_numbers.abandoned.discard(sequence)
+    except OutcomeUnknown as error:
+        raise _unsettled_error(str(error)) from None
+    finally:
+        sequence.settling_since = -math.inf
+
+
+def _unsettled_error(cause: str) -> Unavailable:
+    message = f"an earlier write may still be under way, so this one was not sent: {cause}"
+    return Unavailable(message, code="unsettled", retryable=True)
 
 
 def _drop_superseded(nodes: Nodes, answer: Response, sent: tuple[str, ...]) -> None:

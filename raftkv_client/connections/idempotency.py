@@ -7,6 +7,7 @@ applied once.
 
 from __future__ import annotations
 
+import math
 import os
 
 from raftkv_client.errors import RequestError
@@ -17,11 +18,13 @@ __all__ = ["SequenceNumber", "SequenceNumbers"]
 class SequenceNumber:
     """A client id, and the number of the write that is using it."""
 
-    __slots__ = ("client_id", "number")
+    __slots__ = ("client_id", "number", "settling_since")
 
     def __init__(self) -> None:
         self.client_id = os.urandom(12).hex()
         self.number = 1
+        self.settling_since = -math.inf
+        """When a caller began to settle its abandoned write, while that caller is still at it."""
 
     @property
     def key(self) -> str:

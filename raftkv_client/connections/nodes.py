@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,20 +11,25 @@ from urllib.parse import urlsplit
 
 from raftkv_client.connections.idempotency import SequenceNumbers
 from raftkv_client.connections.local import LocalStore, is_local
-from raftkv_client.connections.request_log import log_change_of_node
+from raftkv_client.connections.overdue import Overdue
+from raftkv_client.connections.request_log import INFO, REMINDER_S, OutageLog, log_change_of_node
+from raftkv_client.connections.routes import MoveBudget, Route, Routes
 from raftkv_client.connections.tls import CERTIFICATE_FILE, TlsFiles
 from raftkv_client.connections.wire import NotSent, Response
+from raftkv_client.system import clock
 
 __all__ = ["CERTIFICATE_FILE", "DEFAULT_URL", "NO_RIVALS", "Node", "Nodes", "Overtaken", "Rivals"]
 
 DEFAULT_URL: Final = "http://127.0.0.1:8080"
 _REFUSED_EPOCHS_MAX: Final = 8
+_RECONNECTS: Final = 4
+"""Tries to get away from an impaired member behind one address, where a load balancer may choose it again."""
 
 
 class Node:
     """One node of a cluster."""
 
-    __slots__ = ("has_answered", "head", "host", "local", "port", "tls", "url")
+    __slots__ = ("has_answered", "head", "host", "local", "port", "routes", "tls", "url")
 
     def __init__(self, url: str, host: str, port: int, tls: TlsFiles | None, local: LocalStore | None = None) -> None:
         self.url = url
@@ -35,6 +41,7 @@ class Node:
         self.head = ""
         """Header lines for every request to this node."""
         self.has_answered = False
+        self.routes = Routes()
 
     def is_removed(self) -> bool:
         """Whether its idle connections lead to a `file:` store that somebody has removed."""
@@ -46,10 +53,15 @@ class Node:
 
 
 class Rivals(NamedTuple):
-    """The nodes to try too if one does not accept a connection for `after_s`, like a machine without power."""
+    """What competes with an attempt."""
 
     nodes: Sequence[Node]
+    """The nodes to try too if one does not accept a connection for `after_s`, like a machine without power."""
     after_s: float = 0.25
+    silence_s: float = math.inf
+    """If no response has begun after this long, the driver raises `Silent`, so that another connection is tried."""
+    overdue: Overdue | None = None
+    """An earlier attempt. If its result arrives first, the driver returns that."""
 
     def without(self, node: Node) -> Rivals:
         return Rivals([each for each in self.nodes if each is not node], self.after_s)
@@ -91,6 +103,10 @@ class Nodes:
         self.current = self.all[0]
         self.local = self.current.local
         self.rivals = Rivals(self.all)
+        self.outage_log = OutageLog(INFO)
+        self.release_log = OutageLog()
+        self._switch_logged_at: dict[Node, float] = {}
+        self._moves = MoveBudget(len(self.all) - 1 or _RECONNECTS)
         self.sequence_numbers = SequenceNumbers()
         self.is_patient = False
         """Whether every call is, as in `Call`."""
@@ -109,8 +125,16 @@ class Nodes:
         """Switch to another node, by default the next, unless another thread has already done so."""
         if self.current is node:
             self.current = to or self.all[(self.all.index(node) + 1) % len(self.all)]
-            if self.current is not node:
+            is_news = clock() - self._switch_logged_at.get(node, -math.inf) >= REMINDER_S
+            if self.current is not node and is_news and not self.outage_log.is_reported:
+                self._switch_logged_at[node] = clock()
                 log_change_of_node(node.url, self.current.url, reason)
+
+    def leave_impaired(self, node: Node, route: Route, now: float) -> None:
+        """Prefer another URL or connection, unless the client has already moved on, or moving has not helped."""
+        if node is self.current and not node.local and node.routes.is_current(route) and self._moves.take(now):
+            node.routes.retire(route)
+            self.leave(node, reason="impaired")
 
     def has_new_token(self, node: Node, refused_head: str) -> bool:
         """Read the token file again, and return whether the token is now another than a refused request had. Another

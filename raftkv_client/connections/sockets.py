@@ -16,6 +16,8 @@ from raftkv_client.connections.addresses import Addresses, Race
 from raftkv_client.connections.attempts import Pause, Steps
 from raftkv_client.connections.diagnosis import speaks_tls
 from raftkv_client.connections.nodes import NO_RIVALS, Node, Nodes, Overtaken, Rivals
+from raftkv_client.connections.overdue import POLL_INTERVAL_S, Silent
+from raftkv_client.connections.routes import NO_ROUTE, Route
 from raftkv_client.connections.wire import NotSent, Response, SpeaksTls
 
 __all__ = ["IDLE_S", "BlockingConnection", "BlockingPool", "Connection", "Stopped", "set_socket_options"]
@@ -44,20 +46,23 @@ def connect(node: Node, timeout: float, rivals: Rivals) -> BlockingConnection:
         pair = node.local.connect(timeout)
         set_socket_options(pair)
         return BlockingConnection(pair)
+    route = NO_ROUTE
     try:
         with Race(node, _look_up(node), timeout, rivals) as race:
             while (sock := race.winner(race.advance())) is None:
                 for rival in race.due_rivals():
                     with suppress(OSError, UnicodeError):  # reported when it is that node's turn
                         race.join(rival, _look_up(rival))
+        route = node.routes.identify(sock)
         sock.settimeout(timeout)
         set_socket_options(sock)
         if node.tls:
             sock = node.tls.context().wrap_socket(sock, server_hostname=node.host)
-        return BlockingConnection(sock)
+        return BlockingConnection(sock, route)
     except Overtaken:
         raise
     except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
+        node.routes.retire(route)  # a hung node accepts connections, but completes no TLS handshake
         raise NotSent(str(error) or type(error).__name__) from error
 
 
@@ -69,8 +74,12 @@ def _look_up(node: Node) -> Addresses:
 class BlockingConnection:
     """A connection to one node, for one thread at a time."""
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: socket.socket, route: Route = NO_ROUTE) -> None:
         self.sock = sock
+        self.route = route
+        self.answer: Response | None = None
+        """The response that `poll` is reading."""
+        self._process = os.getpid()
         self.since = 0.0
         self.timeout = -1.0
         self.is_new = True
@@ -82,8 +91,9 @@ class BlockingConnection:
 
     def limit(self, timeout: float) -> None:
         """Set the timeout for sending and receiving."""
-        self.sock.settimeout(timeout)
-        self.timeout = timeout
+        if abs(self.timeout - timeout) >= 0.001:  # saves a system call
+            self.sock.settimeout(timeout)
+            self.timeout = timeout
 
     def send(self, data: bytes) -> bool:
         """Send data. Returns False if the node has closed the connection: it may have refused the request before
@@ -99,15 +109,32 @@ class BlockingConnection:
             return False
         return True
 
+    def poll(self) -> Response | None:
+        """Return the response to an overdue request, if all of it has arrived. Raises OSError."""
+        answer = self.answer = self.answer or Response()
+        answer.route = self.route
+        self.limit(0.001)
+        with suppress(TimeoutError):
+            while not answer.feed(self.sock.recv(PART_BYTES)):
+                pass
+            return answer
+        return None
+
     def end(self) -> None:
         """Shut the connection down. That wakes a thread waiting for an answer, and reaches the node even if a child
         process still has the socket."""
-        with suppress(OSError):
-            system.shut_down(self.sock)
+        if self._process == os.getpid():  # under gevent, a child continues the calls of its parent
+            with suppress(OSError):
+                system.shut_down(self.sock)
 
     def close(self) -> None:
         self.end()
         self.sock.close()
+
+    def close_if_inherited(self) -> None:
+        if self._process != os.getpid():
+            with suppress(OSError):  # a daemon may have closed all its descriptors
+                self.sock.close()
 
 
 Connection = BlockingConnection
@@ -167,21 +194,33 @@ class BlockingPool:
     def exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals = NO_RIVALS) -> Response:
         """Send a request and return the answer. Raises OSError."""
         until = time.monotonic() + timeout
-        connection = (None if node.is_removed() else self._take(node)) or connect(node, timeout, rivals)
+        if rivals.overdue and (result := rivals.overdue.poll()):
+            return result
+        kept = None if node.is_removed() else self._take(node)
+        connection = kept or connect(node, min(timeout, rivals.silence_s), rivals)
         self._used.add(connection)
         answer = Response()
+        answer.route = connection.route
         try:
             if self._is_stopped:  # checked after `_used.add`, so that `stop` cannot miss the connection
                 raise ConnectionAbortedError
-            self.round_trip(connection, data, answer, timeout, until)
+            self.round_trip(connection, data, answer, timeout, until, rivals=rivals)
+        except Silent:
+            node.routes.retire(connection.route)
+            raise
         except BaseException as error:  # closing the connection withdraws a claim that still waits
             connection.close()
+            if isinstance(error, OSError) and not self._is_stopped:
+                node.routes.retire(connection.route)
             may_want_tls = isinstance(error, ConnectionError) and node.may_want_tls(answer)
             if may_want_tls and not self._is_stopped and speaks_tls(node, timeout):
                 raise SpeaksTls from error
             raise
         finally:
             self._used.discard(connection)
+        if rivals.overdue and rivals.overdue.result:
+            connection.close()
+            return rivals.overdue.result
         if answer.is_reusable:
             self._keep(node, connection)
         else:
@@ -189,20 +228,42 @@ class BlockingPool:
         return answer
 
     def round_trip(
-        self, connection: BlockingConnection, data: bytes, answer: Response, timeout: float, until: float
+        self,
+        connection: BlockingConnection,
+        data: bytes,
+        answer: Response,
+        timeout: float,
+        until: float,
+        *,
+        rivals: Rivals = NO_RIVALS,
     ) -> None:
-        """Send a request and read until the answer is complete. Raises OSError."""
-        if abs(connection.timeout - timeout) >= 0.001:  # saves a system call
-            connection.limit(timeout)
+        """Send a request and read until its response, or the overdue one, is complete. Raises OSError."""
+        wait_s = min(timeout, POLL_INTERVAL_S if rivals.overdue else rivals.silence_s)
+        connection.limit(timeout if rivals.overdue or len(data) > PART_BYTES else wait_s)
         connection.send(data)
-        while not answer.feed(connection.sock.recv(PART_BYTES)):
-            left = until - time.monotonic()
-            if left <= 0:
+        is_silent = True
+        while True:
+            connection.limit(wait_s)
+            try:
+                if answer.feed(connection.sock.recv(PART_BYTES)):
+                    return
+                is_silent = False
+            except TimeoutError:
+                if is_silent and rivals.silence_s < timeout:
+                    raise Silent(connection) from None
+                if not rivals.overdue:
+                    raise
+            if rivals.overdue and rivals.overdue.poll():
+                return
+            left_s = until - time.monotonic()
+            if left_s <= 0:
                 raise TimeoutError("timed out")
-            connection.limit(left)
+            wait_s = min(left_s, POLL_INTERVAL_S) if rivals.overdue else left_s
 
     def _drop_inherited(self) -> None:
         """Leave the connections to the parent process."""
+        for connection in list(self._used):  # a greenlet survives a fork, and would read the parent's response
+            connection.close_if_inherited()
         self._idle, self._used = defaultdict(deque), set()
         self._process = os.getpid()  # last, so that no other thread takes one meanwhile
 
@@ -214,8 +275,9 @@ class BlockingPool:
                 connection = self._idle[node].pop()
             except IndexError:
                 return None
+            is_fresh = time.monotonic() - connection.since <= IDLE_S and node.routes.is_current(connection.route)
             # Anything that arrived while the connection was idle means that the node has closed it.
-            if time.monotonic() - connection.since <= IDLE_S and (connection.is_new or not connection.has_input()):
+            if is_fresh and (connection.is_new or not connection.has_input()):
                 return connection
             connection.close()
 

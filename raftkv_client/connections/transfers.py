@@ -74,6 +74,8 @@ class Transfer(BlockingPool):
         answer: Response,
         timeout: float,
         until: float,  # noqa: ARG002
+        *,
+        rivals: Rivals = NO_RIVALS,  # noqa: ARG002
     ) -> None:
         """Send all parts and read the answer. `timeout` applies to each part."""
         connection.limit(self.silence_s or timeout)

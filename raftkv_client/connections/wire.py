@@ -15,6 +15,8 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
+from raftkv_client.connections.routes import NO_ROUTE
+
 __all__ = ["BrokenAnswer", "NoHttp", "NotSent", "Request", "Response", "SpeaksTls", "document"]
 
 HEAD_BYTES_MAX: Final = 64 << 10
@@ -61,6 +63,9 @@ class Request:
 
 class Response:
     """An answer that arrives piece by piece. To read it as a stream, clear `body` after each `feed`."""
+
+    route = NO_ROUTE
+    """That of the connection on which it arrived."""
 
     def __init__(self) -> None:
         self.status = 0

@@ -16,6 +16,7 @@ from celery import beat
 from raftkv_client import values
 from raftkv_client.client import Client, Lock
 from raftkv_client.connections.local import background_work
+from raftkv_client.connections.request_log import OutageLog
 from raftkv_client.contrib.job_records import read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
 from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, QuotaExceeded, Unauthorized
@@ -72,6 +73,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._leadership = Leadership(self._client, self._prefix, app.conf.get("raftkv_ttl") or 10.0)
         self._loaded_in: Lock | None = None
         """The term in which the entries got their last runs from the store."""
+        self._outage_log = OutageLog()
         self._is_ticking = False
         self._is_recorded = True
         """Whether the run that `reserve` has just seen may be sent."""
@@ -112,17 +114,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         try:
             with background_work(self._leadership.has_reached_store):
                 term = self._leadership.poll(self._check_broker)
-                if term is None:
-                    return POLL_INTERVAL_S
-                if term is not self._loaded_in:
+                if term is not None and term is not self._loaded_in:
                     self._load()
                     self._loaded_in = term
-                return float(super().tick(*arguments, **options))
+                wait_s = POLL_INTERVAL_S if term is None else float(super().tick(*arguments, **options))
         except ClientError as error:
-            log.warning("beat sends nothing for now: %s", error)
+            self._outage_log.note_failure("beat sends nothing for now: %s", error)
             self._loaded_in = None
             self._leadership.resign()
             return POLL_INTERVAL_S
+        else:
+            self._outage_log.note_success("beat works again")
+            return wait_s
         finally:
             self._is_ticking = False
 

@@ -15,6 +15,7 @@ from apscheduler.job import Job
 
 from raftkv_client.client import Client
 from raftkv_client.connections.local import background_work
+from raftkv_client.connections.request_log import OutageLog
 from raftkv_client.contrib.job_records import read_next_run_s
 from raftkv_client.contrib.job_timetable import Timetable
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
@@ -54,6 +55,7 @@ class Runs:
     ) -> None:
         self._client, self._prefix, self._load, self._wake = client, prefix, load, wake
         self._leadership = Leadership(client, prefix, ttl)
+        self._outage_log = OutageLog()
         self._timetable: Timetable | None = None
         self._unfit: dict[str, float] = {}
         """The due jobs that this process cannot run, each with the time of the next try."""
@@ -78,8 +80,9 @@ class Runs:
             if self._leadership.poll() is not last:
                 self._forget()
             yield from self._lead(now) if self._leadership.term else self._take_offers(now)
+            self._outage_log.note_success("jobs of %r can start again", self._prefix)
         except ClientError as error:
-            log.warning("no jobs of %r start for now: %s", self._prefix, error)
+            self._outage_log.note_failure("no jobs of %r start for now: %s", self._prefix, error)
             self.step_down()
         except Exception:  # noqa: BLE001 - it would end the scheduler's thread
             log.exception("no jobs of %r start for now", self._prefix)

@@ -70,7 +70,7 @@ class Leadership:
         return term is not None and not term.lost and self._client.txn([term.fence], changes).succeeded
 
     def resign(self) -> None:
-        """Let another candidate take over at once. If the store is out of reach, that takes the time to live."""
+        """Let another candidate take over at once, or as soon as the store is reachable."""
         term, self.term = self.term, None
         atexit.unregister(self.resign)
         if term is not None:

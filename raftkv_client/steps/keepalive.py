@@ -71,8 +71,9 @@ class Renewer:
         """Report all holds as lost, because nothing renews them any more."""
         with self._lock:
             self.has_ended = True
-            for lost in self._holds.values():
-                lost.set()
+            for hold, lost in self._holds.items():
+                if not hold.is_inherited:
+                    lost.set()
 
     def rounds(self) -> Steps[None]:
         """Renew until no holds are left. Failed renewals are retried until the holds expire."""
@@ -89,10 +90,11 @@ class Renewer:
                     yield from renew(self._operations, holds)
 
     def _held(self) -> list[Hold]:
-        """Drop the holds that were lost, and return the others."""
+        """Drop the holds that were lost, and return the others. Under gevent, a forked child also runs this for its
+        parent's holds."""
         self.check_home()
         with self._lock:
-            self._holds = {hold: lost for hold, lost in self._holds.items() if not lost}
+            self._holds = {hold: lost for hold, lost in self._holds.items() if not (lost or hold.is_inherited)}
             self.has_ended = not self._holds
             return list(self._holds)
 

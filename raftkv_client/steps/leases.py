@@ -18,7 +18,7 @@ import threading
 from collections.abc import Iterable
 from socket import gethostname
 from types import FrameType
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from raftkv_client.connections.attempts import Call, Pause, Steps, attempts, clock
@@ -28,6 +28,9 @@ from raftkv_client.forks import shared_float
 from raftkv_client.steps.operations import Operations, query, quoted
 from raftkv_client.transactions import Compare, compare
 from raftkv_client.values import Seconds, seconds
+
+if TYPE_CHECKING:
+    from asyncio import Task
 
 __all__ = ["GIVE_UP_S", "INHERITED_POLL_S", "Claim", "Hold", "LostFlag", "clock", "renew"]
 
@@ -39,8 +42,12 @@ GIVE_UP_S: Final = 1.0
 INHERITED_POLL_S: Final = 0.1
 """Seconds between the checks of a child process that waits for the loss of its parent's lease."""
 
-_OWN_CLAIMS: Final[WeakValueDictionary[tuple[int, int, str, str], Claim]] = WeakValueDictionary()
-"""The locks that are held, by process, thread or task, store and path."""
+_THREAD_CLAIMS: Final[WeakValueDictionary[tuple[int, int, str, str], set[Claim]]] = WeakValueDictionary()
+"""The claims that are held, by process, thread, store and path."""
+
+
+class WouldBlockLoop(Held, RuntimeError):
+    """A task would wait, with the blocking client, for another task of its event loop."""
 
 
 class Hold:
@@ -48,6 +55,10 @@ class Hold:
 
     places = 1
     """More than one in a semaphore."""
+    is_exclusive = True
+    """False for a reader of a lock, and in a semaphore with several places."""
+    blocks_thread = True
+    """Whether the blocking client asks for it."""
     wait = 0.0
     """Seconds that a claim waits for other holders."""
     shows_liveness = True
@@ -64,8 +75,10 @@ class Hold:
         """The lease, from `end` until `release` has removed it."""
         self._unreleased_until = -math.inf
         self.is_taken = False
-        self.owner = 0
-        """Identifies the thread or task that asked for it."""
+        self.has_expired = False
+        """Whether its time had run out at `end`. The store may still have it, as leases do not age in an outage."""
+        self.task: Task[Any] | None = None
+        """The task that asked for it."""
         self.block: FrameType | None = None
         """The frame whose `with` holds it."""
         self.refusal = ""
@@ -92,12 +105,12 @@ class Hold:
         """Whether the store may still have it after `end`."""
         return bool(self._unreleased)
 
-    def copy_for(self, owner: int, block: FrameType | None) -> Hold:
+    def copy_for(self, block: FrameType | None) -> Hold:
         """Return a hold with the terms of this unused one, for a thread or task of this process to acquire."""
         hold = object.__new__(type(self))
         vars(hold).update(vars(self))
         hold._process, hold._until = os.getpid(), shared_float(-math.inf)
-        hold.owner, hold.block = owner, block
+        hold.block = block
         return hold
 
     def has_ended(self) -> bool:
@@ -119,16 +132,18 @@ class Hold:
 
     def end(self) -> None:
         """Stop holding it, without a request. May be called twice."""
-        was_lost = self.is_taken and self.has_ended()  # nothing is left to release, and perhaps no node answers
-        if self.lease and not was_lost:
+        was_removed = self.is_taken and self.until == -math.inf
+        if self.lease and not was_removed:
+            self.has_expired = self.is_taken and self.has_ended()
             self._unreleased, self._unreleased_until = self.lease, self.until
         self.lease, self.until, self.is_taken, self.block = "", -math.inf, False, None
+        self.task = None
 
     def release(self, timeout: float | None = None) -> Steps[bool]:
         """End the lease, and remove it from the store. Returns False if somebody else had removed it.
 
-        If no node can be reached, the lease expires by itself, and the result is True. After a cancellation or an
-        interrupt, another call continues.
+        If no node can be reached, the result is True and `needs_release` stays true. Another call then continues, as
+        it does after a cancellation or an interrupt.
         """
         self.end()
         if not self._unreleased:
@@ -138,8 +153,15 @@ class Hold:
         call.absent = {"lease_not_found": False, "claim_not_found": False}
         try:
             was_there = yield from attempts(self.operations.nodes, call, self.operations.timeout)
-        except RequestError:
+        except RequestError as error:
+            if error.retryable:
+                self.operations.nodes.release_log.note_failure(
+                    "%s is not released yet; retrying in the background while this program runs: %s", self.what, error
+                )
+                return True
             was_there = True
+        else:
+            self.operations.nodes.release_log.note_success("locks and leases can be released again")
         self._unreleased = ""
         # An earlier attempt may have released it, or it may have expired after the holder had finished.
         return was_there or call.tried > 1 or clock() >= self._unreleased_until
@@ -226,6 +248,7 @@ class Claim(Hold):
         super().__init__(operations, ttl)
         self.what = repr(name)
         self.places = int(holders or 1)
+        self.is_exclusive = self.places == 1 and not shared
         self.shows_liveness = kind == "elections"
         self._path = f"/v1/{kind}/{quoted(name)}"
         self._prefix = f"{kind}/{name.replace('%', '%25').replace('/', '%2F')}/"
@@ -234,7 +257,7 @@ class Claim(Hold):
         self.wait = math.inf if wait is None else seconds(wait)
         self._pending_key = ""
         """The idempotency key of a request that is not answered yet."""
-        self._own_key = 0, 0, "", ""
+        self._thread_claims: set[Claim] = set()
         self.token = 0
         """The fencing token. 0 for a semaphore: it has several holders, and fencing would exclude all but the
         newest."""
@@ -242,7 +265,8 @@ class Claim(Hold):
     @property
     def fence(self) -> Compare:
         """Return a transaction condition that is true only while this claim is held."""
-        return compare(f"{self._prefix}{self.lease}", "create_revision", "=", self.token)
+        revision = self.token or 1  # 0 would match the missing key of a claim that was never granted
+        return compare(f"{self._prefix}{self.lease}", "create_revision", "=", revision)
 
     def is_locked(self) -> Steps[bool]:
         """Ask the store whether anybody holds it."""
@@ -254,25 +278,43 @@ class Claim(Hold):
         wait = self.wait if blocking else 0.0
         nodes = self.operations.nodes
         store = nodes.local.address if nodes.local else str(nodes)
-        key = self._own_key = os.getpid(), self.owner, store, self._path
-        threads_key = os.getpid(), threading.get_ident(), store, self._path  # a task may run inside a thread's block
-        if not (wait and (earlier := _OWN_CLAIMS.get(key) or _OWN_CLAIMS.get(threads_key))):
-            yield from self._acquire(wait)
-        else:
+        claims = _THREAD_CLAIMS.setdefault((os.getpid(), threading.get_ident(), store, self._path), set())
+        task, block = self.task, self.block
+        if wait and self._find_blocked_holders(claims):
             try:
-                yield from self._acquire(0.0)  # the earlier one may be lost, or both may be shared
+                yield from self._acquire(0.0)  # the earlier claims may be lost, or all may be shared
             except Held:
-                self._report_own_wait(earlier, wait)
+                self._report_own_wait(self._find_blocked_holders(claims), wait)
                 yield from self._acquire(wait)
-        if self.places == 1:  # in a larger semaphore, others free places too
-            _OWN_CLAIMS.setdefault(key, self)
+        else:
+            yield from self._acquire(wait)
+        self.task, self.block = task, block  # a retry has cleared them
+        self._thread_claims = claims
+        claims.add(self)
 
-    def _report_own_wait(self, earlier: Claim, wait: float) -> None:
-        """Raise Held if the wait could never end. Otherwise warn, as another thread may release the earlier claim."""
-        if earlier.has_ended():
+    def _find_blocked_holders(self, claims: set[Claim]) -> list[Claim]:
+        """Return those claims of this thread whose holders may be unable to run while this claim waits, if they take
+        all places. A task may run inside a block of the blocking client."""
+        blocked = []
+        for claim in claims.copy():
+            if (self.blocks_thread or claim.blocks_thread or claim.task is self.task) and not claim.has_ended():
+                blocked.append(claim)
+        return blocked if len(blocked) >= self.places else []
+
+    def _report_own_wait(self, holders: list[Claim], wait: float) -> None:
+        """Raise Held if the wait could never end. Otherwise warn, as another thread may release an earlier claim."""
+        if self.blocks_thread and self.task:
+            other_tasks = {each.task for each in holders} - {self.task}
+            if any(task and task.get_loop() is self.task.get_loop() for task in other_tasks):
+                raise WouldBlockLoop(
+                    f"{self.what} is held by another task of this event loop, which cannot run while this call "
+                    "waits; in tasks, use the locks of an AsyncClient",
+                    code="held",
+                ) from None
+        if not holders or self.places > 1:  # a producer waits for its workers
             return
         message = f"{self.what} is held by the same thread or task that asks for it again"
-        if _is_running(earlier.block) and wait == math.inf:
+        if wait == math.inf and any(_is_running(each.block) for each in holders):
             raise Held(f"{message}, which would wait for ever; locks are not reentrant", code="held") from None
         import logging  # noqa: PLC0415 - it would slow down every start
 
@@ -300,11 +342,12 @@ class Claim(Hold):
             yield Pause(0.1)
 
     def _enqueue(self, wait: float) -> Steps[None]:
-        self._pending_key = os.urandom(12).hex()
+        self._pending_key = self._pending_key or os.urandom(12).hex()
         try:
             yield from self._claim(self._call(wait, wait + self.operations.timeout if wait else None))
-        except RequestError:
-            self._pending_key = ""
+        except RequestError as error:
+            if error.outcome != "unknown":  # otherwise the store may have the claim, and `release` must remove it
+                self._pending_key = ""
             raise
 
     def _call(self, wait: float, timeout: float | None) -> Call[None]:
@@ -315,15 +358,16 @@ class Claim(Hold):
             options = query(ttl_s=self.ttl, wait_s=wait or None, holder=holder, **self._terms)
             return Request("POST", self._path + options, {"idempotency-key": self._pending_key})
 
-        return Call(request(wait), self._read_grant, timeout=timeout, waits=wait, with_wait=request if wait else None)
+        call = Call(request(wait), self._read_grant, timeout=timeout, waits=wait, with_wait=request if wait else None)
+        call.may_overlap = False  # closing the slower connection would withdraw the claim that the faster one won
+        return call
 
     @property
     def needs_release(self) -> bool:
         return bool(self._pending_key) or super().needs_release
 
     def end(self) -> None:
-        if _OWN_CLAIMS.get(self._own_key) is self:
-            del _OWN_CLAIMS[self._own_key]
+        self._thread_claims.discard(self)
         super().end()
 
     def release(self, timeout: float | None = None) -> Steps[bool]:

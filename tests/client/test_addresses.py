@@ -12,7 +12,7 @@ import pytest
 from plugins.transport_http_falcon.tests.conftest import run_at
 from raftkv_client import Client, Unavailable
 from raftkv_client.connections import addresses, attempts
-from raftkv_client.connections.nodes import Nodes, Overtaken
+from raftkv_client.connections.nodes import Nodes, Overtaken, Rivals
 from raftkv_client.connections.wire import Request
 from tests.client.answers import NO_LEADER
 from tests.client.asking import ask, ask_from_asyncio, ask_from_uvloop
@@ -78,7 +78,7 @@ def test_a_distant_node_is_not_overtaken_for_ever() -> None:
     first = next(steps)[3]
     assert steps.throw(Overtaken(near))[0] is near
     assert isinstance(steps.send(NO_LEADER), attempts.Pause)
-    assert next(steps)[::3] == (far, (nodes.all, 2 * first.after_s))
+    assert next(steps)[::3] == (far, Rivals(nodes.all, 2 * first.after_s))
     steps.throw(Overtaken(near))
     steps.throw(TimeoutError())
     assert next(steps)[3].nodes == [far]

@@ -8,11 +8,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from raftkv_client.connections import request_log
 from raftkv_client.connections.attempts import Call, Pause, attempts
+from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.nodes import Nodes
+from raftkv_client.connections.overdue import Silent
 from raftkv_client.connections.wire import NotSent, Request, Response
 from raftkv_client.errors import Held, OutcomeUnknown, PreconditionFailed, RequestError, Unauthorized, Unavailable
 from tests.client.answers import NO_LEADER, answer
@@ -361,3 +365,92 @@ def test_every_call_under_way_takes_a_renewed_token(tmp_path: Path) -> None:
         assert b"Bearer new" in call.send(answer(401, "unauthorized"))[1]
         with pytest.raises(Unauthorized):
             call.send(answer(401, "unauthorized"))
+
+
+def start_write(nodes: Nodes) -> Any:
+    return attempts(nodes, Call(Request("PUT", "/"), bool, timeout=600, is_sequenced=True), 0.0)
+
+
+def test_concurrent_writes_settle_each_abandoned_write_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cost is linear, and no write is sent before all abandoned ones are settled."""
+    monkeypatch.setattr("raftkv_client.connections.attempts.SETTLE_ALONE_S", 600)
+    nodes = Nodes("a:1", None, None, None)
+    nodes.sequence_numbers.abandoned.update(SequenceNumber() for _ in range(53))
+    queue = [(write, next(write)) for write in (start_write(nodes) for _ in range(10))]
+    requests = 0
+    while queue:
+        write, step = queue.pop(0)
+        requests += not isinstance(step, Pause)
+        with suppress(StopIteration):
+            step = next(write) if isinstance(step, Pause) else write.send(DONE)
+            if not isinstance(step, Pause) and step[1].startswith(b"PUT"):
+                assert not nodes.sequence_numbers.abandoned
+            queue.append((write, step))
+    assert requests == 53 + 10
+
+
+def test_write_takes_over_from_a_stuck_settler(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A task on a blocked event loop does not hold up the writes of other threads."""
+    monkeypatch.setattr("raftkv_client.connections.attempts.SETTLE_ALONE_S", 600)
+    nodes = Nodes("a:1", None, None, None)
+    nodes.sequence_numbers.abandoned.add(sequence := SequenceNumber())
+    stuck, other = start_write(nodes), start_write(nodes)
+    request = next(stuck)[1]
+    assert isinstance(next(other), Pause)
+    sequence.settling_since -= 600
+    assert next(other)[1] == request
+
+
+@pytest.mark.parametrize(("failure", "abandoned"), [(AWAY, 0), (SILENT, 1), (Silent(Mock()), 1)])
+def test_cancelled_write_is_settled_only_if_it_was_sent(failure: OSError, abandoned: int) -> None:
+    """A write whose connections were all refused costs later writes nothing."""
+    nodes = Nodes("a:1", None, None, None)
+    write = start_write(nodes)
+    next(write)
+    assert isinstance(write.throw(failure), Pause)
+    write.close()
+    assert len(nodes.sequence_numbers.abandoned) == abandoned
+
+
+@pytest.mark.parametrize(("late", "outcome"), [(NO_LEADER, "not_applied"), (UNKNOWN, "unknown"), (None, "unknown")])
+def test_outcome_includes_the_overdue_attempt(late: Response | None, outcome: str) -> None:
+    """A write is reported as not applied only if both connections have refused it."""
+    write, connection = start_write(Nodes("a:1", None, None, None)), Mock(poll=lambda: late)
+    next(write)
+    write.throw(Silent(connection))
+    assert next(write)[3].overdue.poll() is None
+    with pytest.raises(RequestError) as raised:
+        write.send(WRONG)
+    assert (raised.value.outcome, connection.close.called) == (outcome, True)
+
+
+def test_overdue_success_counts_from_its_own_start() -> None:
+    """A slow renewal does not extend a lease from the time of its retry."""
+    call = Call(Request("POST", "/"), bool, timeout=60)
+    steps: Any = attempts(Nodes("a:1", None, None, None), call, 0.0, iter(range(100)).__next__)
+    next(steps)
+    first_sent = call.sent
+    steps.throw(Silent(Mock(poll=lambda: DONE)))
+    result = next(steps)[3].overdue.poll()
+    with pytest.raises(StopIteration):
+        steps.send(result)
+    assert call.sent == first_sent
+
+
+def test_outage_logs_its_start_reminders_and_end(caplog: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Three minutes of failing calls cause five lines."""
+    caplog.set_level("INFO", "raftkv_client")
+    nodes = Nodes("a:1,b:1", None, None, None)
+    for now in range(0, 180, 10):
+        monkeypatch.setattr(request_log, "clock", lambda now=now: now)
+        with pytest.raises(Unavailable):
+            execute([AWAY], nodes=nodes)
+    execute([DONE], nodes=nodes)
+    failure = "requests to http://a:1,http://b:1 fail: unreachable"
+    assert [line for line in caplog.messages if "127.0.0.1" not in line] == [
+        "switching from http://a:1 to http://b:1: unreachable",
+        failure,
+        f"{failure} (for 60 s now)",
+        f"{failure} (for 120 s now)",
+        f"{nodes.current.url} serves requests again, after 170 s",
+    ]

@@ -118,7 +118,7 @@ def test_a_lock_can_be_tried(db: Client) -> None:
     assert (second.acquire(blocking=False), first.acquire(blocking=False)) == (False, False)
     assert (first.locked(), second.locked(), db.line("a").waiting) == (True, True, [])
     first.release()
-    assert second.acquire() is second
+    assert second.acquire() == second
     second.release()
     assert not first.locked()
 

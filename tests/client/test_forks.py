@@ -129,6 +129,37 @@ join(in_child(follow))
 thread.join()
 assert seen == ["1"]
 """
+GEVENT = """
+import os, sys
+from gevent import monkey
+if sys.argv[2] == "early":
+    monkey.patch_all()
+from raftkv_client import Client
+
+db, calls = Client(sys.argv[1]), []
+flags = db.view("f/")
+flags.on_change(calls.append)
+flags.wait_for(db.put("f/a", "0"))
+if not (child := os.fork()):
+    monkey.patch_all()
+    for value in "123":
+        flags.wait_for(db.put("f/a", value))
+    assert (flags["a"], len(calls)) == ("3", 4), calls
+    flags.close()
+    db.close()
+    os._exit(0)
+assert os.waitpid(child, 0)[1] == 0
+flags.wait_for(db.put("f/a", "4"))
+"""
+
+
+@pytest.mark.parametrize("patching", ["early", "late"])
+@pytest.mark.long
+def test_view_follows_in_a_gevent_worker(served: Any, patching: str) -> None:
+    """The views of parent and child keep following, and the child's callback runs once for each change."""
+    command = [sys.executable, "-W", "ignore", "-c", GEVENT, f"127.0.0.1:{served.port}", patching]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
 
 
 @pytest.mark.parametrize("program", [VIEWS, MASTER, LOCKS, WATCHES], ids=["views", "master", "locks", "watches"])

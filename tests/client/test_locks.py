@@ -151,10 +151,12 @@ def test_a_lock_without_a_block(db: Client) -> None:
 
 
 def test_a_lost_lock_is_left_at_once(db: Client, store_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This works even if no node answers, because there is nothing to release."""
+    """The caller waits for no node. The store may still have the claim after an outage, so a thread removes it."""
+    exchange, caller = sockets.BlockingPool.exchange, threading.current_thread()
 
-    def unanswered(*_step: Any) -> Any:
-        raise AssertionError("a node was asked")
+    def unanswered(*step: Any) -> Any:
+        assert threading.current_thread() is not caller
+        return exchange(*step)
 
     lock = db.lock("a", ttl=TTL_S).acquire()
     lock._hold.until = 0.0
@@ -162,6 +164,8 @@ def test_a_lost_lock_is_left_at_once(db: Client, store_url: str, monkeypatch: py
     monkeypatch.setattr(sockets.BlockingPool, "exchange", unanswered)
     with pytest.raises(Lost):
         lock.release()
+    monkeypatch.undo()
+    wait_for(lambda: not lock.locked(), "the claim's removal")
 
 
 def test_a_lease_can_be_renewed_by_its_id(db: Client) -> None:

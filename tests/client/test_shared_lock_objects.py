@@ -70,16 +70,14 @@ def test_all_places_are_used(db, kind):
 
 
 def test_another_thread_can_check_and_release(db):
-    """A thread that waited in vain still sees the holder's fence, and can release the lock once."""
+    """A thread without a claim sees the holder's fence, and can release the lock once."""
     lock = db.lock("a", ttl=TTL_S, wait=0.01)
     with ThreadPoolExecutor(1) as thread:
-        assert thread.submit(lock.acquire).result() is lock
-    with pytest.raises(Held):
-        lock.acquire()
+        assert thread.submit(lock.acquire).result() == lock
     assert not lock.lost
     assert db.txn([lock.fence]).succeeded
     lock.release()
-    wait_for(lambda: not lock.locked(), "the node to remove the claim that waited in vain")
+    assert not lock.locked()
     with pytest.raises(RuntimeError, match="not held"):
         lock.release()
 
@@ -94,7 +92,7 @@ def test_a_producer_takes_places_that_workers_release(db):
 
 
 def test_each_result_of_acquire_releases_its_own_place(db):
-    """The first result is the semaphore itself, and must not stand for a later place."""
+    """No result stands for a later place."""
     semaphore = db.semaphore("a", 3, ttl=TTL_S)
     places = [semaphore.acquire() for _ in range(3)]
     while places:
@@ -108,11 +106,11 @@ def test_a_former_holder_leaves_its_successor_alone(db, error):
     """A block whose claim is gone neither gets the next thread's fence nor releases that thread's claim."""
     lock = db.lock("a", ttl=TTL_S)
     with ThreadPoolExecutor(1) as thread:
-        with pytest.raises(error), lock:  # noqa: PT012 - what is in the block matters
+        with pytest.raises(error), lock as held:  # noqa: PT012 - what is in the block matters
             if error is Lost:
                 db.delete(f"locks/a/{lock.lease}")
             else:
-                thread.submit(Context().run, lock.release).result()
+                thread.submit(Context().run, held.release).result()
             successor = thread.submit(lock.acquire).result()
             was_fenced_off = not db.txn([lock.fence]).succeeded
         assert was_fenced_off
@@ -182,8 +180,7 @@ def test_work_that_outlives_its_task_is_fenced_off(db, store_url, ending):
                 assert db.txn([lock.fence]).succeeded
                 assert not db.txn([context.run(lambda: lock.fence)]).succeeded
                 assert context.run(lambda: held.lost)
-                if ending == "with":  # also on a thread without the task's context
-                    assert not db.txn([held.fence]).succeeded
+                assert not db.txn([held.fence]).succeeded  # also without the task's context
 
     asyncio.run(main())
 
@@ -213,12 +210,12 @@ def test_a_block_may_release_its_lock_and_take_it_again(db):
 
 @pytest.mark.parametrize("helpers", [1, 2])
 def test_helpers_may_take_the_lock_again_for_a_block(db, helpers):
-    """The block gets the new claim and releases it. A helper that did not release needs the result of `with`."""
+    """The block gets the new claim and releases it. Helpers use the result of `with`."""
     lock = db.lock("a", ttl=TTL_S)
     with lock as held, ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
         for _ in range(2):
-            first.submit(lock.release).result()
-            taken = first.submit(lock.acquire) if helpers == 1 else second.submit(held.acquire)
+            first.submit(held.release).result()
+            taken = (first if helpers == 1 else second).submit(held.acquire)
             assert db.txn([taken.result().fence, held.fence, lock.fence]).succeeded
     assert not lock.locked()
 
@@ -229,10 +226,10 @@ def test_a_helper_keeps_its_own_claims_of_other_objects(db):
 
     def help_out():
         with places as place:
-            lock.release()
+            held.release()
             return places.lease == place.lease
 
-    with lock, places, ThreadPoolExecutor(1) as helper:
+    with lock as held, places, ThreadPoolExecutor(1) as helper:
         assert helper.submit(help_out).result()
         lock.acquire()
 
@@ -304,7 +301,8 @@ def test_a_blocking_lock_does_not_wait_for_a_task_of_its_own_loop(db):
         return await asyncio.gather(request(), request(), return_exceptions=True)
 
     first, second = Context().run(asyncio.run, main())
-    assert (first, type(second)) == (None, RuntimeError)
+    assert first is None
+    assert isinstance(second, RuntimeError)
     assert "AsyncClient" in str(second)
 
 

@@ -75,7 +75,7 @@ def test_renewal_ends_with_the_loop(served, store_url, run_loop, monkeypatch):
             return await db.lock("a", ttl=TTL_S).acquire()
 
     lock = run_loop(main())
-    wait_for(lambda: lock._last.renewer.has_ended, "the end of the renewals")
+    wait_for(lambda: lock._bound.renewer.has_ended, "the end of the renewals")
     assert lock.lost
 
 

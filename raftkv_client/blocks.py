@@ -1,0 +1,61 @@
+"""Tells the `__exit__` of a shared context manager which `__enter__` it belongs to.
+
+The protocol passes nothing from one to the other, and a block may end on another thread and in another context, as
+FastAPI's dependencies do. But `with` and `ExitStack` both look up `__exit__` just before they call `__enter__`, from
+the same frame, and keep the result. So each look-up returns a new function, with a `Block` that `__enter__` fills in.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from types import FrameType, MethodType
+from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
+from weakref import WeakValueDictionary
+
+from raftkv_client.ownership import Acquisition
+
+__all__ = ["Block", "PairedExit", "take_block"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Block:
+    """One use of a context manager."""
+
+    def __init__(self, frame: FrameType | None) -> None:
+        self.frame = frame
+        """Kept until the block is entered, so that no other frame gets the same `id`."""
+        self.acquisition: Acquisition[Any] | None = None
+
+
+_NOT_ENTERED: Final[WeakValueDictionary[int, Block]] = WeakValueDictionary()
+"""By the `id` of the frame, whose variables may refer to the block."""
+
+
+def take_block(frame: FrameType | None) -> Block | None:
+    """Return the block that a frame is entering, or None if the frame calls `__enter__` directly."""
+    block = _NOT_ENTERED.pop(id(frame), None) if frame else None
+    if block:
+        block.frame = None
+    return block
+
+
+class PairedExit(Generic[P, R]):
+    """A descriptor for `__exit__` or `__aexit__`. `make_exit` returns that method for one block."""
+
+    def __init__(self, make_exit: Callable[[Block], Callable[Concatenate[Any, P], R]]) -> None:
+        self._make_exit = make_exit
+
+    @overload
+    def __get__(self, instance: None, owner: type) -> Callable[Concatenate[Any, P], R]: ...
+
+    @overload
+    def __get__(self, instance: object, owner: type | None = None) -> Callable[P, R]: ...
+
+    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., R]:
+        frame = sys._getframe().f_back
+        block = _NOT_ENTERED[id(frame)] = Block(frame)
+        method = self._make_exit(block)
+        return method if instance is None else MethodType(method, instance)

@@ -1,0 +1,244 @@
+"""Both clients get away from hung, failing and impaired members, also behind one address."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import socket
+import threading
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from raftkv_client import AsyncClient, Client, OutcomeUnknown
+from raftkv_client.connections import addresses, attempts, routes
+from raftkv_client.steps import batches, keepalive
+from raftkv_core import commands
+from raftkv_testing.waiting import DEADLINE_S, wait_for
+from tests.client.answers import NO_LEADER
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.http
+TTL_S = 600
+
+
+class Balancer(ThreadingHTTPServer):
+    """A fake address in front of a served store. Each connection leads to a member with a state of its own."""
+
+    def __init__(self, store_port, states):
+        super().__init__(("127.0.0.1", 0), Member)
+        self.store_port, self.url = store_port, f"127.0.0.1:{self.server_port}"
+        self.states = list(states)
+        """For new connections; the last one repeats."""
+        self.members, self.requests = [], []
+
+    def set_open_connections(self, state):
+        for member in self.members:
+            member.state = state
+
+
+class Member(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def handle(self):
+        states = self.server.states
+        self.state = states.pop(0) if len(states) > 1 else states[0]
+        self.server.members.append(self)
+        with suppress(ConnectionError):  # the client has given up on this connection
+            super().handle()
+
+    def do_GET(self):
+        body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.server.requests.append(self.state)
+        if self.state == "slow":
+            wait_for(lambda: len(self.server.requests) >= 3, "two retries")
+        if self.state == "failing":
+            self.respond(503, {"content-length": len(NO_LEADER.body)}, NO_LEADER.body)
+        elif self.state != "hung":
+            with closing(HTTPConnection("127.0.0.1", self.server.store_port)) as store:
+                store.request(self.command, self.path, body or None, dict(self.headers))
+                response = store.getresponse()
+                self.respond(response.status, response.headers, response.read())
+
+    do_PUT = do_POST = do_DELETE = do_GET
+
+    def respond(self, status, headers, body):
+        if self.state == "loses responses":
+            self.close_connection = True
+            return
+        self.send_response_only(status)
+        for name, value in headers.items():
+            self.send_header(name, value)
+        if self.state == "impaired":
+            self.send_header("X-RaftKV-Impaired", "slow_disk")
+        self.end_headers()
+        self.wfile.write(body)
+
+
+@pytest.fixture
+def balance(served):
+    with ExitStack() as stack:
+
+        def start(*states):
+            balancer = stack.enter_context(Balancer(served.port, states))
+            threading.Thread(target=balancer.serve_forever, args=(0.01,)).start()
+            stack.callback(balancer.shutdown)
+            return balancer
+
+        yield start
+
+
+@pytest.fixture
+def short_attempts(monkeypatch):
+    monkeypatch.setattr(attempts, "ATTEMPT_S", 0.1)
+    monkeypatch.setattr(attempts, "REFUSAL_S", 0.0)
+
+
+@pytest.fixture(params=[Client, AsyncClient])
+def use(request):
+    """Runs a coroutine function with each kind of client."""
+
+    async def main(urls, work):
+        client = request.param(urls, timeout=DEADLINE_S)
+        try:
+            return await work(client)
+        finally:
+            await resolve(client.close())
+
+    return lambda urls, work: asyncio.run(main(urls, work))
+
+
+async def resolve(result):
+    return await result if inspect.isawaitable(result) else result
+
+
+async def count_to_eight(client):
+    assert [await resolve(client.add("n")) for _ in range(8)] == [*range(1, 9)]
+
+
+@pytest.mark.parametrize("state", ["hung", "failing"])
+@pytest.mark.usefixtures("short_attempts")
+def test_requests_fail_over_behind_one_address(balance, use, state):
+    """A bad connection gets one request, even if the balancer chooses the bad member twice."""
+    balancer = balance(state, state, "healthy")
+    use(balancer.url, count_to_eight)
+    assert balancer.requests.count(state) <= 2
+
+
+@pytest.mark.parametrize("state", ["hung", "failing", "impaired"])
+@pytest.mark.usefixtures("short_attempts")
+def test_requests_move_to_another_dns_record(balance, use, monkeypatch, state):
+    """The first record accepts connections, but the client does not stay there."""
+    bad, good, look_up = balance(state), balance("healthy"), socket.getaddrinfo
+
+    def with_two_records(host, port, *rest, **options):
+        ports = [bad.server_port, good.server_port] if port == bad.server_port else [port]
+        return [record for each in ports for record in look_up(host, each, *rest, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", with_two_records)
+    monkeypatch.setattr(addresses, "NEXT_S", DEADLINE_S)
+    use(bad.url, count_to_eight)
+    assert bad.requests
+    assert good.requests
+
+
+@pytest.mark.usefixtures("short_attempts")
+def test_slow_request_finishes_on_its_first_connection(balance, use):
+    """Retries do not cut off the only attempt that will succeed."""
+    assert use(balance("slow", "hung").url, lambda client: resolve(client.add("n"))) == 1
+
+
+@pytest.mark.parametrize("state", ["hung", "failing"])
+@pytest.mark.usefixtures("short_attempts")
+def test_locks_watches_and_views_fail_over(balance, use, served, db, monkeypatch, state):
+    """A claim, its renewals, a watch and a view all continue when their connections go bad."""
+    monkeypatch.setattr(keepalive, "RENEWALS", 10_000)
+    monkeypatch.setattr(batches, "WAIT_S", 0.05)
+    balancer = balance(state, "healthy")
+
+    async def work(client):
+        is_async = isinstance(client, AsyncClient)
+        held = await resolve(client.lock("a", ttl=TTL_S, wait=0).acquire())
+        view, watch = client.view("k", interval=0.05), client.watch("k")
+        if is_async:
+            await asyncio.gather(view.begin(), watch.begin())
+        renewal = commands.lease_keepalive([int(held.lease, 16)])
+        await until(lambda: renewal in served.store.commands)
+        balancer.set_open_connections(state)
+        renewals = served.store.commands.count(renewal)
+        for value in "12":
+            await resolve(view.wait_for(db.put("k", value)))
+            assert (await anext(watch) if is_async else next(watch)).text == value
+        await until(lambda: served.store.commands.count(renewal) > renewals + 1)
+        await resolve(view.close())
+        await resolve(held.release())
+
+    use(balancer.url, work)
+
+
+def test_impaired_member_is_left_for_another_url(balance, use):
+    """Its response is used, and it gets no further request."""
+    members = [balance("impaired"), balance("impaired"), balance("healthy")]
+    use([each.url for each in members], count_to_eight)
+    assert [len(each.requests) for each in members] == [1, 1, 6]
+
+
+def test_impaired_member_is_left_for_another_connection(balance, use):
+    """Behind one address, the client reconnects until it has a healthy member."""
+    balancer = balance("impaired", "impaired", "healthy")
+    use(balancer.url, count_to_eight)
+    assert (balancer.requests, len(balancer.members)) == (["impaired"] * 2 + ["healthy"] * 6, 3)
+
+
+@pytest.mark.parametrize(("urls", "connections"), [(1, 5), (3, 3)])
+def test_client_stays_if_all_members_are_impaired(balance, use, monkeypatch, urls, connections):
+    """It keeps its connection after one round."""
+    monkeypatch.setattr(routes, "BACKOFF_S", TTL_S)
+    members = [balance("impaired") for _ in range(urls)]
+    use([each.url for each in members], count_to_eight)
+    assert sum(len(each.members) for each in members) == connections
+
+
+def test_moves_back_off_until_the_impairment_is_over():
+    """A long impairment costs one move a minute, and a later one is left at once."""
+    budget = routes.MoveBudget(2)
+    moves = [now for now in (*range(200), 300, 301, 302) if budget.take(now)]
+    assert moves == [0, 1, 6, 16, 36, 76, 136, 196, 300, 301]
+
+
+def test_failed_release_is_completed_after_the_outage(balance, use, db, caplog):
+    """The caller continues, one warning is logged, and the lock is free long before its time to live is over."""
+    balancer = balance("healthy")
+
+    async def work(client):
+        held = await resolve(client.lock("a", ttl=TTL_S).acquire())
+        balancer.states = ["failing"]
+        balancer.set_open_connections("failing")
+        client._operations.timeout = 0.01
+        await resolve(held.release())
+        await until(lambda: balancer.requests.count("failing") >= 3)
+        assert db.lock("a").locked()
+        client._operations.timeout, balancer.states = DEADLINE_S, ["healthy"]
+        await until(lambda: "can be released again" in caplog.text and not db.lock("a").locked())
+
+    use(balancer.url, work)
+    assert caplog.text.count("'a' is not released yet") == 1
+
+
+def test_claim_with_unknown_outcome_is_removed_after_the_outage(balance, use, db, monkeypatch):
+    """The store granted a lock whose caller never got the response."""
+    balancer = balance("loses responses")
+
+    async def work(client):
+        with monkeypatch.context() as patches:
+            patches.setattr(attempts, "retry_window_s", lambda *_timeout, **_facts: 0.0)
+            with pytest.raises(OutcomeUnknown):
+                await resolve(client.lock("a", ttl=TTL_S, wait=0).acquire())
+        assert db.lock("a").locked()
+        balancer.states = ["healthy"]
+        await until(lambda: not db.lock("a").locked())
+
+    use(balancer.url, work)

@@ -1,0 +1,306 @@
+"""The table in `raftkv_client/ownership.py`: no caller gets the fence of another, or releases another's block."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import itertools
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack, nullcontext
+from contextvars import Context
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+from unittest.mock import create_autospec
+
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
+
+from raftkv_client import AsyncClient, AsyncLock, Client, Held, Lock, Lost
+from raftkv_testing.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.http
+TTL_S = 600
+CALLERS = range(3)
+NAMES = map(str, itertools.count())
+releases_nothing = partial(pytest.warns, RuntimeWarning, match="nothing was released")
+
+
+class Threads:
+    """Callers that are threads."""
+
+    def __init__(self, url):
+        self.client = Client(url, timeout=DEADLINE_S)
+        self._threads = [ThreadPoolExecutor(1) for _ in CALLERS]
+
+    def call(self, caller, function):
+        return self._threads[caller].submit(function).result()
+
+    def open_block(self, lock):
+        stack = ExitStack()
+        return partial(stack.enter_context, lock), stack.close
+
+    def close(self):
+        self.client.close()
+        for thread in self._threads:
+            thread.shutdown()
+
+
+class Tasks:
+    """Callers that are tasks of one event loop."""
+
+    def __init__(self, url):
+        self.client = AsyncClient(url, timeout=DEADLINE_S)
+        self._loop = asyncio.new_event_loop()
+        self._queues = [asyncio.Queue() for _ in CALLERS]
+        self._tasks = [self._loop.create_task(self._serve(queue)) for queue in self._queues]
+
+    async def _serve(self, queue):
+        while True:
+            function, done = await queue.get()
+            try:
+                result = function()
+                done.set_result(await result if inspect.isawaitable(result) else result)
+            except Exception as error:  # noqa: BLE001 - `call` raises it
+                done.set_exception(error)
+
+    def call(self, caller, function):
+        self._queues[caller].put_nowait((function, done := self._loop.create_future()))
+        return self._loop.run_until_complete(done)
+
+    def open_block(self, lock):
+        stack = AsyncExitStack()
+        return partial(stack.enter_async_context, lock), stack.aclose
+
+    def close(self):
+        for task in self._tasks:
+            task.cancel()
+        self._loop.run_until_complete(self.client.close())
+        self._loop.close()
+
+
+@dataclass(eq=False)
+class Claim:
+    held: Any
+    lease: str
+    leave: Any
+    """Ends its block; None if `acquire` made it."""
+    is_broken: bool = False
+
+
+FAILED = Claim(None, "", None)
+
+
+class Ownership(RuleBasedStateMachine):
+    """Three callers share one object. A model says which claims the store has, and which one each caller sees."""
+
+    def __init__(self, db, make_callers, kind):
+        super().__init__()
+        self.db, self.callers, self.kind = db, make_callers(), kind
+        name, client = next(NAMES), self.callers.client
+        if kind == "semaphore":
+            self.lock = client.semaphore(name, 2, ttl=TTL_S, wait=0)
+        else:
+            self.lock = client.lock(name, ttl=TTL_S, wait=0, shared=kind == "shared")
+        self.prefix = f"{'semaphores' if kind == 'semaphore' else 'locks'}/{name}/"
+        self.places = {"exclusive": 1, "semaphore": 2, "shared": 1_000}[kind]
+        self.claims, self.unreleased = [], []
+        self.own = dict.fromkeys(CALLERS)
+
+    def list_stored(self):
+        return [each for each in self.unreleased if not each.is_broken]
+
+    @rule(caller=st.sampled_from(CALLERS), is_block=st.booleans())
+    def take(self, caller, is_block):
+        enter, leave = self.callers.open_block(self.lock) if is_block else (self.lock.acquire, None)
+        if self.own[caller] in self.unreleased:
+            return
+        if len(self.list_stored()) >= self.places:
+            with pytest.raises(Held):
+                self.callers.call(caller, enter)
+            self.own[caller] = FAILED
+            return
+        held = self.callers.call(caller, enter)
+        claim = self.own[caller] = Claim(held, held.lease, leave)
+        self.claims.append(claim)
+        self.unreleased.append(claim)
+
+    def end(self, caller, claim, function):
+        with pytest.raises(Lost) if claim.is_broken else nullcontext():
+            self.callers.call(caller, function)
+        self.unreleased.remove(claim)
+        if self.own[caller] is claim:
+            self.own[caller] = None
+
+    def refuse(self, caller, function):
+        with pytest.raises(RuntimeError, match="not held"):
+            self.callers.call(caller, function)
+
+    @rule(caller=st.sampled_from(CALLERS))
+    def release_the_shared_object(self, caller):
+        own = self.own[caller]
+        acquired = [each for each in self.unreleased if not each.leave]
+        if own in self.unreleased:
+            self.end(caller, own, own.leave or self.lock.release)
+        elif own is FAILED or not self.claims:
+            with releases_nothing():
+                self.callers.call(caller, self.lock.release)
+        elif not acquired or (own and (own.leave or self.kind == "exclusive")):
+            self.refuse(caller, self.lock.release)
+        else:
+            self.end(caller, acquired[0], self.lock.release)
+
+    @precondition(lambda self: self.claims)
+    @rule(caller=st.sampled_from(CALLERS), age=st.integers(0, 3))
+    def end_a_result_or_block(self, caller, age):
+        claim = self.claims[-1 - age % len(self.claims)]
+        if claim in self.unreleased:
+            self.end(caller, claim, claim.leave or claim.held.release)
+        else:
+            self.refuse(caller, claim.held.release)
+
+    @precondition(list_stored)
+    @rule()
+    def break_a_claim(self):
+        claim = self.list_stored()[0]
+        claim.is_broken = self.db.delete(self.prefix + claim.lease)
+
+    @invariant()
+    def store_and_callers_agree_with_the_model(self):
+        assert {entry.lease for entry in self.db.range(self.prefix)} == {each.lease for each in self.list_stored()}
+        for caller, own in self.own.items():
+            meant = [own or next(iter(self.unreleased), FAILED), *self.claims]
+            seen = self.callers.call(caller, lambda: [self.lock.lease, *(each.held.lease for each in self.claims)])
+            assert seen == [each.lease if each in self.unreleased else "" for each in meant]
+
+    def teardown(self):
+        try:
+            for claim in self.unreleased.copy():
+                self.end(0, claim, claim.leave or claim.held.release)
+        finally:
+            self.callers.close()
+
+
+@pytest.mark.parametrize("examples", [6, pytest.param(60, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", ["exclusive", "shared", "semaphore"])
+@pytest.mark.parametrize("callers", [Threads, Tasks])
+def test_callers_follow_the_table(db, served, store_url, callers, kind, examples):
+    """Any order of attempts, releases, ends of blocks and broken claims gives the results of the table."""
+    run_state_machine_as_test(
+        lambda: Ownership(db, partial(callers, store_url), kind),
+        settings=settings(max_examples=examples, stateful_step_count=25, deadline=None),
+    )
+
+
+@pytest.mark.parametrize("through_result", [False, True])
+def test_failed_caller_has_no_fence_and_releases_nothing(db, through_result):
+    """That includes a program that shares the result of `acquire` as its lock object."""
+    lock = db.lock("a", ttl=TTL_S)
+    assert not db.txn([lock.fence]).succeeded
+    with ThreadPoolExecutor(1) as holder:
+        held = holder.submit(lock.acquire).result()
+        shared = held if through_result else lock
+        assert not shared.acquire(blocking=False)
+        assert not db.txn([shared.fence]).succeeded
+        with releases_nothing() as caught:
+            shared.release()
+        assert (caught[0].filename, lock.locked()) == (__file__, True)
+        holder.submit(held.release).result()
+
+
+def test_caller_whose_subtask_was_cancelled_releases_nothing(store_url):
+    """Before Python 3.12, `wait_for` runs `acquire` in a task of its own."""
+
+    async def request(lock):
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(asyncio.create_task(lock.acquire()), 0.01)
+        await lock.release()
+
+    async def main():
+        async with AsyncClient(store_url) as client:
+            lock = client.lock("a", ttl=TTL_S)
+            held = await lock.acquire()
+            with releases_nothing():
+                await asyncio.create_task(request(lock))
+            await held.release()
+
+    asyncio.run(main())
+
+
+def test_caller_whose_helper_failed_releases_nothing(db):
+    """`asyncio.to_thread` runs `acquire` in another context, and only the exception comes back."""
+    lock = db.lock("a", ttl=TTL_S, wait=0)
+    held = Context().run(lock.acquire)
+    with releases_nothing(), pytest.raises(Held):  # noqa: PT012 - the `finally` matters
+        try:
+            Context().run(lock.acquire)
+        finally:
+            lock.release()
+    held.release()
+
+
+def test_result_of_acquire_can_be_acquired_again(db):
+    """A program may keep only that object, and release it on another thread."""
+    lock = db.lock("a", ttl=TTL_S).acquire()
+    lock.release()
+    lock.acquire()
+    assert db.txn([lock.fence]).succeeded
+    Context().run(lock.release)
+    assert not lock.locked()
+
+
+def test_unclear_exit_keeps_all_claims_until_the_last(db):
+    """A wrapper calls `__enter__` and `__exit__` itself, each in a context of its own."""
+    lock = db.lock("a", ttl=TTL_S, shared=True)
+    for _ in range(2):
+        Context().run(lock.__enter__)
+    lock.__enter__()
+    lock.__exit__(None, None, None)
+    for holders in (2, 0):
+        Context().run(lock.__exit__, None, None, None)
+        assert len(db.line("a").holders) == holders
+
+
+def test_exit_stack_releases_a_pushed_lock_and_keeps_no_reference(db):
+    """Neither `push` nor a failed attempt keeps a lock in memory."""
+    lock = db.lock("a", ttl=TTL_S)
+    with ExitStack() as stack:
+        stack.push(lock.acquire())
+        assert not lock.acquire(blocking=False)
+    assert not lock.locked()
+    ledger = weakref.ref(lock._ledger)
+    del lock
+    gc.collect()
+    assert ledger() is None
+
+
+@pytest.mark.parametrize("places", [1, 2])
+def test_blocking_client_refuses_to_wait_for_its_own_loop(db, places):
+    """Each task has its own object, and the first one that would have to wait gets an error."""
+
+    async def request():
+        with db.lock("a", ttl=TTL_S) if places == 1 else db.semaphore("a", places, ttl=TTL_S):
+            await asyncio.sleep(0)
+
+    async def main():
+        return await asyncio.gather(*(request() for _ in range(places + 1)), return_exceptions=True)
+
+    *holders, refused = asyncio.run(main())
+    assert holders == [None] * places
+    assert "another task of this event loop" in str(refused)
+
+
+def test_locks_can_be_mocked():
+    """Mocks with a spec are context managers, and `acquire` of an asynchronous one is awaited."""
+
+    async def main():
+        with create_autospec(Lock, instance=True):
+            async with (lock := create_autospec(AsyncLock, instance=True)):
+                await lock.acquire()
+        lock.acquire.assert_awaited_once()
+
+    asyncio.run(main())
