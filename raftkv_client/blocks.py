@@ -47,6 +47,7 @@ class PairedExit(Generic[P, R]):
 
     def __init__(self, make_exit: Callable[[Block], Callable[Concatenate[Any, P], R]]) -> None:
         self._make_exit = make_exit
+        self.__wrapped__ = make_exit(Block(None))  # from this, `unittest.mock` learns whether the method is awaited
 
     @overload
     def __get__(self, instance: None, owner: type) -> Callable[Concatenate[Any, P], R]: ...
