@@ -262,7 +262,7 @@ class _Progress:
             self._node.routes.retire(answer.route)
         elif self._nodes.outage_log.is_reported and answer.status < 429:
             self._nodes.outage_log.note_success("%s serves requests again", self._node.url)
-        if "x-raftkv-impaired" in answer.headers:
+        if "raftkv-impaired" in answer.headers:
             self._nodes.leave_impaired(self._node, answer.route, self._clock())
         if "raftkv-succeeds" in answer.headers:
             self._nodes.refuse_epoch(answer.headers["raftkv-succeeds"])

@@ -73,7 +73,7 @@ class Member(BaseHTTPRequestHandler):
         for name, value in headers.items():
             self.send_header(name, value)
         if self.state == "impaired":
-            self.send_header("X-RaftKV-Impaired", "slow_disk")
+            self.send_header("Raftkv-Impaired", "slow_disk")
         self.end_headers()
         self.wfile.write(body)
 
