@@ -111,7 +111,10 @@ def _gaps(survey: Survey) -> Iterator[Finding]:
     without_status = [each for each in survey.voters if each not in survey.away and not survey.statuses.get(each)]
     if mute := [each for each in without_status if each in survey.statuses or not survey.has_asked_all]:
         summary = f"{listed(mute)} sent no status, so disk, data and listeners were not checked there"
-        if survey.has_asked_all and survey.own.get("format", 0) >= 5:  # so none is too old to send one
+        if not survey.own.get("asks_members", True):
+            remedy = "The consensus engine lacks the optional `ask_description`; give the URL of every member"
+            yield Finding("not_checked", "note", None, summary, remedy)
+        elif survey.has_asked_all and survey.own.get("format", 0) >= 5:  # so none is too old to send one
             yield Finding("not_checked", "warning", None, summary, "The log there says why it could not be made")
         else:
             yield Finding("not_checked", "note", None, summary, "Give `raftkv doctor` the URL of every member")

@@ -290,6 +290,7 @@ class NodeStatus:
             "transports": [transport.name for transport in config.transports],
             "write_checks": dict(self.write_checks),
             "capabilities": sorted(self.capabilities),
+            "asks_members": type(self.engine).ask_description is not Consensus.ask_description,
             "version": __version__,
             "commit": self._commit,
             "python": self._python,

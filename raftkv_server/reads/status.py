@@ -100,6 +100,8 @@ class NodeFacts(TypedDict):
     transports: Annotated[list[str], _USERS]
     write_checks: Annotated[Mapping[str, str], _USERS]
     capabilities: Annotated[list[str], _USERS]
+    asks_members: Annotated[bool, _USERS]
+    """Whether the consensus engine has the optional `ask_description`."""
     version: Annotated[str, _USERS]
     commit: Annotated[str | None, _USERS]
     python: Annotated[_Object, _USERS]

@@ -147,6 +147,14 @@ def test_a_member_without_a_status(served: Any, form: int, severity: str) -> Non
     assert [each["severity"] for each in shown if each["check"] == "not_checked"] == [severity]
 
 
+def test_an_engine_that_cannot_ask_members_is_named(served: Any) -> None:
+    """The remedy names the optional method, and the way to check the other members without it."""
+    cluster = Cluster(served)
+    cluster.statuses["node1"].update(format=9, asks_members=False)
+    cluster.statuses["node3"] = {}
+    assert "lacks the optional `ask_description`; give the URL of every member" in cluster.run("doctor")[1]
+
+
 def test_the_doctor_fails_if_it_may_not_see_everything(served: Any) -> None:
     """An open listener would be hidden from this caller. `status` does not take that for a fault of the cluster."""
     cluster = Cluster(served)
