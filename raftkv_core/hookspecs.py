@@ -23,6 +23,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any, ClassVar, Literal, Protocol
 
 import msgspec
@@ -38,6 +39,7 @@ __all__ = [
     "ConsensusPlugin",
     "ExtensionPlugin",
     "Listener",
+    "MiddlewarePlugin",
     "NoSettings",
     "Register",
     "ServicePlugin",
@@ -49,6 +51,7 @@ __all__ = [
     "hookspec",
     "raftkv_register_commands",
     "raftkv_register_consensus",
+    "raftkv_register_middleware",
     "raftkv_register_service",
     "raftkv_register_sign_in",
     "raftkv_register_storage",
@@ -146,6 +149,9 @@ class TransportPlugin:
     check: Callable[[Any], None] = field(default=lambda _settings: None)
     """Raises ConfigError, with a remedy, if this machine lacks something that these settings name, such as a token
     file. Called before a node starts and by `raftkv config check`."""
+    dry_run: Callable[[Any, Any], Sequence[str]] = field(default=lambda _config, _registry: ())
+    """Loads the code that only its own processes would load, given the `Config` and the `Registry`. Returns warnings,
+    and raises ConfigError if they could not start. Called by `raftkv config check`, and never in a node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,7 +190,7 @@ class CommandPlugin:
 
 @dataclass(frozen=True, slots=True)
 class ExtensionPlugin:
-    """The fields that the next three descriptors share. `raftkv_core.interfaces.extensions` has their contracts."""
+    """The fields that the next four descriptors share. `raftkv_core.interfaces.extensions` has their contracts."""
 
     kind: ClassVar[str]
     name: str
@@ -202,9 +208,19 @@ class ExtensionPlugin:
 
     def why_incomplete(self) -> str:
         """Say how to install the libraries of `requires` that are missing; "" if none is."""
-        missing = {module: what for module, what in self.requires.items() if not find_spec(module.partition(".")[0])}
+        missing = {module: what for module, what in self.requires.items() if not _is_installed(module)}
         command = shlex.join([sys.executable, "-m", "pip", "install", *dict.fromkeys(missing.values())])
         return f"module {next(iter(missing))!r} is missing; install it with: {command}" if missing else ""
+
+
+def _is_installed(module: str) -> bool:
+    """Find a module without importing it. Distributions share a namespace package, so its next level counts too."""
+    top, *inner = module.split(".")
+    spec = find_spec(top)
+    if spec is None or spec.origin or not inner:
+        return spec is not None
+    places = [Path(folder, inner[0]) for folder in spec.submodule_search_locations or ()]
+    return any(place.is_dir() or place.with_suffix(".py").is_file() for place in places)
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +245,13 @@ class WriteCheckPlugin(ExtensionPlugin):
     kind = "write_check"
     rules_prefix: bytes = b""
     """That of the class, so that the doctor finds stored rules while the check is not selected."""
+
+
+class MiddlewarePlugin(ExtensionPlugin):
+    """Falcon middleware around the HTTP API. `load` names a class or function that takes the settings and returns an
+    ASGI middleware component. It is called in each worker, and by `raftkv config check`."""
+
+    kind = "middleware"
 
 
 Configurable = StoragePlugin | ConsensusPlugin | TransportPlugin | ExtensionPlugin
@@ -267,6 +290,11 @@ def raftkv_register_sign_in(register: Register) -> None:
 @hookspec
 def raftkv_register_write_check(register: Register) -> None:
     """Call register(WriteCheckPlugin(...)) once per write check."""
+
+
+@hookspec
+def raftkv_register_middleware(register: Register) -> None:
+    """Call register(MiddlewarePlugin(...)) once per HTTP middleware."""
 
 
 @hookspec

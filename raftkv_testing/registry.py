@@ -35,6 +35,7 @@ _HOOKS = {
     "service": "raftkv_register_service",
     "sign_in": "raftkv_register_sign_in",
     "write_check": "raftkv_register_write_check",
+    "middleware": "raftkv_register_middleware",
     "command": "raftkv_register_commands",
 }
 

@@ -7,9 +7,9 @@ documentation and new files are generated from.
 Conventions for the tables of the core and of plugins:
 
 - an int named `…_bytes` or `…_size`, optionally followed by `_max` or `_min`, is a size: 67108864, "64MiB" or "64MB";
-- a str whose name ends in `_file` or `_dir` is a path;
+- a `Path`, or a str whose name ends in `_file` or `_dir`, is a path;
 - a secret is never a value: the option ends in `_file` and names the file that contains it. If a plugin has a `token`
-  or `password` anyway, its value is masked wherever configuration is shown.
+  or `password` anyway, its value is masked wherever configuration is shown (`masking.py`).
 """
 
 from __future__ import annotations
@@ -29,21 +29,19 @@ from raftkv_core._util.suggest import did_you_mean
 from raftkv_core.errors import ConfigError
 
 __all__ = [
-    "MASK",
     "Field",
     "convert_table",
     "convert_value",
     "expected",
     "fields",
     "hint",
-    "is_secret",
     "leaves",
     "size_text",
+    "to_plain",
+    "to_typed",
+    "with_absolute_paths",
 ]
 
-MASK: Final = "********"
-
-_SECRET = re.compile(r"(^|_)(token|secret|password|passphrase|credential|private_key|api_key)s?$")
 _SIZE = re.compile(r"(?P<number>-?\d+)\s*((?P<unit>[KMGTP]i?)?B)?", re.IGNORECASE)
 _SIZED = re.compile(r"(^|_)(bytes|size)(_max|_min)?$")
 _POWER: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
@@ -69,7 +67,7 @@ class Field:
 
     @property
     def is_path(self) -> bool:
-        return self.key.endswith(("_file", "_dir")) and _is(self.type, inspect.StrType)
+        return _is_path_type(self.type) or (self.key.endswith(("_file", "_dir")) and _is(self.type, inspect.StrType))
 
 
 @cache
@@ -106,13 +104,35 @@ def leaves(schema: type[msgspec.Struct], prefix: tuple[str, ...] = ()) -> Iterat
         yield from leaves(field.table, (*prefix, field.key))
 
 
+def to_typed(value: Any, annotation: Any, *, strict: bool = True) -> Any:
+    """Like `msgspec.convert`, with support for `Path`."""
+    return msgspec.convert(value, annotation, strict=strict, dec_hook=_decode_path)
+
+
+def to_plain(value: Any) -> Any:
+    """Like `msgspec.to_builtins`, with support for `Path`."""
+    return msgspec.to_builtins(value, enc_hook=os.fspath)
+
+
+def _decode_path(kind: type, value: Any) -> Path:
+    if kind is not Path:
+        raise TypeError(f"an option cannot have the type {kind.__name__}")
+    if value == "":  # `Path` would turn it into the current directory
+        raise ValueError("a path cannot be empty")
+    return Path(value)
+
+
+def _is_path_type(kind: inspect.Type) -> bool:
+    return isinstance(kind, inspect.CustomType) and kind.cls is Path
+
+
 def convert_table(schema: type[msgspec.Struct], table: Mapping[str, Any], where: str) -> Any:
     """Convert plain values to an instance of `schema`. `where` names the table in errors: `storage.lmdb`."""
     for key in table:
         if key not in schema.__struct_encode_fields__:
             raise ConfigError(f"{where}.{key} is not known; {choices(key, fields(schema))}")
     try:
-        return msgspec.convert(dict(table), schema)
+        return to_typed(dict(table), schema)
     except msgspec.ValidationError as error:
         raise ConfigError(f"[{where}]: {error}") from None
 
@@ -134,22 +154,31 @@ def convert_value(field: Field, value: Any, *, text: bool = False, base: Path | 
     elif text and isinstance(value, str):
         value = _split(kind, value)
     try:
-        value = msgspec.to_builtins(msgspec.convert(value, field.annotation, strict=not text))
+        value = to_plain(to_typed(value, field.annotation, strict=not text))
     except msgspec.ValidationError as error:
         place = re.search(r"`\$(.+)`$", str(error))
         raise ValueError(f"expected {expected(field)}" + (f" (see {place[1]})" if place else "")) from None
-    return value if base is None else _with_absolute_paths(field, value, base)
+    return value if base is None else with_absolute_paths(field, value, base)
 
 
-def _with_absolute_paths(field: Field, value: Any, base: Path) -> Any:
-    """Resolve a path, or the paths in a list of tables."""
-    if field.is_path and value:
+def with_absolute_paths(field: Field, value: Any, base: Path) -> Any:
+    """Resolve the paths in a plain value, also within lists and tables."""
+    return _resolve_paths(inspect.CustomType(Path) if field.is_path else field.type, value, base)
+
+
+def _resolve_paths(kind: inspect.Type, value: Any, base: Path) -> Any:
+    kind = _plain(kind)
+    if not value:
+        return value
+    if _is_path_type(kind):
         return os.path.normpath(base.absolute() / Path(value).expanduser())
-    kind = field.type
-    if isinstance(kind, inspect.CollectionType) and isinstance(item := _plain(kind.item_type), inspect.StructType):
-        for table in () if item.array_like else value:
-            inner = (each for each in fields(item.cls).values() if each.key in table)
-            table.update({each.key: _with_absolute_paths(each, table[each.key], base) for each in inner})
+    if isinstance(kind, inspect.CollectionType):
+        return type(value)(_resolve_paths(kind.item_type, item, base) for item in value)
+    if isinstance(kind, inspect.DictType):
+        return {key: _resolve_paths(kind.value_type, item, base) for key, item in value.items()}
+    if isinstance(kind, inspect.StructType) and not kind.array_like:
+        present = [field for field in fields(kind.cls).values() if field.key in value]
+        return value | {field.key: with_absolute_paths(field, value[field.key], base) for field in present}
     return value
 
 
@@ -173,11 +202,6 @@ def size_text(size: int) -> str:
         if size and size % step == 0:
             return f"{size // step}{unit}"
     return str(size)
-
-
-def is_secret(key: str) -> bool:
-    """Return whether the key's name suggests a secret."""
-    return bool(_SECRET.search(key))
 
 
 def _size(field: Field, value: str) -> int:
@@ -234,6 +258,8 @@ def _words(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  
         return f"a table, each value {_words(kind.value_type)}"
     if isinstance(kind, inspect.UnionType):
         return " or ".join(_words(option) for option in kind.types)
+    if isinstance(kind, inspect.CustomType):
+        return "a path" if kind.cls is Path else f"a {kind.cls.__name__}, which no option can be; correct the plugin"
     return "a table" if isinstance(kind, inspect.StructType) else "a value"
 
 

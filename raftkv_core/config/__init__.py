@@ -340,6 +340,9 @@ class LoggingSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     level: Annotated[
         str, Meta(description="The lowest level that is written.", pattern="^(debug|info|warning|error)$")
     ] = "info"
+    slow_request_s: Annotated[
+        float, Meta(description="Seconds from which a request or a write is logged as slow. 0: never.", ge=0)
+    ] = 1.0
 
 
 class PluginsSection(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -388,7 +391,7 @@ class ExtensionSection(Struct, forbid_unknown_fields=True, kw_only=True):
     use: Annotated[list[str], Meta(description="Any number of plugins, in order.")] = []
 
 
-EXTENSION_KINDS: Final = ("service", "sign_in", "write_check")
+EXTENSION_KINDS: Final = ("service", "sign_in", "write_check", "middleware")
 
 SECTIONS: Final[Mapping[str, type[Struct]]] = MappingProxyType(
     {
@@ -439,7 +442,7 @@ class Config(Struct, forbid_unknown_fields=True, kw_only=True):
     plugin_files: list[str] = msgspec.field(default_factory=list)
     """`[plugins] files`."""
     extensions: dict[str, list[Selected]] = msgspec.field(default_factory=dict)
-    """The selected services, sign-ins and write checks, by kind; a kind without any is absent."""
+    """The selected services, sign-ins, write checks and middleware, by kind; a kind without any is absent."""
 
     def extensions_of(self, kind: str, registry: Registry) -> list[tuple[ExtensionPlugin, Any]]:
         """Return descriptor and settings of each selected plugin of one kind. Raises PluginError."""

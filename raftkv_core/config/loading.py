@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from raftkv_core import system
-from raftkv_core._util.schema import choices, convert_value, leaves
+from raftkv_core._util.schema import choices, convert_value, leaves, to_plain, to_typed, with_absolute_paths
 from raftkv_core.config import EXTENSION_KINDS, PLUGIN_SECTIONS, SECTIONS, Config, Resolution, Selected
 from raftkv_core.config.checks import check_config
 from raftkv_core.config.node_id import find_node_id
@@ -123,10 +123,10 @@ class Loader:
             self._origins[".".join(path)] = given.origin if given else "default"
             if given is not None:
                 _put(values, path[len(prefix) :], _convert(given))
-            elif field.is_path and isinstance(field.default, str) and field.default:
-                _put(values, path[len(prefix) :], os.path.normpath(self._base / field.default))
+            elif field.is_path and isinstance(field.default, str | Path) and field.default:
+                _put(values, path[len(prefix) :], with_absolute_paths(field, field.default, self._base))
         try:
-            plain: dict[str, Any] = msgspec.to_builtins(msgspec.convert(values, schema))
+            plain: dict[str, Any] = to_plain(to_typed(values, schema))
         except msgspec.ValidationError as error:
             raise ConfigError(f"{self._at(prefix)}: [{'.'.join(prefix)}]: {error}") from None
         return plain

@@ -16,7 +16,8 @@ from typing import Any, Final, NamedTuple, Union
 
 import msgspec
 
-from raftkv_core._util.schema import Field, choices, expected, fields, is_secret
+from raftkv_core._util.masking import is_secret, mask_secrets
+from raftkv_core._util.schema import Field, choices, expected, fields
 from raftkv_core._util.suggest import did_you_mean
 from raftkv_core._util.text_files import read_text
 from raftkv_core.errors import ConfigError
@@ -232,7 +233,7 @@ def option_values(options: Mapping[str, Any], section: str, tree: Tree) -> Itera
 
 def refuse(given: Given, error: ValueError) -> ConfigError:
     """Return the error for a value that cannot be converted, without the value of a secret."""
-    shown = "" if is_secret(given.path[-1]) else f" = {given.value!r}"
+    shown = "" if is_secret(given.path[-1]) else f" = {mask_secrets(given.value, given.path[-1])!r}"
     return ConfigError(f"{given.origin}: {'.'.join(given.path)}{shown}: {error or expected(given.field)}")
 
 

@@ -221,7 +221,7 @@ class Registry:
         )
 
 
-_KINDS = ("storage", "consensus", "transport", "service", "sign_in", "write_check", "command", "plugin")
+_KINDS = ("storage", "consensus", "transport", "service", "sign_in", "write_check", "middleware", "command", "plugin")
 _BUILTIN = ("raftkv_storage_memory", "raftkv_consensus_solo", "raftkv_server")
 """Packages that a configuration may also name as `builtin` or `raftkv_core`, where release 0.1.2 had them."""
 

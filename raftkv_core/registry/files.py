@@ -30,6 +30,8 @@ def files_in_environment() -> list[str]:
 def import_file(path: str) -> object:
     """Import a plugin's file once. Raises PluginError for an unusable path, and whatever the file's code raises."""
     name = Path(path).stem
+    if Path(path).is_dir():
+        raise PluginError("it is a folder; list each plugin's .py file, or install a project with `pip install -e`")
     if not Path(path).is_file():
         raise PluginError("there is no such file; correct the path")
     spec = spec_from_file_location(name, path)

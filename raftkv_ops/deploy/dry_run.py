@@ -5,17 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import Final
 
-from raftkv_core.config import load_config
+from raftkv_core.config import PLUGIN_SECTIONS, load_config
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.rollout import say
 from raftkv_ops.init.options import PLUGIN_FILES, dump, parse
 from raftkv_server.cli.lazy import installed_plugins
 
 __all__ = ["check_options"]
-
-_KINDS: Final = ("storage", "consensus", "transport", "sign_in", "write_check", "service")
 
 
 def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
@@ -25,7 +22,7 @@ def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
     for node_id, text in texts.items():
         options = parse(text, node_id)
         options.pop(PLUGIN_FILES, None)
-        for kind in _KINDS if has_plugins else ():
+        for kind in PLUGIN_SECTIONS if has_plugins else ():
             used = options.get((kind, "use"), [])
             names = used if isinstance(used, list) else [used]
             tables = [key[1] for key in options if key[0] == kind and len(key) > 2]

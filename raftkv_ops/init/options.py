@@ -11,7 +11,7 @@ import msgspec
 import tomlkit
 from tomlkit.exceptions import TOMLKitError
 
-from raftkv_core._util.schema import MASK, is_secret
+from raftkv_core._util.masking import MASK, is_secret
 from raftkv_core.errors import ConfigError
 
 __all__ = [

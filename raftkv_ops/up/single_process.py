@@ -46,8 +46,9 @@ def serve(config: Config, registry: Registry, ready_lines: Sequence[str]) -> Non
 
     if [each.name for each in config.transports] != ["http"]:
         _refuse("a transport.use other than http")
-    if config.transports[0].settings["tls_cert_file"]:
-        _refuse("transport.http.tls_cert_file")
+    for key in ("tls_cert_file", "gunicorn_config_file"):
+        if config.transports[0].settings[key]:
+            _refuse(f"transport.http.{key}")
     for kind in config.extensions.keys() - {"write_check"}:
         _refuse(f"{kind}.use")
     configure_logging(config.logging, node=config.node.id)

@@ -18,8 +18,8 @@ from __future__ import annotations
 import atexit
 import gc
 import sys
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 from raftkv_server.cli.errors import ExitCode, report
@@ -48,12 +48,15 @@ def main(args: Sequence[str] | None = None) -> int:
     return status if isinstance(status, int) else ExitCode.OK
 
 
-def _early_signals(words: list[str]) -> AbstractContextManager[None]:
+@contextmanager
+def _early_signals(words: list[str]) -> Iterator[None]:
     """A tool that has renewed a certificate may send SIGHUP while `serve` is still importing its modules."""
     if next((word for word in words if not word.startswith("-")), None) != "serve":
-        return nullcontext()
+        yield
+        return
     from raftkv_core.system import require_linux  # noqa: PLC0415
-    from raftkv_server.process.signals import surviving_sighup  # noqa: PLC0415 - other commands do not need it
+    from raftkv_server.process import signals  # noqa: PLC0415 - other commands do not need it
 
     require_linux("`raftkv serve`")
-    return surviving_sighup()
+    with signals.surviving_sighup(), signals.ignoring_user_signals():
+        yield

@@ -1,4 +1,4 @@
-"""`raftkv config new|secret|check|show`."""
+"""`raftkv config new|secret|check|show|schema`."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ import typer
 from raftkv_core._util.files import saving
 from raftkv_core.config import load_config
 from raftkv_core.config.cluster_secret import make_secret
+from raftkv_core.config.json_schema import config_schema
+from raftkv_core.config.loading import choose_plugins
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_server.cli.config_text import SECRET_FILE, as_tables, consensus_engines, fresh_cluster_id, render, show
@@ -109,17 +111,17 @@ def check(
 ) -> None:
     """Check a configuration file as `raftkv serve` would, together with the environment variables.
 
-    This loads the selected plugins, so it finds missing libraries. It also finds unusable token, secret and
-    certificate files, and expired certificates. It starts, writes and builds nothing.
+    This loads the selected plugins, HTTP routes and gunicorn's file, so it finds missing libraries. It also finds
+    unusable token, secret and certificate files, and expired certificates. It starts, writes and builds nothing.
     """
     registry = Registry.discover()
     resolution = load_config(path, registry=registry)
     config = resolution.config
-    check_start(config, registry)
+    plugin_warnings = check_start(config, registry)
     tls = TlsMonitor(config, registry)
     if expired := tls.expired():
         raise ConfigError(". ".join(expired))
-    for warning in (*resolution.warnings, *(finding.summary for finding in tls.findings())):
+    for warning in (*resolution.warnings, *plugin_warnings, *(finding.summary for finding in tls.findings())):
         typer.echo(f"warning: {warning}", err=True)
     transports = ", ".join(transport.name for transport in config.transports) or "none"
     typer.echo(
@@ -148,3 +150,15 @@ def show_command(
         typer.echo(json.dumps(plain, indent=2))
     else:
         sys.stdout.write(show(resolution, origins=origin))
+
+
+@app.command()
+def schema(
+    path: Annotated[
+        Path | None, typer.Argument(metavar="FILE", help="A configuration file whose one-file plugins to include.")
+    ] = None,
+) -> None:
+    """Print a JSON Schema of the configuration file, with the options of all installed plugins, for editors."""
+    registry = Registry.discover()
+    choose_plugins(path, os.environ, registry)
+    typer.echo(json.dumps(config_schema(registry), indent=2))

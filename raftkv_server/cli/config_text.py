@@ -18,7 +18,8 @@ from typing import Any
 
 import msgspec
 
-from raftkv_core._util.schema import MASK, Field, choices, convert_value, fields, hint, is_secret, size_text
+from raftkv_core._util.masking import mask_secrets
+from raftkv_core._util.schema import Field, choices, convert_value, fields, hint, size_text, to_plain
 from raftkv_core.config import EXTENSION_KINDS, PLUGIN_SECTIONS, SECTIONS, Config, Resolution
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
@@ -88,10 +89,11 @@ def as_tables(config: Config) -> dict[str, Any]:
     tables = {section: msgspec.to_builtins(getattr(config, section)) for section in SECTIONS if section != "plugins"}
     tables["plugins"] = {"files": config.plugin_files, "disabled": config.disabled}
     for kind, chosen in (("storage", config.storage), ("consensus", config.consensus)):
-        tables[kind] = {"use": chosen.name, chosen.name: chosen.settings}
+        tables[kind] = {"use": chosen.name, chosen.name: mask_secrets(chosen.settings)}
     for kind, selected in {"transport": config.transports, **config.extensions}.items():
-        tables[kind] = {"use": [each.name for each in selected], **{each.name: each.settings for each in selected}}
-    return {section: _masked(tables[section]) for section in _ORDER if section in tables}
+        settings = {each.name: mask_secrets(each.settings) for each in selected}
+        tables[kind] = {"use": list(settings), **settings}
+    return {section: tables[section] for section in _ORDER if section in tables}
 
 
 def show(resolution: Resolution, *, origins: bool = False) -> str:
@@ -167,7 +169,7 @@ def _checked(name: str, field: Field, value: Any) -> Any:
 
 def default_of(field: Field) -> Any:
     """Return a default as a person would write it: sizes with their unit."""
-    value = msgspec.to_builtins(field.default)
+    value = to_plain(field.default)
     if field.is_size and isinstance(value, int) and value >= 1024 and not isinstance(value, bool):
         return size_text(value)
     return "" if value is None else value
@@ -189,12 +191,6 @@ def _show_table(
             yield f"{_key(key)} = {toml_value(value)}" + (f"  # {origins.get(name, '')}" if with_origins else "")
     for key in nested:
         yield from _show_table((*path, key), table[key], origins, with_origins)
-
-
-def _masked(value: Any, key: str = "") -> Any:
-    if isinstance(value, dict):
-        return {inner: _masked(item, inner) for inner, item in value.items()}
-    return MASK if is_secret(key) and value else value
 
 
 @cache  # the files of all nodes have the same comments

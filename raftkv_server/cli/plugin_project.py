@@ -30,6 +30,7 @@ EXAMPLES: Final = {
     "storage": "raftkv-storage-sqlite",
     "consensus": "raftkv-consensus-mine",
     "transport": "raftkv-transport-lines",
+    "middleware": "raftkv-stopwatch",
     "sign_in": "raftkv-introspect",
     "write_check": "raftkv-freeze",
     "service": "raftkv-webhook",

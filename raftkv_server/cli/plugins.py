@@ -56,7 +56,10 @@ def plugins(
 @app.command()
 def new(
     kind: Annotated[
-        str, typer.Argument(metavar="KIND", help="storage, consensus, transport, sign_in, write_check or service.")
+        str,
+        typer.Argument(
+            metavar="KIND", help="storage, consensus, transport, middleware, sign_in, write_check or service."
+        ),
     ],
     name: Annotated[str, typer.Argument(metavar="NAME", help="The name that selects it in a configuration.")],
 ) -> None:

@@ -3,12 +3,15 @@
 `listen` binds the sockets and an `Acceptor` admits clients. Each connection has an `Input` and an `Output` for flow
 control; one `UnreadBudget` limits the memory of them all. `state_of` and a `PauseDetector` find requests whose client
 may have given up. The first process calls `hold_files` before it forks workers. `Shares` keeps room for each name.
-A `SafeLogger` never raises. `StreamTransport` is easier if the protocol answers one request after the other.
+A `SafeLogger` never raises, and `slow_requests` is the slow-request log.
+
+`StreamTransport` is easier if the protocol answers one request after the other.
 """
 
 from raftkv_core.errors import node_stopping
 from raftkv_server._util.pause_detector import DISTRUST_S, PAUSE_MIN_S, PauseDetector
 from raftkv_server._util.safe_logger import SafeLogger
+from raftkv_server._util.slow_log import slow_requests
 from raftkv_server.frontend.accepting import DISCONNECT_DELAY_S, Acceptor
 from raftkv_server.frontend.flow import STEP_BYTES, TIME_SLICE_S, Input, Output
 from raftkv_server.frontend.held_files import hold_files
@@ -43,5 +46,6 @@ __all__ = [
     "listen",
     "listen_again",
     "node_stopping",
+    "slow_requests",
     "state_of",
 ]

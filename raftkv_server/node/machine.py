@@ -76,6 +76,8 @@ class NodeMachine:
         """Calls that wait for a paused entry, beginning with the one that brought it."""
         self._working: asyncio.Task[None] | None = None
         """Works through the backlog."""
+        self._storage_waiters = 0
+        self._waiting_since = self._waited_s = 0.0
         self._paused_at_revision = 0
         """The revision up to which watchers have been notified."""
         self._history_id = machine.history_id
@@ -116,7 +118,25 @@ class NodeMachine:
 
     async def wait_for_room(self) -> None:
         await self._backlog_done()
-        await self._committer.wait_for_room()
+        await self._wait_for_storage()
+
+    @property
+    def storage_wait_s(self) -> float:
+        """Seconds for which applying has waited for storage since the start, including a current wait."""
+        current_s = asyncio.get_running_loop().time() - self._waiting_since if self._storage_waiters else 0.0
+        return self._waited_s + current_s
+
+    async def _wait_for_storage(self) -> None:
+        now = asyncio.get_running_loop().time
+        if not self._storage_waiters:
+            self._waiting_since = now()
+        self._storage_waiters += 1
+        try:
+            await self._committer.wait_for_room()
+        finally:
+            self._storage_waiters -= 1
+            if not self._storage_waiters:
+                self._waited_s += now() - self._waiting_since
 
     def apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
         if self._working is None:
@@ -197,7 +217,7 @@ class NodeMachine:
                 elif self._committer.room:
                     self._backlog.popleft()()
                 else:
-                    await self._committer.wait_for_room()
+                    await self._wait_for_storage()
                 await asyncio.sleep(0)
         except Exception as error:  # noqa: BLE001 - nobody else would report it
             self._committer.halt(f"an entry was not applied: {error}")

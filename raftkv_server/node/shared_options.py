@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftkv_core._util.schema import is_secret
+from raftkv_core._util.masking import is_secret
 from raftkv_core.config import Config
 from raftkv_core.hookspecs import WriteCheckPlugin
 from raftkv_core.registry import Registry

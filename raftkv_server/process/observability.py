@@ -4,8 +4,10 @@
     log = get_logger("raftkv.node")
     log.info("ready", port=8080)
 
-Logs of libraries that use `logging` have the same format. Values of keys that name a secret are masked, and
-tracebacks never show local variables. structlog takes tens of milliseconds to import, so this module imports it on
+Logs of libraries that use `logging` have the same format; `extra={"fields": {...}}` adds fields. Values of keys that
+name a secret are masked, and tracebacks never show local variables.
+
+structlog takes tens of milliseconds to import, so this module imports it on
 first use; the supervisor, which logs only a few lines, does not use it (`process/log_format.py`).
 """
 
@@ -14,9 +16,10 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping, MutableMapping
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
-from raftkv_core._util.schema import MASK, is_secret
+from raftkv_core._util.masking import MASK, is_secret
 from raftkv_core.errors import RequestError
 from raftkv_server.process.incidents import REMEDIES, report
 from raftkv_server.process.log_format import quoted, timestamp
@@ -41,6 +44,9 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
     """Send all logs of this process to `to` (default: standard error). `bound`: fields to add to every line."""
     import logging  # noqa: PLC0415
 
+    from raftkv_server._util.slow_log import slow_requests  # noqa: PLC0415 - it imports logging
+
+    slow_requests.threshold_s = settings.slow_request_s or inf
     structlog = _structlog()
 
     def bind(_logger: object, _method: str, event: Event) -> Event:
@@ -59,7 +65,7 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
     handler = logging.StreamHandler(stream)
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
-            foreign_pre_chain=shared,
+            foreign_pre_chain=[_add_fields, *shared],
             processors=[
                 structlog.stdlib.ProcessorFormatter.remove_processors_meta,
                 structlog.processors.format_exc_info,
@@ -137,6 +143,11 @@ def _structlog() -> Any:
         if hidden:
             del sys.modules["rich"]
     return structlog
+
+
+def _add_fields(_logger: object, _method: str, event: Event) -> Event:
+    fields = getattr(event["_record"], "fields", None)
+    return {**fields, **event} if isinstance(fields, dict) else event
 
 
 def _stamp(_logger: object, _method: str, event: Event) -> Event:

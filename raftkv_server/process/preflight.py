@@ -81,12 +81,14 @@ class Verdict(msgspec.Struct, frozen=True):
     """Why the node would not start."""
 
 
-def check_start(config: Config, registry: Registry) -> None:
-    """Raise ConfigError for a missing library, or an unusable file that the configuration names."""
+def check_start(config: Config, registry: Registry) -> list[str]:
+    """Raise ConfigError for a missing library, or an unusable file that the configuration names. Returns warnings."""
     load_selected(config, registry)
     check_join_files(config.node, Layout(config.node.data_dir))
     check_machine(config, registry, prepare=False)
     audit_rules(config.security)
+    transports = [registry.transport(selected.name) for selected in config.transports]
+    return [warning for transport in transports for warning in transport.dry_run(config, registry)]
 
 
 def audit_rules(settings: SecuritySettings) -> list[str]:

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Final
 
-__all__ = ["Signals", "exiting_on_sigterm", "surviving_sighup"]
+__all__ = ["Signals", "exiting_on_sigterm", "ignoring_user_signals", "surviving_sighup"]
 
 _READ_BYTES: Final = 4096
 
@@ -95,6 +95,17 @@ def surviving_sighup() -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGHUP, old)
+
+
+@contextmanager
+def ignoring_user_signals() -> Iterator[None]:
+    """Ignore SIGUSR1 and SIGUSR2, which scripts for gunicorn send. Children inherit that. Main thread only."""
+    old = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGUSR1, signal.SIGUSR2)}
+    try:
+        yield
+    finally:
+        for number, handler in old.items():
+            signal.signal(number, handler)
 
 
 @contextmanager

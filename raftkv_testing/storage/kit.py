@@ -17,6 +17,7 @@ from typing import Any, ClassVar, TypeVar, get_args
 import msgspec
 import pytest
 
+from raftkv_core._util.schema import to_plain, to_typed
 from raftkv_core.errors import StorageError
 from raftkv_core.hookspecs import StoragePlugin
 from raftkv_core.interfaces.storage import TABLES, ReadTransaction, Restore, Storage, StorageCapability
@@ -61,7 +62,8 @@ class StorageKit:
     @classmethod
     def checked_settings(cls) -> msgspec.Struct:
         """Validate the settings with the plugin's schema, as the core does."""
-        return msgspec.convert(dict(cls.settings), cls.plugin.settings)
+        settings: msgspec.Struct = to_typed(dict(cls.settings), cls.plugin.settings)
+        return settings
 
     @classmethod
     def capabilities(cls) -> frozenset[StorageCapability]:
@@ -81,7 +83,10 @@ class StorageKit:
         """Describe the engine for another process."""
         schema = self.plugin.settings
         return Spec(
-            self.plugin.load, f"{schema.__module__}:{schema.__qualname__}", dict(self.settings), str(directory)
+            self.plugin.load,
+            f"{schema.__module__}:{schema.__qualname__}",
+            to_plain(dict(self.settings)),
+            str(directory),
         )
 
     @pytest.fixture

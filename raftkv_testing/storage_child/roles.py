@@ -17,6 +17,7 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
+from raftkv_core._util.schema import to_typed
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import TABLES, ReadTransaction, Storage, StorageReader, WriteTransaction
 
@@ -66,7 +67,7 @@ class Spec(msgspec.Struct):
         return self.engine().open_reader(directory or Path(self.directory), self.checked())
 
     def checked(self) -> Any:
-        return msgspec.convert(self.settings, _named(self.schema))
+        return to_typed(self.settings, _named(self.schema))
 
 
 def commit_number(storage: Storage, number: int) -> None:

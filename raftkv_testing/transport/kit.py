@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Literal, TypeVar, get_args
 import msgspec
 import pytest
 
+from raftkv_core._util.schema import to_typed
 from raftkv_core.addresses import Address
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.hookspecs import Listener, TransportPlugin
@@ -218,7 +219,8 @@ class TransportKit(ABC):
     @classmethod
     def make_settings(cls, **more: Any) -> msgspec.Struct:
         """Validate the settings with the plugin's schema, as the core does."""
-        return msgspec.convert(_with_ports({**cls.settings, **more}), cls.plugin.settings)
+        settings: msgspec.Struct = to_typed(_with_ports({**cls.settings, **more}), cls.plugin.settings)
+        return settings
 
     def host(self, folder: Path, **more: Any) -> Host:
         """Create the transport and its store without starting them; `more` overrides settings of the class."""

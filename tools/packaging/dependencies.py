@@ -22,7 +22,7 @@ from tools.go.programs import ROOT
 
 __all__ = ["collect"]
 
-EXTRAS = ("jwt", "schema", "backup")
+EXTRAS = ("jwt", "schema", "backup", "opentelemetry")
 """Those that install.sh installs."""
 ONLY_SOURCES = {"pysyncobj"}
 """Pure Python, but published without a wheel."""

@@ -9,13 +9,15 @@ from pathlib import Path
 import pytest
 from raftkv_transport_http_falcon.serving.plugin_routes import find_routes
 
+from raftkv_core.registry import Registry
+
 FOLDER = Path(__file__).resolve().parents[1]
 
 
 def test_one_line_switches_it_off() -> None:
     """It is served by default, and not with `disabled = ["console"]`."""
-    assert [route.path for _entry, route in find_routes([])] == ["/console/"]
-    assert list(find_routes(["console"])) == []
+    assert [route.path for _entry, route in find_routes(Registry.discover())] == ["/console/"]
+    assert list(find_routes(Registry.discover(["console"]))) == []
 
 
 def test_the_linters_pins_work_with_any_registry() -> None:

@@ -10,16 +10,17 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from typing import Annotated
+from ipaddress import ip_network
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
 
-from raftkv_core.hookspecs import CommandPlugin, Listener, Register, TransportPlugin, hookimpl
+from raftkv_core.hookspecs import CommandPlugin, Listener, MiddlewarePlugin, Register, TransportPlugin, hookimpl
 from raftkv_server.frontend import EXIT_TIMEOUT_S, ListenerSettings, Seconds
 from raftkv_transport_http_falcon.commands import COMMANDS, GROUPS
 
-__all__ = ["HttpSettings", "raftkv_register_commands", "raftkv_register_transport"]
+__all__ = ["HttpSettings", "raftkv_register_commands", "raftkv_register_middleware", "raftkv_register_transport"]
 
 
 class HttpSettings(ListenerSettings, kw_only=True):
@@ -86,6 +87,11 @@ class HttpSettings(ListenerSettings, kw_only=True):
     heartbeat_s: Annotated[
         Seconds, Meta(description="time without changes after which a watch sends a heartbeat")
     ] = 15.0
+    access_log: Annotated[bool, Meta(description="log each request at level info, and send X-Request-ID")] = False
+    trusted_proxies: Annotated[
+        list[str], Meta(description="addresses or networks of proxies whose X-Forwarded-For names the client in logs")
+    ] = msgspec.field(default_factory=list)
+    gunicorn_config_file: Annotated[str, Meta(description="a gunicorn.conf.py with server hooks; empty: none")] = ""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -99,6 +105,11 @@ class HttpSettings(ListenerSettings, kw_only=True):
             )
         if self.bodies_bytes_max < self.body_bytes_max:
             raise ValueError("bodies_bytes_max must be at least body_bytes_max")
+        for proxy in self.trusted_proxies:
+            try:
+                ip_network(proxy)
+            except ValueError as error:
+                raise ValueError(f"trusted_proxies: {error}; write 10.0.0.7 or 10.0.0.0/24") from None
 
     def check_files(self) -> None:
         super().check_files()
@@ -136,6 +147,12 @@ def _listeners(settings: HttpSettings) -> Sequence[Listener]:
     return [clients, management]
 
 
+def _dry_run(config: Any, registry: Any) -> Sequence[str]:
+    from raftkv_transport_http_falcon.serving.dry_run import dry_run  # noqa: PLC0415 - it imports Falcon
+
+    return dry_run(config, registry)
+
+
 @hookimpl
 def raftkv_register_transport(register: Register) -> None:
     register(
@@ -147,7 +164,23 @@ def raftkv_register_transport(register: Register) -> None:
             stop_s=lambda settings: settings.graceful_timeout_s + EXIT_TIMEOUT_S,
             waits=True,
             check=lambda settings: settings.check_files(),
+            dry_run=_dry_run,
             summary="HTTP API: Falcon under gunicorn, in separate processes",
+        )
+    )
+
+
+@hookimpl
+def raftkv_register_middleware(register: Register) -> None:
+    register(
+        MiddlewarePlugin(
+            "opentelemetry",
+            "raftkv_transport_http_falcon.serving.tracing:Tracing",
+            summary="a span for each HTTP request, configured by the OTEL_* variables",
+            requires={
+                "opentelemetry.sdk": "opentelemetry-sdk>=1.39",
+                "opentelemetry.exporter": "opentelemetry-exporter-otlp-proto-http>=1.39",
+            },
         )
     )
 

@@ -12,7 +12,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from itertools import count
 from pathlib import Path
@@ -131,7 +131,8 @@ class Patchable:
 class Served(Endpoint):
     """A store served in this process. `store` may be looked at and set up from the test."""
 
-    def __init__(self, settings: HttpSettings) -> None:
+    def __init__(self, settings: HttpSettings, middleware: Sequence[object] = ()) -> None:
+        self._middleware = middleware
         self._ready = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(settings,), daemon=True)
         self._thread.start()
@@ -157,7 +158,7 @@ class Served(Endpoint):
             return Patchable(self.store)
 
         site = self.site = Site(Service(config, settings, counters), connect)
-        await site.open()
+        await site.open(self._middleware)
         assert site.management is not None
         sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]
         self.ports = [each.getsockname()[1] for each in sockets]
@@ -203,8 +204,8 @@ def serve() -> Iterator[Callable[..., Served]]:
     """Makes served stores: `serve(token_file=…)` with settings, of which the limits count too."""
     with ExitStack() as stack:
 
-        def make(**settings: Any) -> Served:
-            served = Served(HttpSettings(**settings))
+        def make(*middleware: object, **settings: Any) -> Served:
+            served = Served(HttpSettings(**settings), middleware)
             stack.callback(served.close)
             return served
 

@@ -18,6 +18,7 @@ import psutil
 import pytest
 
 from plugins.transport_http_falcon.tests.conftest import CERTIFICATE
+from raftkv_testing.deployment import Deployment
 
 Start = Callable[..., Any]
 Eventually = Callable[..., Any]
@@ -75,6 +76,7 @@ def test_no_environment_variable_decides(gunicorn: Start, tmp_path: Path) -> Non
         }
     )
     assert len(workers(server)) == 1
+    assert "GUNICORN_CMD_ARGS is ignored" in server.output()
     assert not (tmp_path / "runtime").exists(), "no control socket"
     assert not (tmp_path / "home").exists()
 
@@ -368,3 +370,30 @@ class TestRefusals:
         )
         assert result.returncode == 2
         assert "reinstall raftkv" in result.stderr
+
+
+@pytest.mark.long
+def test_hooks_of_a_config_file_run_beside_ours(gunicorn: Start, tmp_path: Path) -> None:
+    """Each hook runs once, `raw_env` is set, and our own hooks still work."""
+    hooks = ["on_starting(s)", "when_ready(s)", "pre_fork(s, w)", "post_fork(s, w)", "post_worker_init(w)"]
+    hooks += ["worker_exit(s, w)", "child_exit(s, w)", "on_exit(s)"]
+    lines = [f"def {hook}: print(os.environ['MARK'], {hook!r}, flush=True)" for hook in hooks]
+    (file := tmp_path / "gunicorn.conf.py").write_text("\n".join(["import os", "raw_env = ['MARK=ran']", *lines]))
+    server = gunicorn(gunicorn_config_file=str(file))
+    assert server.stop() == 0
+    assert [line[4:] for line in server.output().splitlines() if line.startswith("ran ")] == hooks
+    assert "listening at" in server.output()
+
+
+@pytest.mark.long
+def test_user_signals_harm_no_process(tmp_path: Path, eventually: Eventually) -> None:
+    """After SIGUSR1 and SIGUSR2 to every process of a node, the same processes serve."""
+    with Deployment(tmp_path, storage="memory").started() as node:
+        pids = {node.process.pid, *node.pids()}
+        for pid in pids:
+            os.kill(pid, signal.SIGUSR1)
+            os.kill(pid, signal.SIGUSR2)
+        eventually(lambda: "SIGUSR2 is ignored" in node.output(), "the master's warning")
+        assert node.request("PUT", "/v1/kv/a", b"1").status == 204
+        assert node.process.poll() is None
+        assert pids <= {node.process.pid, *node.pids()}

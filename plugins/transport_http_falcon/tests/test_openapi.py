@@ -90,3 +90,41 @@ def test_random_requests_are_answered_as_described(tmp_path: Path) -> None:
             check=False,
         )
     assert found.returncode == 0, found.stdout + found.stderr
+
+
+GENERATOR = "openapi-python-client==0.29.1"
+"""It needs another typer than RaftKV does, so the test installs it into a folder of its own."""
+PUT_AND_GET = """
+import io, sys
+from generated import Client
+from generated.api.default import get_v1_kv_key, put_v1_kv_key
+from generated.types import File
+
+client = Client(sys.argv[1], raise_on_unexpected_status=True)
+put_v1_kv_key.sync("app/a b", client=client, body=File(io.BytesIO(bytes(range(256)))))
+assert get_v1_kv_key.sync("app/a b", client=client).payload.read() == bytes(range(256))
+assert get_v1_kv_key.sync("missing", client=client).code == "key_not_found"
+"""
+
+
+def test_values_are_described_as_binary(shared: Any) -> None:
+    """A put and a get have a concrete media type with a schema, which client generators need."""
+    key = shared.get("/openapi.json").json()["paths"]["/v1/kv/{key}"]
+    for body in (key["put"]["requestBody"], key["get"]["responses"]["200"]):
+        assert body["content"]["application/octet-stream"] == {"schema": {"type": "string", "format": "binary"}}
+
+
+@pytest.mark.long
+def test_a_generated_client_puts_and_gets(served: Any, tmp_path: Path) -> None:
+    """A client from openapi-python-client stores a binary value and reads it back."""
+    url, tools = f"http://127.0.0.1:{served.port}", str(tmp_path / "tools")
+    (tmp_path / "openapi.json").write_bytes(served.get("/openapi.json").body)
+    for arguments in (
+        ("-m", "uv", "pip", "install", "--python", sys.executable, "--target", tools, GENERATOR),
+        ("-m", "openapi_python_client", "generate", "--path=openapi.json", "--meta=none", "--output-path=generated"),
+        ("-c", PUT_AND_GET, url),
+    ):
+        subprocess.run(
+            [sys.executable, *arguments], cwd=tmp_path, env={**os.environ, "PYTHONPATH": tools}, check=True
+        )
+    assert served.get("/v1/kv/app/a%20b").body == bytes(range(256))

@@ -136,7 +136,7 @@ print(pins.read_text() if pins.exists() else "")' "$own" >"$work/pins" 2>"$work/
     for each in "${wheel:+$(dirname "$wheel")/dependencies}" /opt/raftkv/dependencies; do
         [ ! -d "$each" ] || [ "$each" -ef "$release/dependencies" ] || { cp -RT "$each" "$release/dependencies" && break; }
     done
-    pip_install "${own}[jwt,schema,backup]"
+    pip_install "${own}[jwt,schema,backup,opentelemetry]"
     if [ "$(echo "$work"/wheels/*)" != "$own" ]; then
         "$release/bin/pip" list --format freeze >"$work/pins"
         set --

@@ -16,6 +16,7 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_core.values import LeaderState, Standing
 from raftkv_server._util.pause_detector import PauseDetector
+from raftkv_server._util.slow_log import SlowLog
 from raftkv_server.ipc.calls import Calls
 from raftkv_server.node.assembly.consensus import (
     ConsensusParts,
@@ -39,6 +40,7 @@ from raftkv_server.node.storage.space import queue_bytes_max
 from raftkv_server.node.store import LocalStore
 from raftkv_server.node.survey import describe
 from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.node.writes.slow_writes import SlowWrites, WaitTotals
 from raftkv_server.rates.waivers import Waivers
 from raftkv_server.reads.leader import LeaderTimer
 
@@ -131,7 +133,20 @@ class Assembly:
             on_bug=self._fail,
             queue_commands=config.limits.queue_commands,
             queue_bytes=queue_bytes_max(config.limits, self.state.low_bytes, len(configured_members(config))),
+            slow_writes=self._make_slow_writes() if config.logging.slow_request_s else None,
         )
+
+    def _make_slow_writes(self) -> SlowWrites:
+        def write(**fields: object) -> None:
+            self.env.logger.warning("slow write", **fields)
+
+        def read_totals() -> WaitTotals:
+            figures = self.engine.status().figures
+            log_sync_s = figures.get("log_sync_seconds", figures.get("sync_s_total", 0.0))
+            return WaitTotals(log_sync_s, self.node_machine.storage_wait_s)
+
+        log = SlowLog(write, self.env.clock.boottime, self.env.config.logging.slow_request_s)
+        return SlowWrites(log, read_totals)
 
     def _make_node_machine(self, fatal: Fatal) -> NodeMachine:
         """Make the engine's view of the store."""

@@ -17,6 +17,7 @@ from raftkv_core.commands import Outcome
 from raftkv_core.commands.entries import COMMAND_OVERHEAD_BYTES, ENTRY_WEIGHT_MAX
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.consensus import Position
+from raftkv_server.node.writes.slow_writes import WaitTotals
 
 __all__ = ["Batch", "FutureSink", "Proposal", "Sink", "take_entry"]
 
@@ -58,7 +59,19 @@ class FutureSink:
 class Batch:
     """Commands that one sink proposes together. `weights` is None while every command weighs 1."""
 
-    __slots__ = ("bytes", "commands", "cost", "deadline", "ended", "growth", "renews", "sink", "token", "weights")
+    __slots__ = (
+        "bytes",
+        "commands",
+        "cost",
+        "deadline",
+        "ended",
+        "growth",
+        "queued_at",
+        "renews",
+        "sink",
+        "token",
+        "weights",
+    )
 
     def __init__(
         self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float, weights: Sequence[int] | None = None
@@ -74,6 +87,8 @@ class Batch:
         """Above 0 for a batch of one command that may take long: see `costly.py`."""
         self.growth: Callable[[], int] | None = None
         """Says by how much `cost` may have grown since it was set."""
+        self.queued_at = inf
+        """When the proposer queued a client's batch, in `Clock.boottime` seconds."""
         self.renews = False
         """Whether all its commands renew leases."""
         self.ended = False
@@ -95,6 +110,7 @@ class Batch:
         if self.weights is not None:
             first.weights, others.weights = self.weights[:count], self.weights[count:]
         first.renews = others.renews = self.renews
+        first.queued_at = others.queued_at = self.queued_at
         return first, others
 
     def fail(self, error: RequestError) -> int:
@@ -119,6 +135,7 @@ class Proposal:
         "position",
         "restored_index",
         "sequence",
+        "totals",
     )
 
     def __init__(self, batches: list[Batch], commands: Sequence[bytes], size: int) -> None:
@@ -128,6 +145,8 @@ class Proposal:
         self.sequence = 0
         self.began = 0.0
         """Loop time at which the engine got it."""
+        self.totals: WaitTotals | None = None
+        """The node's totals at about that time."""
         self.position: Position | None = None
         """Position that `Consensus.submit` returned."""
         self.restored_index = 0

@@ -61,6 +61,7 @@ from raftkv_server.fsm.state import AppliedEntry
 from raftkv_server.node.writes.batches import OVERDUE_S_MAX, Batch, FutureSink, Proposal, take_entry
 from raftkv_server.node.writes.byte_window import BYTES_MIN, ByteWindow
 from raftkv_server.node.writes.costly import CostlyQueue
+from raftkv_server.node.writes.slow_writes import SlowWrites
 from raftkv_server.process.incidents import report
 
 __all__ = ["Proposer"]
@@ -116,6 +117,7 @@ class Proposer:
         queue_commands: int,
         queue_bytes: int,
         window: int = WINDOW_ENTRIES,
+        slow_writes: SlowWrites | None = None,
     ) -> None:
         """Create a proposer with an empty queue.
 
@@ -132,6 +134,7 @@ class Proposer:
         self._commands_max = queue_commands
         self._bytes_max = queue_bytes
         self._window = window
+        self._slow_writes = slow_writes
         self._header_bytes = entry_header_bytes(node_id)
         self._queue: deque[Batch] = deque()
         self._costly = CostlyQueue()
@@ -191,9 +194,12 @@ class Proposer:
         if self._stopping:
             self._refuse(batch, node_stopping())
             return
-        if batch.deadline <= self._now():
+        now = self._now()
+        if batch.deadline <= now:
             self._refuse(batch, _too_late())
             return
+        if not always:
+            batch.queued_at = now
         factor = 2 if batch.renews else 1  # other commands cannot fill the room of renewals
         room_commands = factor * self._commands_max - self.waiting_commands
         room_bytes = factor * self._bytes_max - self._waiting_bytes
@@ -324,6 +330,8 @@ class Proposer:
         self._sequence += 1
         proposal.sequence = self._sequence
         proposal.began = self._loop.time()
+        if self._slow_writes is not None:
+            proposal.totals = self._slow_writes.sample(proposal.began)
         proposal.restored_index = self._restored_index
         name = ProposalId(self._node_id, self._incarnation, proposal.sequence)
         data = encode_entry(history_id, name, proposal.commands)
@@ -386,6 +394,7 @@ class Proposer:
                 if seconds > SLOW_S and proposal.batches[0].cost:
                     self._rest(seconds)
                 proposal.resolve(result.outcomes)
+                self._log_if_slow(proposal.batches, "applied", proposal)
         if self._proposals:
             self._detect_lost()
 
@@ -469,6 +478,7 @@ class Proposer:
     def _fail(self, proposal: Proposal, error: RequestError) -> None:
         if proposal.sequence in self._proposals:
             self._take_out(proposal)
+            self._log_if_slow(proposal.batches, error.outcome, proposal)
             self._count(error, proposal.fail(error))
 
     def _take_out(self, proposal: Proposal, applied_after_s: float | None = None) -> None:
@@ -495,12 +505,30 @@ class Proposer:
             if self._queue:
                 self._wake()
 
-    def _refuse_queued(self, batches: Iterable[Batch], error: RequestError) -> None:
+    def _refuse_queued(self, batches: list[Batch], error: RequestError) -> None:
+        self._log_if_slow(batches, error.outcome)
         for batch in batches:
             self.waiting_commands -= len(batch.commands)
             self._waiting_bytes -= batch.bytes
             self._refuse(batch, error)
         self._check_drained()
+
+    def _log_if_slow(self, batches: list[Batch], outcome: str, proposal: Proposal | None = None) -> None:
+        """Log one line if any of the batches that end now was slow. `proposal` is None if they end in the queue."""
+        if (slow_writes := self._slow_writes) is None:
+            return
+        now = self._now()
+        slow_before = now - slow_writes.threshold_s
+        for batch in batches:
+            if batch.queued_at <= slow_before and not batch.ended:
+                commands, duration_s = sum(len(each.commands) for each in batches), now - batch.queued_at
+                if proposal is None:
+                    slow_writes.report(outcome, commands, duration_s)
+                else:
+                    slow_writes.report(
+                        outcome, commands, duration_s, self._loop.time() - proposal.began, proposal.totals
+                    )
+                return
 
     def _check_drained(self) -> None:
         if self._drained is not None and not self.waiting_commands and not self._drained.done():
@@ -536,6 +564,7 @@ class Proposer:
         deadlines = [batch.deadline for batch in (*self._queue, *self._costly)]
         for proposal in list(self._proposals.values()):
             unknown = OutcomeUnknown(f"the deadline passed before the outcome was known; {UNKNOWN_REMEDY}")
+            self._log_if_slow([batch for batch in proposal.batches if batch.deadline <= now], "unknown", proposal)
             self._count(unknown, proposal.fail(unknown, now))
             ends = [batch.deadline for batch in proposal.batches if not batch.ended]
             if proposal in self._byte_window.in_flight or any(batch.cost for batch in proposal.batches):

@@ -9,13 +9,13 @@ import msgspec
 import pytest
 from msgspec import Meta, Struct
 
+from raftkv_core._util.masking import is_secret
 from raftkv_core._util.schema import (
     convert_table,
     convert_value,
     expected,
     fields,
     hint,
-    is_secret,
     leaves,
     size_text,
 )

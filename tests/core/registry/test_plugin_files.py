@@ -140,3 +140,13 @@ def test_every_process_of_a_node_finds_it(tmp_path: Path) -> None:
         assert node.request("GET", "/hello").body == b"hello"
         wait_for(lambda: any("listening at" in line and "lines" in line for line in node.output().splitlines()), "it")
         assert node.stop() == 0
+
+
+@pytest.mark.parametrize(("named", "message"), [("my_plugin.py", "beside it.*PYTHONPATH"), (".", "it is a folder")])
+def test_a_sibling_module_and_a_folder_get_a_true_remedy(tmp_path: Path, named: str, message: str) -> None:
+    """Neither is reported as missing."""
+    (tmp_path / "my_plugin.py").write_text("import my_helpers\n" + PLUGIN)
+    (tmp_path / "my_helpers.py").touch()
+    (tmp_path / "raftkv.toml").write_text(f'plugins = ["{named}"]')
+    with pytest.raises(ConfigError, match=message):
+        load_config(tmp_path / "raftkv.toml", environ={}, registry=Registry.discover())

@@ -93,7 +93,8 @@ def test_a_renamed_project_passes_its_tests(kind: str, name: str) -> None:
         (
             "storge",
             "mine",
-            "choose one of storage, consensus, transport, sign_in, write_check, service. Did you mean 'storage'?",
+            "choose one of storage, consensus, transport, middleware, sign_in, write_check, service. "
+            "Did you mean 'storage'?",
         ),
         ("service", "Mine", "lower-case letters and digits"),
         ("service", "2fa", "a letter first"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing, closing, nullcontext
 from functools import partial
+from time import perf_counter
 from typing import Any, Final, Generic, Protocol
 
 from google.protobuf.message import Message
@@ -13,6 +14,8 @@ from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import LeaderMonitor
 from raftkv_core.values import LeaderState
 from raftkv_server.auth import Authenticator, LimitedStore, RateLimited, SignInPending, Unauthorized
+from raftkv_server.frontend import to_request_error
+from raftkv_server.frontend.connections import slow_requests
 from raftkv_transport_etcd.calls.delays import delay
 from raftkv_transport_etcd.connections.exchange import SMALL_BYTES, Exchange
 from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Head
@@ -105,8 +108,9 @@ class UnaryRoute(BaseRoute):
         if method.answer is None:  # the login, whose password is then sent as a header
             self.small_bytes = HEAD_BYTES_MAX
 
-    async def run(self, exchange: Exchange) -> None:
+    async def run(self, exchange: Exchange) -> None:  # noqa: PLR0912 - the data path, where calls are costly
         method, codec, store = self._method, self.codec, None
+        began, outcome = perf_counter(), "cancelled"
         try:
             if needs_leader := exchange.head.needs_leader:
                 self._leader.require_leader()
@@ -128,6 +132,7 @@ class UnaryRoute(BaseRoute):
                     await codec.answer_long(exchange, response)
             else:
                 codec.answer(exchange, response)
+            outcome = "ok"
         except SignInPending as pending:
             if store is None:
                 exchange.pause = pending.wait
@@ -137,7 +142,17 @@ class UnaryRoute(BaseRoute):
             assert store is not None
             exchange.pause = partial(delay, exchange, store.name, refusal.with_traceback(None))
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
+            outcome = to_request_error(error).outcome
             self.refuse(exchange, error)
+        finally:
+            if (duration_s := perf_counter() - began) >= slow_requests.threshold_s and not self.waits:
+                slow_requests.log(
+                    operation=exchange.head.path.decode("latin-1"),
+                    user="" if store is None else store.name,
+                    client=exchange.connection.address,
+                    duration_s=round(duration_s, 3),
+                    outcome=outcome,
+                )
 
     def _is_authenticated(self, exchange: Exchange) -> bool:
         """Return whether the client has valid credentials. Having none is no refusal for the audit log."""

@@ -21,6 +21,7 @@ from raftkv_core.addresses import Address
 from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
 from raftkv_transport_http_falcon.api.description import Right
 from raftkv_transport_http_falcon.connections.exchange import ADDRESS, CONNECTION, SUBJECT, Scope
+from raftkv_transport_http_falcon.connections.request_log import USER
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["AccessControl"]
@@ -62,12 +63,17 @@ class AccessControl:
             store = self._authenticator.enter(token, "", scope[ADDRESS])
         else:  # a header that we cannot read must not fall back on the certificate
             store = self._without_token("" if b"authorization" in fields else scope[SUBJECT], scope[ADDRESS])
+        scope[USER] = store.name
         scope[CONNECTION].set_share(store.share)
         if store.is_limited:
             store.begin_request()
         if right in ("admin", "metrics", "backup"):
             store.require(right)
         return store
+
+    def check_browser(self, fields: Mapping[bytes, bytes], scope: Scope, *, changes: bool) -> None:
+        """Check only Host and Origin. Raises Problem 403 or 421."""
+        self.admit(fields, scope, "open", changes)
 
     def _without_token(self, subject: str, address: str) -> LimitedStore:
         try:

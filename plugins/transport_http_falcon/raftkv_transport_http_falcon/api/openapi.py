@@ -12,7 +12,7 @@ from falcon.asgi import Response
 
 import raftkv_core
 from raftkv_transport_http_falcon.api.description import ANY_REQUEST, ERRORS, Answer, Operation, reports
-from raftkv_transport_http_falcon.api.messages.answers import JSON
+from raftkv_transport_http_falcon.api.messages.answers import JSON, OCTETS
 from raftkv_transport_http_falcon.api.messages.parameters import HEADERS, PARAMETERS
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.api.messages.schemas import Problem, Status
@@ -125,7 +125,16 @@ def _answer(answer: Answer, method: str) -> dict[str, Any]:
 
 
 def _content(content: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: {} if shape is None else {"schema": _schema(shape)} for name, shape in content.items()}
+    """Client generators drop a body that has no schema, or no concrete media type."""
+    return {
+        name: {"schema": _raw_schema(name) if shape is None else _schema(shape)} for name, shape in content.items()
+    }
+
+
+def _raw_schema(media_type: str) -> dict[str, Any]:
+    if media_type == OCTETS:
+        return {"type": "string", "format": "binary"}
+    return {"type": "string"} if media_type.startswith("text/plain") else {}
 
 
 def _schema(kind: Any) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
 
-from raftkv_core.errors import Overloaded, RequestOutcome
+from raftkv_core.errors import Overloaded
 from raftkv_server.auth import SignInPending, subject_of
 from raftkv_server.frontend.connections import (
     ESTABLISHED,
@@ -35,6 +35,7 @@ from raftkv_transport_http_falcon.connections.exchange import (
     BODY,
     CONNECTION,
     LONG_POLL,
+    REFUSAL,
     ROUTE,
     SAFE,
     STOPPING,
@@ -44,6 +45,7 @@ from raftkv_transport_http_falcon.connections.exchange import (
     Scope,
     begin,
     closing_response,
+    internal_error,
 )
 from raftkv_transport_http_falcon.connections.reader import Phase, Reader
 from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY
@@ -229,6 +231,8 @@ class ServerConnection(asyncio.Protocol):
                 self.admit(scope)
             except Problem as problem:
                 self._refuse(problem)
+            if REFUSAL in scope:
+                self._refuse(scope[REFUSAL])
 
     def _count_body_bytes(self, other: ServerConnection) -> int:
         """The new body does not count, so each name can send one."""
@@ -325,8 +329,8 @@ class ServerConnection(asyncio.Protocol):
             else:
                 self.transport.abort()
             return
-        outcome: RequestOutcome = "not_applied" if exchange.scope["method"] in SAFE else "unknown"
-        problem = Problem(500, "internal_error", "the request failed; see the node's log", outcome=outcome)
+        problem = internal_error(exchange.scope)
+        self.shared.log.record_refusal(exchange.scope, problem)
         self.shared.bodies_bytes -= exchange.reserved
         self._send_last(closing_response(problem, self.shared.common_headers(), exchange.scope["method"]))
 
@@ -363,6 +367,7 @@ class ServerConnection(asyncio.Protocol):
         self._queue.clear()
         problem = from_error(PauseDetector.refusal())
         self.shared.metrics.observe(0, problem.status, 0.0)
+        self.shared.log.record_refusal(write.scope, problem)
         self._send_last(closing_response(problem, self.shared.common_headers(), write.scope["method"]))
 
     def _refuse(self, problem: Problem) -> None:
@@ -374,6 +379,7 @@ class ServerConnection(asyncio.Protocol):
             self._discard_input()
             return
         self.shared.metrics.observe(0, problem.status, 0.0)
+        self.shared.log.record_refusal(self._reader.partial_scope(), problem)
         response = closing_response(problem, self.shared.common_headers(), self._reader.method)
         self._reader.drop_body()
         self._discard_input()

@@ -15,6 +15,7 @@ from time import perf_counter
 from typing import Any, Final, Protocol
 
 from raftkv_server.frontend.connections import Output, SafeLogger
+from raftkv_transport_http_falcon.connections.request_log import CLIENT_CLOSED
 from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY
 from raftkv_transport_http_falcon.connections.worker_state import WorkerState
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, title_of
@@ -25,14 +26,17 @@ __all__ = [
     "CONNECTION",
     "FINITE",
     "LONG_POLL",
+    "REFUSAL",
     "ROUTE",
     "SAFE",
     "STOPPING",
     "SUBJECT",
     "WATCHING",
+    "WRITES",
     "Exchange",
     "begin",
     "closing_response",
+    "internal_error",
 ]
 
 Scope = dict[str, Any]
@@ -68,6 +72,12 @@ SUBJECT: Final = "raftkv.subject"
 ROUTE: Final = "raftkv.route"
 """Scope key for the route's number in the metrics, set by the router; 0 for none."""
 
+REFUSAL: Final = "raftkv.refusal"
+"""Scope key for the Problem of a request that was refused before its body arrived, but must still pass middleware."""
+
+WRITES: Final = "raftkv.writes"
+"""Scope key for the number of writes that the request may have applied. Only Falcon's own loop counts them."""
+
 SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 """Methods that change nothing."""
 
@@ -97,6 +107,13 @@ def closing_response(problem: Problem, common_headers: bytes, method: str) -> by
         + "\r\n"
     )
     return _STATUS_LINES[problem.status] + common_headers + head.encode() + (b"" if method == "HEAD" else body)
+
+
+def internal_error(scope: Scope) -> Problem:
+    """Return the problem for an unexpected exception."""
+    is_read = scope["method"] in SAFE and not scope.get(WRITES)
+    detail = "the request failed; see the node's log"
+    return Problem(500, "internal_error", detail, outcome="not_applied" if is_read else "unknown")
 
 
 class Channel(Protocol):
@@ -170,6 +187,9 @@ class Exchange:
             return None
         if self.is_cancellable:
             task.cancel()
+            if self.state == self.WAITING and self._connection.is_lost:
+                self.state = self.FINISHED
+                self._connection.shared.log.record(self.scope, CLIENT_CLOSED, self.age_s)
         return task
 
     def fail(self, error: Exception) -> None:
@@ -181,12 +201,17 @@ class Exchange:
         if self.state != self.FINISHED:
             self._connection.fail(self)
 
-    def answer(self, status: int, headers: dict[str, str], body: bytes, *, is_stream: bool = False) -> None:
+    def answer(self, status: int, headers: dict[str, str], body: bytes, *, is_stream: bool = False) -> None:  # noqa: PLR0912
         """Send a response, or with `is_stream` only its beginning. For a HEAD, the body is replaced by its length."""
         connection, scope = self._connection, self.scope
+        shared = connection.shared
         if connection.is_lost:
+            if self.state == self.WAITING:
+                shared.log.record(scope, status, self.age_s)
             self.state = self.FINISHED
             return
+        if shared.log.logs_all:
+            shared.log.assign_id(scope, headers)
         if STREAMED_BODY in scope and not scope[STREAMED_BODY].is_whole:
             self.keep_alive = False
         length = headers.pop("content-length", None)  # Falcon states it for OPTIONS and for a plugin's HEAD
@@ -204,44 +229,70 @@ class Exchange:
         if scope["method"] == "HEAD":
             body = b""
         end = b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n"
-        shared = connection.shared
         common = shared.cached_headers if shared.fixed.keys().isdisjoint(headers) else shared.common_headers(headers)
         connection.write(b"".join((_STATUS_LINES[status], common, lines.encode("latin-1"), end, body)))
+        duration_s = perf_counter() - self._began
+        if duration_s >= shared.log.threshold_s:
+            shared.log.record(scope, status, duration_s)
         if is_stream:
             self.state = self.STREAMING
         else:
-            self._finish(status)
+            self._finish(status, duration_s)
 
     async def stream(self, status: int, headers: dict[str, str], parts: AsyncGenerator[bytes, None]) -> None:
         """Send a response of any length. Each part is sent once the client has read enough of the previous ones."""
-        connection, scope = self._connection, self.scope
+        connection = self._connection
         async with aclosing(parts):
-            self.answer(status, headers, b"", is_stream=True)
-            if scope["method"] != "HEAD" and status not in _BODYLESS:
-                is_chunked = scope["http_version"] == "1.1"
-                if not is_chunked:
-                    connection.reset_at_close(True)
+            if self.begin_stream(status, headers):
                 async for part in parts:
-                    if connection.is_lost:
+                    if not self.write_part(part):
                         break
-                    if part:  # an empty chunk would end the body
-                        connection.output.write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
                     del part  # free the memory while a slow client reads
                     if connection.output.is_full:
                         await connection.drained()
-                if not connection.is_lost:
-                    if is_chunked:
-                        connection.write(b"0\r\n\r\n")
-                    else:
-                        connection.reset_at_close(False)
-        if not connection.is_lost:
-            self._finish(status)
+        self.end_stream(status)
 
-    def _finish(self, status: int) -> None:
+    def begin_stream(self, status: int, headers: dict[str, str]) -> bool:
+        """Send the head of a response of any length. Returns whether a body follows."""
+        self.answer(status, headers, b"", is_stream=True)
+        if self._has_body(status) and self.scope["http_version"] != "1.1":
+            self._connection.reset_at_close(True)
+        return self._has_body(status)
+
+    def write_part(self, part: bytes) -> bool:
+        """Send a part of a stream's body. Returns False if the client has disconnected."""
+        connection = self._connection
+        if connection.is_lost:
+            return False
+        if part:  # an empty chunk would end the body
+            is_chunked = self.scope["http_version"] == "1.1"
+            connection.output.write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
+        return True
+
+    async def drain(self) -> None:
+        """Wait until the client has read enough for the next part."""
+        if self._connection.output.is_full:
+            await self._connection.drained()
+
+    def end_stream(self, status: int) -> None:
+        connection = self._connection
+        if connection.is_lost:
+            return
+        if self._has_body(status):
+            if self.scope["http_version"] == "1.1":
+                connection.write(b"0\r\n\r\n")
+            else:
+                connection.reset_at_close(False)
+        self._finish(status, self.age_s)
+
+    def _has_body(self, status: int) -> bool:
+        return self.scope["method"] != "HEAD" and status not in _BODYLESS
+
+    def _finish(self, status: int, duration_s: float) -> None:
         self.state = self.FINISHED
         connection = self._connection
         try:
-            connection.shared.metrics.observe(self.scope[ROUTE], status, perf_counter() - self._began)
+            connection.shared.metrics.observe(self.scope[ROUTE], status, duration_s)
         except Exception:  # the connection must get to its next request
             _logger.exception("a response could not be counted")
         connection.finished(self)

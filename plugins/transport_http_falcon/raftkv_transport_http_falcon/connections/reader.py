@@ -381,6 +381,10 @@ class Reader:
                 self._body = bytearray(self._body)
             self._body += part
 
+    def partial_scope(self) -> Scope:
+        """Return what is known of the request that is being read."""
+        return dict(self._scope if self.phase == BODY else self._base_scope)
+
     def drop_body(self) -> None:
         """Discard the beginning of a body that will not be read."""
         self._shared.bodies_bytes -= self.reserved

@@ -10,11 +10,12 @@ only runs while the reader waits for the client, not while the client waits for 
 from __future__ import annotations
 
 import asyncio
+from io import BytesIO
 from typing import Final, Protocol
 
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = ["STREAMED_BODY", "StreamedBody"]
+__all__ = ["STREAMED_BODY", "StreamedBody", "WholeBody"]
 
 STREAMED_BODY: Final = "raftkv.streamed_body"
 """Scope key for the `StreamedBody` of such a request."""
@@ -35,6 +36,16 @@ class Source(Protocol):
 
     def set_deadline(self, deadline: float) -> None:
         """Set the loop time at which the connection gives up on the client and calls `abort`; 0: never."""
+
+
+class WholeBody:
+    """A body that has arrived already, because middleware rewrote another path to the import's."""
+
+    def __init__(self, body: bytes) -> None:
+        self._unread = BytesIO(body)
+
+    async def read(self) -> bytes:
+        return self._unread.read(_WAITING_BYTES_MAX)
 
 
 class StreamedBody:

@@ -8,6 +8,7 @@ from email.utils import formatdate
 from typing import Any, Final, Protocol
 
 from raftkv_server.frontend.connections import Shares, UnreadBudget
+from raftkv_transport_http_falcon.connections.request_log import RequestLog
 from raftkv_transport_http_falcon.metrics import WorkerMetrics
 from raftkv_transport_http_falcon.plugin import HttpSettings
 
@@ -43,6 +44,7 @@ class WorkerState:
         """`management`: the application of the management listener, and its address."""
         self.limits = limits
         self.metrics = metrics
+        self.log = RequestLog(limits)
         self.bodies_bytes = 0
         self.unread = UnreadBudget(limits.answers_bytes_max, spares_last=True)
         self.connections: set[Any] = set()

@@ -8,7 +8,7 @@ site.data, site.management         # answer the requests of the two listeners
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -20,8 +20,11 @@ from raftkv_transport_http_falcon.api.access_control import AccessControl
 from raftkv_transport_http_falcon.api.messages.answers import Response
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.api.service import Service
-from raftkv_transport_http_falcon.connections.exchange import Exchange
-from raftkv_transport_http_falcon.serving.errors import answer_errors
+from raftkv_transport_http_falcon.connections.exchange import REFUSAL, Exchange
+from raftkv_transport_http_falcon.problems import Problem
+from raftkv_transport_http_falcon.serving.asgi import Lifespan, serve_exchange
+from raftkv_transport_http_falcon.serving.errors import answer_errors, set_problem, to_problem
+from raftkv_transport_http_falcon.serving.falcon_loop import FalconLoop
 from raftkv_transport_http_falcon.serving.routes import Router
 
 __all__ = ["Connect", "Site"]
@@ -35,26 +38,42 @@ class App(falcon.asgi.App[Request, Response]):
     Falcon's. This uses private names of Falcon, so `pyproject.toml` allows no newer minor version than the tested."""
 
     router: Router
-    """Set once the store is connected, before the first request."""
+    falcon_loop: FalconLoop
+    """Serves the routes of plugins and, with middleware, every request."""
 
     def __init__(self) -> None:
         super().__init__()
-        answer_errors(self)
+        answer_errors(self, _on_error)
+        self._has_middleware = False
+
+    def set_up(self, router: Router, access_control: AccessControl, middleware: Sequence[object] = ()) -> None:
+        """Call this once the store is connected, before the first request."""
+        router.access_control = access_control
+        self.router = router
+        self.falcon_loop = FalconLoop(router, middleware)
+        self._has_middleware = bool(middleware)
 
     async def __call__(self, exchange: Exchange) -> None:  # type: ignore[override]
         """Answer a request."""
+        if self._has_middleware:
+            await serve_exchange(self.falcon_loop, exchange)
+            return
         try:
-            request = Request(exchange.scope, _receive, options=self.req_options)
+            scope = exchange.scope
+            request = Request(scope, _receive, options=self.req_options)
             response = Response(options=self.resp_options)
             parameters: dict[str, Any] = {}
             try:
                 while True:
                     try:
-                        responder, parameters = self.router.find(request)
+                        handler, parameters = self.router.find(request, scope["raw_path"])
                         break
                     except SignInPending as pending:
                         await pending.wait()
-                await responder(request, response, **parameters)
+                if handler.is_plugin:
+                    await serve_exchange(self.falcon_loop, exchange)
+                    return
+                await handler.responder(request, response, **parameters)
             except Exception as error:
                 if not await self._handle_exception(request, response, error, parameters):
                     raise
@@ -76,7 +95,20 @@ class App(falcon.asgi.App[Request, Response]):
 
     def admit(self, scope: dict[str, Any]) -> bool:
         """See `Application`."""
-        return self.router.admit(Request(scope, _receive, options=self.req_options))
+        try:
+            return self.router.admit(Request(scope, _receive, options=self.req_options))
+        except Problem as problem:
+            if not self._has_middleware:
+                raise
+            scope[REFUSAL] = problem.with_traceback(None)
+            return False
+
+
+async def _on_error(req: Request, resp: Response, error: Exception, _parameters: Any) -> None:
+    problem = to_problem(req, error)
+    if problem.status in (401, 403):
+        resp.fields.clear()  # they may describe data
+    set_problem(req, resp, problem)
 
 
 async def _receive() -> Any:
@@ -89,11 +121,12 @@ class Site:
     def __init__(self, service: Service, connect: Connect) -> None:
         self.service = service
         self._connect = connect
+        self._lifespan: Lifespan | None = None
         self.data = App()
         self.management = App() if service.settings.management_bind else None
 
-    async def open(self) -> None:
-        """Connect to the node, and set up the routes with their access control."""
+    async def open(self, middleware: Sequence[object] = ()) -> None:
+        """Connect to the node, set up the routes with their access control, and start the clients' middleware."""
         service, settings = self.service, self.service.settings
         service.node = await self._connect()
         self._access = Access(service.node)
@@ -106,14 +139,21 @@ class Site:
         if not (clients.is_open and managers.is_open):
             await self._access.start()
         access_control = AccessControl(settings.bind, clients, hosts=_hosts(settings.hosts, settings.advertise))
-        self.data.router = Router(service, "http", access_control)
+        self.data.set_up(Router(service, "http"), access_control, middleware)
         if self.management is not None:
             access_control = AccessControl(settings.management_bind, managers, hosts=settings.hosts)
-            self.management.router = Router(service, "management", access_control)
+            self.management.set_up(Router(service, "management"), access_control)
+        if middleware:
+            self._lifespan = Lifespan(self.data.falcon_loop)
+            await self._lifespan.notify("startup")
 
     async def close(self) -> None:
-        await self._access.close()
-        await self.service.node.close()
+        try:
+            if self._lifespan is not None:
+                await self._lifespan.notify("shutdown")
+        finally:
+            await self._access.close()
+            await self.service.node.close()
 
 
 def _hosts(hosts: list[str], advertise: str) -> list[str]:

@@ -2,42 +2,47 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Awaitable, Callable
 
 import falcon
 import falcon.asgi
 
-from raftkv_core.errors import RequestError, RequestOutcome, StorageDamaged, StorageError
+from raftkv_core.errors import RequestError, StorageDamaged, StorageError
 from raftkv_server.frontend import to_request_error
 from raftkv_server.frontend.connections import SafeLogger
 from raftkv_transport_http_falcon.api.messages.answers import Response
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.connections.exchange import SAFE
+from raftkv_transport_http_falcon.connections.exchange import internal_error
+from raftkv_transport_http_falcon.connections.request_log import FAILURE
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, from_error, title_of
 
-__all__ = ["answer_errors"]
+__all__ = ["answer_errors", "set_problem", "to_problem"]
 
 _logger = SafeLogger("raftkv.http")
 
 
-def answer_errors(app: falcon.asgi.App[Request, Response]) -> None:
-    """Give an application our error handler."""
-    app.add_error_handler(Exception, _on_error)
-    app.add_error_handler(falcon.HTTPError, _on_error)  # otherwise Falcon's own handler would be used
+def answer_errors(app: falcon.asgi.App[Request, Response], handler: Callable[..., Awaitable[None]]) -> None:
+    """Let `handler` answer all errors of an application."""
+    app.add_error_handler(Exception, handler)
+    app.add_error_handler(falcon.HTTPError, handler)  # otherwise Falcon's own handler would be used
 
 
-async def _on_error(req: Request, resp: Response | None, error: Exception, _parameters: Any) -> None:
-    assert resp is not None
-    problem = _problem(req, error)
-    error.__traceback__ = None  # a frame that keeps the error would form a cycle with it, and keep the body
+def set_problem(req: Request, resp: Response, problem: Problem) -> None:
+    """Replace the status and the body of a response."""
+    req.scope[FAILURE] = problem.code, problem.outcome
     resp.status = problem.status
-    if problem.status in (401, 403):
-        resp.fields.clear()  # they may describe data
     resp.stream = resp.sse = None
     resp.text = None
     resp.set_headers(problem.headers)
     resp.content_type = CONTENT_TYPE
     resp.data = problem.body()
+
+
+def to_problem(req: Request, error: Exception) -> Problem:
+    """Describe an exception for the client, and log it if it is a defect."""
+    problem = _problem(req, error)
+    error.__traceback__ = None  # a frame that keeps the error would form a cycle with it, and keep the body
+    return problem
 
 
 def _problem(req: Request, error: Exception) -> Problem:
@@ -60,5 +65,4 @@ def _problem(req: Request, error: Exception) -> Problem:
         _logger.error("%s %s failed: %s", req.method, req.path, error)
         return Problem(500, "storage_failed", "reading the storage failed; see the node's log")
     _logger.error("%s %s failed", req.method, req.path, exc_info=error)
-    outcome: RequestOutcome = "not_applied" if req.method in SAFE else "unknown"
-    return Problem(500, "internal_error", "the request failed; see the node's log", outcome=outcome)
+    return internal_error(req.scope)

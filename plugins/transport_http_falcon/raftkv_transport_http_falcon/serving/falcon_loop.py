@@ -1,102 +1,211 @@
-"""Runs a plugin's responder in Falcon's own request loop, so that cookies, events, callbacks and every kind of stream
-work as Falcon documents them. Our own routes skip that loop (`app.App`)."""
+"""Runs middleware and the routes of plugins in Falcon's own request loop, so that they work as Falcon documents.
+
+    process_request ─► routing and authorization ─► process_resource ─► responder ─► process_response
+
+Authorization is the innermost middleware, so it sees the final method and path. Without middleware, our own routes
+skip this loop (`app.App`).
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
-from typing import Any, Final
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from typing import Any, Final, cast
+from urllib.parse import quote
 
 import falcon.asgi
 
-from raftkv_transport_http_falcon.api.description import Responder
+from raftkv_core.errors import RequestError
+from raftkv_server.auth import LimitedStore, RateLimited, SignInPending
+from raftkv_transport_http_falcon.api.keyspace.bulk_import import ImportResource
 from raftkv_transport_http_falcon.api.messages.answers import Response
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.connections.exchange import BODY
-from raftkv_transport_http_falcon.serving.errors import answer_errors
+from raftkv_transport_http_falcon.connections.exchange import REFUSAL, SAFE, WRITES, Scope
+from raftkv_transport_http_falcon.connections.request_log import CLIENT_CLOSED
+from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY
+from raftkv_transport_http_falcon.problems import Problem, from_error
+from raftkv_transport_http_falcon.serving.asgi import FREE_BODY, Message
+from raftkv_transport_http_falcon.serving.errors import answer_errors, set_problem, to_problem
+from raftkv_transport_http_falcon.serving.routes import Handler, Router
+from raftkv_transport_http_falcon.serving.write_tracking import CURRENT_SCOPE, track_writes
 
-__all__ = ["in_falcon_loop"]
+__all__ = ["FalconLoop"]
 
-_ROUTED: Final = "raftkv.routed"
-"""Scope key for the request as our router admitted it, and the parameters of its path."""
-
-_Messages = asyncio.Queue[Any]
-"""Falcon's ASGI messages, and last the exception that ended its loop, if any."""
-
-
-class _Repeated(str):
-    """The name of a header that may occur several times. Each one is a key of its own in a dictionary."""
-
-    __slots__ = ()
-    __hash__ = object.__hash__
-    __eq__ = object.__eq__
+_CALL: Final = "raftkv.call"
+"""Scope key for the `_Call`."""
 
 
-def in_falcon_loop(responder: Responder) -> Responder:
-    """Return a responder that lets Falcon answer with `responder`, and passes that answer on."""
+class FalconLoop(falcon.asgi.App[Request, Response]):
+    """The ASGI application of a listener."""
 
-    async def sink(req: Request, resp: Response | None, **_groups: Any) -> None:
-        assert resp is not None  # only a WebSocket has none
-        routed, parameters = req.scope[_ROUTED]
-        req.limits, req.store = routed.limits, routed.store
-        await responder(req, resp, **parameters)
+    def __init__(self, router: Router, middleware: Sequence[Any]) -> None:
+        super().__init__(request_type=Request, response_type=Response, middleware=[*middleware, _Innermost()])
+        answer_errors(self, _on_error)
+        self._routes = router
 
-    app = falcon.asgi.App(request_type=Request, response_type=Response)
-    app.add_sink(sink)
-    answer_errors(app)
-
-    async def respond(req: Request, resp: Response, **parameters: Any) -> None:
-        messages: _Messages = asyncio.Queue(2)  # room for a head and a whole body
-        task = _start(app, {**req.scope, _ROUTED: (req, parameters)}, messages)
-        head = await _take(messages)
-        if task.done():
-            resp.data = (await _take(messages)).get("body", b"")
-        else:
-            resp.stream = _parts(messages)
-        resp.status = head["status"]
-        for raw_name, value in head["headers"]:
-            name = raw_name.decode("latin-1")
-            if name != "content-length" or req.method == "HEAD":
-                resp.fields[_Repeated(name) if name in resp.fields else name] = value.decode("latin-1")
-
-    return respond
-
-
-def _start(app: falcon.asgi.App[Request, Response], scope: dict[str, Any], messages: _Messages) -> asyncio.Task[None]:
-    """Run Falcon's loop in a task that ends with the current one."""
-    unread = [{"type": "http.request", "body": scope[BODY]}]
-    has_ended = asyncio.Event()
-
-    async def receive() -> Any:
-        if unread:
-            return unread.pop()
-        await has_ended.wait()
-        return {"type": "http.disconnect"}
-
-    async def run() -> None:
+    async def __call__(self, scope: Scope, receive: Any, send: Any) -> None:  # type: ignore[override]
+        if scope["type"] != "http":
+            await super().__call__(scope, receive, send)
+            return
+        call = scope[_CALL] = _Call(self._routes, send)
+        scope[WRITES] = 0
+        token = CURRENT_SCOPE.set(scope)
         try:
-            await app(scope, receive, messages.put)
-        except Exception as error:  # noqa: BLE001 - `_take` raises it
-            await messages.put(error)
+            await super().__call__(scope, receive, cast("Any", call.send))
         finally:
-            has_ended.set()
+            CURRENT_SCOPE.reset(token)
+            del scope[_CALL]  # a cycle would keep the body
+            await call.close_streams()
 
-    request, task = asyncio.current_task(), asyncio.create_task(run())
-    assert request is not None
-    request.add_done_callback(lambda _request: task.cancel())
-    return task
-
-
-async def _take(messages: _Messages) -> Any:
-    message = await messages.get()
-    if isinstance(message, Exception):
-        raise message
-    return message
+    def _get_responder(self, req: Request) -> Any:
+        call: _Call = req.scope[_CALL]
+        assert call.handler is not None
+        return call.respond, call.parameters, call.handler.resource, call.handler.template
 
 
-async def _parts(messages: _Messages) -> AsyncGenerator[bytes, None]:
-    has_more = True
-    while has_more:
-        message = await _take(messages)
-        has_more = message.get("more_body", False)
-        yield message.get("body", b"")
+class _Innermost:
+    async def process_request(self, req: Request, resp: Response) -> None:
+        await req.scope[_CALL].authorize(req, resp)
+
+    async def process_response(self, req: Request, resp: Response, _resource: object, _succeeded: bool) -> None:
+        req.scope[_CALL].check_response(req, resp)
+
+
+async def _on_error(req: Request, resp: Response, error: Exception, _parameters: Any) -> None:
+    call: _Call = req.scope[_CALL]
+    problem = to_problem(req, error)
+    if req.scope[WRITES] and error is not call.own_problem and problem.outcome == "not_applied":
+        problem.outcome, problem.retryable = "unknown", False
+    set_problem(req, resp, problem)
+    call.note_rate_limit(error)
+
+
+class _Call:
+    """One request on its way through the loop."""
+
+    _req: Request
+    _resp: Response
+
+    def __init__(self, router: Router, send: Callable[[Message], Awaitable[None]]) -> None:
+        self.handler: Handler | None = None
+        """Set once the request is authorized."""
+        self.parameters: dict[str, Any] = {}
+        self.own_problem: Problem | None = None
+        """The failure of one of our own responders, whose outcome is exact."""
+        self._router = router
+        self._send = send
+        self._store: LimitedStore | None = None
+        self._streams: list[object] = []
+        self._hold_s = 0.0
+        self._is_cancelled = False
+
+    async def authorize(self, req: Request, resp: Response) -> None:
+        """Find the route for the final method and path, and check the caller's access. Raises if it is denied."""
+        scope = req.scope
+        if req.method == "OPTIONS" and b"access-control-request-method" in req.fields:
+            # A browser sends no token with a CORS preflight. The response is the same for every path.
+            resp.set_header("allow", "GET, HEAD")
+            resp.complete = True
+            return
+        raw_path = scope["raw_path"] if req.path == scope["path"] else _encode_rewritten(req.path)
+        while True:
+            try:
+                handler, self.parameters = self._router.find(req, raw_path)
+                break
+            except SignInPending as pending:
+                await pending.wait()
+        if STREAMED_BODY in scope and handler.right != "open" and not _is_import(req, handler):
+            # The connection has not kept the body, so a write would store an empty value.
+            raise scope.get(REFUSAL) or Problem(400, "bad_target", "send a body of this size to its final path")
+        self.handler = handler
+        self._store = getattr(req, "store", None)
+        if self._store is not None:
+            req.store = track_writes(self._store)
+
+    async def respond(self, req: Request, resp: Response, /, **parameters: Any) -> None:
+        assert self.handler is not None
+        headers = dict(resp.fields)
+        respond = self._respond_for_plugin if self.handler.is_plugin else self._respond_for_api
+        try:
+            await respond(self.handler, req, resp, parameters)
+        except asyncio.CancelledError:  # middleware relies on `process_response`; `send` then raises this again
+            self._is_cancelled = True
+            raise falcon.HTTPStatus(CLIENT_CLOSED) from None
+        except (Problem, RequestError) as error:
+            if error.code in ("unauthorized", "forbidden", "names_unconfirmed"):  # its headers may describe data
+                resp.fields = headers
+                resp._cookies = resp._extra_headers = None
+            raise
+        finally:
+            self._streams += resp.stream, resp.sse
+
+    async def _respond_for_api(self, handler: Handler, req: Request, resp: Response, parameters: Any) -> None:
+        """Our responders report their own outcome, and need no proxy around the store."""
+        req.scope[WRITES] += handler.changes
+        if self._store is not None:
+            req.store = self._store
+        try:
+            await handler.responder(req, resp, **parameters)
+        except Exception as error:  # noqa: BLE001 - `to_problem` logs a defect
+            self.note_rate_limit(error)
+            self.own_problem = to_problem(req, error)
+            raise self.own_problem from None
+        finally:
+            if self._store is not None:
+                req.store = track_writes(self._store)
+
+    async def _respond_for_plugin(self, handler: Handler, req: Request, resp: Response, parameters: Any) -> None:
+        try:
+            await handler.responder(req, resp, **parameters)
+        except Exception:  # errors may reveal data, too
+            self._authorize_again(req)
+            raise
+        self._authorize_again(req)
+
+    def _authorize_again(self, req: Request) -> None:
+        """End a read of a plugin's route if the caller has lost the permission. Our own responders read through
+        `req.store`, which does this itself."""
+        if self.handler is not None and self.handler.is_plugin and not self.handler.changes:
+            try:
+                self._router.access_control.admit(req.fields, req.scope, self.handler.right, changes=False)
+            except RequestError as error:
+                raise from_error(error) from None
+
+    def check_response(self, req: Request, resp: Response) -> None:
+        """Check Host and Origin also if middleware has responded before the routing."""
+        self._req, self._resp = req, resp
+        if self.handler is None:
+            self._router.access_control.check_browser(req.fields, req.scope, changes=req.method not in SAFE)
+
+    def note_rate_limit(self, error: Exception) -> None:
+        if isinstance(error, RateLimited):
+            self._hold_s = error.hold_s
+
+    async def send(self, message: Message) -> None:
+        if self._is_cancelled:
+            raise asyncio.CancelledError
+        if message["type"] == "http.response.start":
+            if self._hold_s:
+                self._req.scope[FREE_BODY]()
+                await asyncio.sleep(self._hold_s)
+            self._streams += self._resp.stream, self._resp.sse
+            message["is_stream"] = bool(self._resp.stream or self._resp.sse)
+        elif message.get("more_body"):
+            self._authorize_again(self._req)
+        await self._send(message)
+
+    async def close_streams(self) -> None:
+        """Falcon leaves an unfinished generator to the garbage collector, and with it a watch or a snapshot."""
+        for stream in reversed(self._streams):
+            if isinstance(stream, AsyncGenerator):
+                await stream.aclose()
+
+
+def _is_import(req: Request, handler: Handler) -> bool:
+    return isinstance(handler.resource, ImportResource) and req.scope["path"] == handler.template
+
+
+def _encode_rewritten(path: str) -> bytes:
+    if "\ufffd" in path:  # decoding has replaced bytes, so two keys could become one
+        raise Problem(400, "bad_target", "middleware cannot rewrite a path that is not UTF-8; use the final path")
+    return quote(path).encode()

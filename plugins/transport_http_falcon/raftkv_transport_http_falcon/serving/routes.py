@@ -5,11 +5,10 @@ Falcon's own router uses the decoded path, which does not preserve the bytes of 
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Mapping
-from contextlib import aclosing
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, Final, Literal, NamedTuple, cast
+from typing import Any, Final, Literal, cast
 
 from falcon.asgi import Response
 from falcon.routing import map_http_methods, set_default_responders
@@ -44,11 +43,10 @@ from raftkv_transport_http_falcon.hookspecs import HttpFiles
 from raftkv_transport_http_falcon.legacy import keys as legacy_keys
 from raftkv_transport_http_falcon.legacy import management
 from raftkv_transport_http_falcon.problems import Problem, from_error
-from raftkv_transport_http_falcon.serving.falcon_loop import in_falcon_loop
 from raftkv_transport_http_falcon.serving.files import FilesResource, RedirectResource
 from raftkv_transport_http_falcon.serving.succession import REFUSED_EPOCHS, check_epoch
 
-__all__ = ["ROUTES", "Route", "Router", "route_labels"]
+__all__ = ["ROUTES", "Handler", "Route", "Router", "route_labels"]
 
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
 _ORDER: Final = ("GET", "HEAD", "PUT", "POST", "PATCH", "DELETE")
@@ -147,23 +145,29 @@ def route_labels(added: Iterable[str] = ()) -> list[str]:
     return ["none", *(f"{route.listener}:{route.path}" for route in ROUTES), *(f"http:{path}" for path in added)]
 
 
-class _Handler(NamedTuple):
-    """Everything that the router needs for one method of a path."""
+@dataclass(frozen=True, slots=True)
+class Handler:
+    """One method of a path."""
 
     responder: Responder
     right: Right
     changes: bool
     limits: Limits
-    number: int
+    number: int = 0
     """The route's number in the metrics."""
+    template: str | None = None
+    """The route's path, such as `/v1/kv/{key}`; None for an unknown path."""
+    resource: object = None
+    is_plugin: bool = False
+    """Whether the responder is another plugin's, and needs Falcon's own request loop."""
 
 
-class _Methods(dict[str, _Handler]):
+class _Methods(dict[str, Handler]):
     """The handlers of a path by method, with one for unknown methods."""
 
-    otherwise: _Handler
+    otherwise: Handler
 
-    def __missing__(self, _method: str) -> _Handler:
+    def __missing__(self, _method: str) -> Handler:
         return self.otherwise
 
 
@@ -179,48 +183,22 @@ def _without_conditions(responder: Responder) -> Responder:
     return respond
 
 
-def _checked_again(responder: Responder, right: Right, access_control: AccessControl) -> Responder:
-    """Wrap a plugin's `responder` for a read, so that a caller whose right was withdrawn meanwhile gets nothing more.
-    Our own handlers read through `req.store`, which does this itself."""
-
-    async def parts(req: Request, stream: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
-        async with aclosing(stream):
-            async for part in stream:
-                try:
-                    access_control.admit(req.fields, req.scope, right, changes=False)
-                except RequestError as error:
-                    raise from_error(error) from None
-                yield part
-
-    async def respond(req: Request, resp: Response, **parameters: Any) -> None:
-        try:
-            await responder(req, resp, **parameters)
-        except Exception:  # errors may reveal data, too
-            access_control.admit(req.fields, req.scope, right, changes=False)
-            raise
-        access_control.admit(req.fields, req.scope, right, changes=False)
-        if resp.stream is not None:
-            resp.stream = parts(req, cast("AsyncGenerator[bytes, None]", resp.stream))
-
-    return respond
-
-
 class Router:
     """Finds the routes of one listener, and applies its access rules."""
 
-    def __init__(self, service: Service, listener: str, access_control: AccessControl) -> None:
+    access_control: AccessControl
+    """Set once the store is connected, before the first request."""
+
+    def __init__(self, service: Service, listener: str) -> None:
         self._service = service
-        self._access_control = access_control
         self._counted = service.counters.routes
         self._paths = service.paths[listener] = {}
         self._exact: dict[bytes, _Methods] = {}
         self._with_rest: dict[bytes, tuple[str, _Methods]] = {}
         """Routes with a parameter, by the path before it. `/v1/kv/` comes first, because it gets nearly all
         requests."""
-        self._unknown = _Methods(
-            {method: _Handler(self._missing, "any", changes=False, limits={}, number=0) for method in SAFE}
-        )
-        self._unknown.otherwise = self._unknown["GET"]._replace(changes=True)
+        self._unknown = _Methods({method: Handler(self._missing, "any", changes=False, limits={}) for method in SAFE})
+        self._unknown.otherwise = replace(self._unknown["GET"], changes=True)
         self._home = self._unknown
         """What a browser gets at `/`."""
         for route in ROUTES:
@@ -232,27 +210,23 @@ class Router:
         before, brace, parameter = route.path.partition("{")
         if before.encode() in (self._with_rest if brace else self._exact):
             raise ValueError(f"the path {route.path} is taken")
-        number = self._number(f"{route.listener}:{route.path}")
+        about = self._number(f"{route.listener}:{route.path}"), route.path, resource
         responders = cast("dict[str, Responder]", map_http_methods(resource))
         set_default_responders(responders, asgi=True)  # type: ignore[arg-type]
         # No resource supports CONNECT, so its responder answers 405.
         refuse, options = route.otherwise or responders["CONNECT"], route.otherwise or responders["OPTIONS"]
         right: Right = "open" if all(each.right == "open" for each in operations.values()) else "any"
-        methods = _Methods(
-            {method: _Handler(refuse, right, changes=False, limits={}, number=number) for method in SAFE}
-        )
-        methods.otherwise = methods["GET"]._replace(changes=True)
-        methods["OPTIONS"] = methods["GET"]._replace(responder=options)
+        methods = _Methods({method: Handler(refuse, right, False, {}, *about) for method in SAFE})
+        methods.otherwise = replace(methods["GET"], changes=True)
+        methods["OPTIONS"] = replace(methods["GET"], responder=options)
         is_own = route in ROUTES
         for method, operation in operations.items():
             responder = responders[method]
             if is_own and operation.changes and "If-Match" not in operation.parameters:
                 responder = _without_conditions(responder)
-            if not is_own:
-                responder = in_falcon_loop(responder)
-                if not operation.changes:
-                    responder = _checked_again(responder, operation.right, self._access_control)
-            methods[method] = _Handler(responder, operation.right, operation.changes, operation.limits, number)
+            methods[method] = Handler(
+                responder, operation.right, operation.changes, operation.limits, *about, is_plugin=not is_own
+            )
         self._paths[route.path] = operations
         if brace:
             self._with_rest[before.encode()] = (parameter[:-1], methods)
@@ -267,27 +241,26 @@ class Router:
             raise ValueError(f"the path {files.path} is taken")
         number = self._number(f"http:{files.path}")
 
-        def open_to_all(responder: Responder) -> _Methods:
-            handler = _Handler(responder, "open", changes=False, limits={}, number=number)
+        def open_to_all(resource: FilesResource | RedirectResource) -> _Methods:
+            handler = Handler(resource.on_get, "open", False, {}, number, files.path, resource)
             methods = _Methods({**self._unknown, "GET": handler, "HEAD": handler})
             methods.otherwise = self._unknown.otherwise
             return methods
 
-        self._with_rest[path] = ("file", open_to_all(FilesResource(files.folder).on_get))
+        self._with_rest[path] = ("file", open_to_all(FilesResource(files.folder)))
         # The locations are relative, so that they also work behind a proxy that adds a prefix.
-        self._exact[path[:-1]] = open_to_all(RedirectResource(files.path.split("/")[-2] + "/").on_get)
+        self._exact[path[:-1]] = open_to_all(RedirectResource(files.path.split("/")[-2] + "/"))
         if files.is_home and self._home is self._unknown:
-            self._home = open_to_all(RedirectResource(files.path[1:]).on_get)
+            self._home = open_to_all(RedirectResource(files.path[1:]))
 
     def _number(self, name: str) -> int:
         """The route's number in the metrics; 0 if it was installed after the start."""
         return self._counted.index(name) if name in self._counted else 0
 
-    def find(self, req: Request) -> tuple[Responder, dict[str, Any]]:
-        """Return the responder and its parameters. Raises Problem or RequestError if access is denied or the path
+    def find(self, req: Request, raw_path: bytes) -> tuple[Handler, dict[str, Any]]:
+        """Return the handler and its parameters. Raises Problem or RequestError if access is denied or the path
         cannot be decoded."""
         scope = req.scope
-        raw_path: bytes = scope["raw_path"]
         parameters: dict[str, Any] = {}
         methods = self._exact.get(raw_path)
         if methods is None:
@@ -298,31 +271,32 @@ class Router:
             else:
                 is_home = raw_path == b"/" and b"text/html" in req.fields.get(b"accept", b"")
                 methods = self._home if is_home else self._unknown
-        responder, right, changes, req.limits, scope[ROUTE] = methods[req.method]
+        handler = methods[req.method]
+        req.limits, req.uri_template, scope[ROUTE] = handler.limits, handler.template, handler.number
         if REFUSED_EPOCHS in req.fields:
             check_epoch(self._service.node, req.fields[REFUSED_EPOCHS])
-        if (store := self._access_control.admit(req.fields, scope, right, changes)) is not None:
+        if (store := self.access_control.admit(req.fields, scope, handler.right, handler.changes)) is not None:
             req.store = store
         if b"%" in raw_path:
             parameters = {name: decode_key(raw) for name, raw in parameters.items()}
-        return responder, parameters
+        return handler, parameters
 
     def admit(self, req: Request) -> bool:
         """Check a request before its body arrives. Returns whether the route reads the body. Raises Problem if
         `find` refuses it."""
         try:
-            responder, _parameters = self.find(req)
+            handler, _parameters = self.find(req, req.scope["raw_path"])
         except SignInPending:
             raise
         except RequestError as error:
             raise from_error(error) from None
-        if isinstance(getattr(responder, "__self__", None), FilesResource | RedirectResource):
+        if isinstance(handler.resource, FilesResource | RedirectResource):
             return False
         return self._exact.get(req.scope["raw_path"], self._unknown)[req.method].right != "open"
 
     async def _missing(self, req: Request, resp: Response, **_parameters: Any) -> None:
         """The responder for unknown paths, and for methods that files do not have."""
-        if not req.scope["raw_path"].startswith(b"/v1/"):
+        if not req.path.startswith("/v1/"):
             await legacy_keys.not_found(req, resp)
             return
         if other := next((route.listener for route in ROUTES if _matches(route.path, req.path)), None):

@@ -10,7 +10,7 @@ import logging
 import math
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +26,7 @@ from raftkv_server.frontend.worker import (
     configure_logging,
     die_with_parent,
     keep_logging,
+    node_registry,
     start_heartbeat,
     temporary_places,
     wait_for_node,
@@ -34,6 +35,11 @@ from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Connect, Site
+from raftkv_transport_http_falcon.serving.gunicorn_config import (
+    environment_warnings,
+    merge_settings,
+    read_gunicorn_config,
+)
 from raftkv_transport_http_falcon.serving.plugin_routes import find_routes
 from raftkv_transport_http_falcon.serving.routes import route_labels
 from raftkv_transport_http_falcon.serving.sockets import adjust, choose, listen
@@ -51,14 +57,19 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
     """Gives gunicorn its configuration and, in each worker, the application."""
 
     def __init__(
-        self, config: Config, settings: HttpSettings, connect: Connect, sockets: Sequence[socket.socket]
+        self,
+        config: Config,
+        settings: HttpSettings,
+        connect: Connect,
+        sockets: Sequence[socket.socket],
+        from_file: Mapping[str, Any],
     ) -> None:
-        """`sockets` come from `listen`; gunicorn takes them over."""
+        """`sockets` come from `listen`; gunicorn takes them over. `from_file` is from `read_gunicorn_config`."""
         self.config = config
         self.settings = settings
-        self.counters = Counters(
-            route_labels(route.path for _, route in find_routes(config.disabled)), settings.worker_count
-        )
+        added_paths = [route.path for _, route in find_routes(node_registry(config.disabled))]
+        self.counters = Counters(route_labels(added_paths), settings.worker_count)
+        self._from_file = from_file
         self._connect = connect
         self._descriptors = [each.detach() for each in sockets]
         super().__init__()
@@ -85,7 +96,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
             "child_exit": self._after_exit,
             "nworkers_changed": self._before_count,
         }
-        for name, value in chosen.items():
+        for name, value in merge_settings(chosen, self._from_file).items():
             self.cfg.set(name, value)
 
     def _temporary_directories(self) -> list[str]:
@@ -138,6 +149,10 @@ class _Master(Arbiter):  # type: ignore[misc]  # gunicorn is not typed
         self._refresh()
         super().manage_workers()
 
+    def handle_usr2(self) -> None:
+        """gunicorn would start a second master, which the supervisor does not know."""
+        _logger.warning("SIGUSR2 is ignored; to upgrade, restart the node")
+
 
 def _taken(arbiter: Arbiter, count: int) -> list[Any]:
     """The clients' sockets of the newest `count` workers. If there are more, gunicorn is stopping the oldest."""
@@ -177,12 +192,15 @@ def serve(config: Config, connect: Connect) -> int:
     table = next(selected.settings for selected in config.transports if selected.name == "http")
     settings = msgspec.convert(table, HttpSettings)
     refresh = hold_files(settings, [settings.token_file, settings.join_token_file])
+    from_file = read_gunicorn_config(settings.gunicorn_config_file)
+    for warning in environment_warnings():
+        _logger.warning(warning)
     wait_for_node()
     start_heartbeat("transport http")
     settings.fit_to_cpu_limit()
     settings.connections_max = allow_files(settings.connections_max)
     sockets = listen(settings)
-    server = HttpServer(config, settings, connect, sockets)
+    server = HttpServer(config, settings, connect, sockets, from_file)
     try:
         _Master(server, refresh).run()
     except SystemExit as end:

@@ -13,9 +13,10 @@ import uvloop
 from gunicorn.arbiter import Arbiter  # type: ignore[import-untyped]
 from gunicorn.workers.base import Worker  # type: ignore[import-untyped]
 
-from raftkv_server.frontend.worker import tune_gc
+from raftkv_server.frontend.worker import node_registry, tune_gc
 from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.serving.app import Site
+from raftkv_transport_http_falcon.serving.middleware import make_middleware
 from raftkv_transport_http_falcon.serving.plugin_routes import add_routes
 from raftkv_transport_http_falcon.serving.succession import announce
 
@@ -32,6 +33,10 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
     slot = 0
     """The number of its array of counters. Set before the fork."""
 
+    def init_signals(self) -> None:
+        super().init_signals()
+        signal.signal(signal.SIGUSR2, signal.SIG_IGN)  # gunicorn has restored the default, which kills
+
     def run(self) -> None:
         """Serve until the worker is stopped. Runs in the worker process."""
         uvloop.run(self._serve(self.wsgi))
@@ -39,9 +44,10 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
     async def _serve(self, site: Site) -> None:
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
-            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+            asyncio.get_running_loop().add_signal_handler(number, self._on_stop_signal, number, stop)
         try:
-            await site.open()
+            config = site.service.config
+            await site.open(list(make_middleware(config, node_registry(config.disabled)).values()))
         except Exception:
             _logger.exception("a worker cannot start")
             sys.exit(Arbiter.WORKER_BOOT_ERROR)  # gunicorn then stops, instead of starting another
@@ -55,6 +61,11 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
         await manager.stop(max(1, math.ceil(self.app.settings.graceful_timeout_s) - 1))  # before gunicorn kills it
         announcing.cancel()
         await site.close()
+
+    def _on_stop_signal(self, number: int, stop: asyncio.Event) -> None:
+        stop.set()
+        if number != signal.SIGTERM:
+            self.cfg.worker_int(self)
 
     def _manager(self, site: Site) -> ConnectionManager:
         server, management = self.app, None

@@ -34,7 +34,7 @@ from raftkv_transport_http_falcon.api.messages.answers import CONTENT_TYPE, NDJS
 from raftkv_transport_http_falcon.api.messages.documents import decode_json
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource, Service
-from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY, StreamedBody
+from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY, StreamedBody, WholeBody
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["ImportResource"]
@@ -90,7 +90,8 @@ class ImportResource(Resource):
         self._running[name] += 1
         try:
             load = _Import(req.store, timeout_s, only_changes=bool(only_changes))
-            await load.run(_puts(req.scope[STREAMED_BODY], self._service.settings.body_bytes_max))
+            body = req.scope.get(STREAMED_BODY) or WholeBody(req.body())
+            await load.run(_puts(body, self._service.settings.body_bytes_max))
         finally:
             self._running -= Counter([name])
         if not load.written:
@@ -203,7 +204,7 @@ class _Import:
 
 
 async def _puts(
-    streamed_body: StreamedBody, line_bytes_max: int
+    streamed_body: StreamedBody | WholeBody, line_bytes_max: int
 ) -> AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]:
     """Yield the number, size and put of each line with a key. Ends after a Problem."""
     number, rest, is_whole = 0, b"", False

@@ -47,7 +47,11 @@ class KeyResource(Resource):
     @reads(
         "[read a key](#one-key)",
         [
-            Answer(200, {"*/*": None}, ("ETag", *READ_HEADERS, "Raftkv-Writer", "Raftkv-Lease", "Raftkv-Left")),
+            Answer(
+                200,
+                {OCTETS: None, "*/*": None},
+                ("ETag", *READ_HEADERS, "Raftkv-Writer", "Raftkv-Lease", "Raftkv-Left"),
+            ),
             Answer(304, {}, ("ETag", *READ_HEADERS)),
         ],
         *READ,

@@ -1,0 +1,103 @@
+"""The server's side of ASGI: runs an application for an `Exchange`, and sends it the lifespan events."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Literal
+
+from raftkv_core.errors import PluginError
+from raftkv_transport_http_falcon.connections.exchange import BODY, Exchange
+
+__all__ = ["FREE_BODY", "Lifespan", "Message", "serve_exchange"]
+
+FREE_BODY: Final = "raftkv.free_body"
+"""Scope key for `Exchange.free_body`."""
+
+Application = Callable[..., Coroutine[Any, Any, None]]
+Message = dict[str, Any]
+
+
+async def serve_exchange(app: Application, exchange: Exchange) -> None:
+    """Answer a request in the current task, so that a slow client slows its stream down, and a disconnect ends it."""
+    channel = _Channel(exchange)
+    exchange.scope[FREE_BODY] = exchange.free_body
+    try:
+        await app(exchange.scope, channel.receive, channel.send)
+    except _Unwanted:
+        exchange.end_stream(channel.status)
+    except Exception as error:  # noqa: BLE001 - the connection goes on
+        exchange.fail(error)
+    finally:
+        del exchange.scope[FREE_BODY]  # a cycle would keep the body
+        channel.has_ended.set()
+
+
+class _Unwanted(Exception):
+    """Ends a stream whose client has disconnected, or has asked only for its head."""
+
+
+class _Repeated(str):
+    """The name of a header that may occur several times. Each one is a key of its own in a dictionary."""
+
+    __slots__ = ()
+    __hash__ = object.__hash__
+    __eq__ = object.__eq__
+
+
+class _Channel:
+    """The messages of one request."""
+
+    def __init__(self, exchange: Exchange) -> None:
+        self.has_ended = asyncio.Event()
+        self.status = 0
+        self._exchange = exchange
+        self._headers: dict[str, str] = {}
+        self._is_body_read = self._is_stream = False
+
+    async def receive(self) -> Message:
+        if not self._is_body_read:
+            self._is_body_read = True
+            return {"type": "http.request", "body": self._exchange.scope[BODY]}
+        await self.has_ended.wait()
+        return {"type": "http.disconnect"}
+
+    async def send(self, message: Message) -> None:
+        exchange = self._exchange
+        if message["type"] == "http.response.start":
+            self._start(message)
+        elif not self._is_stream:
+            exchange.answer(self.status, self._headers, message.get("body", b""))
+        elif not exchange.write_part(message.get("body", b"")):
+            raise _Unwanted
+        elif message.get("more_body"):
+            await exchange.drain()
+        else:
+            exchange.end_stream(self.status)
+
+    def _start(self, message: Message) -> None:
+        headers, self.status = self._headers, message["status"]
+        for raw_name, value in message["headers"]:
+            name = raw_name.decode("latin-1")
+            if name != "content-length" or self._exchange.scope["method"] == "HEAD":
+                headers[_Repeated(name) if name in headers else name] = value.decode("latin-1")
+        self._is_stream = message["is_stream"]  # our addition: a stream's head must not wait for its first part
+        if self._is_stream and not self._exchange.begin_stream(self.status, headers):
+            raise _Unwanted
+
+
+class Lifespan:
+    """Lets Falcon call the middleware's `process_startup` and `process_shutdown`."""
+
+    def __init__(self, app: Application) -> None:
+        self._events: asyncio.Queue[Message] = asyncio.Queue()
+        self._replies: asyncio.Queue[Message] = asyncio.Queue()
+        scope = {"type": "lifespan", "asgi": {"version": "3.0", "spec_version": "2.0"}}
+        self._task = asyncio.create_task(app(scope, self._events.get, self._replies.put))
+
+    async def notify(self, event: Literal["startup", "shutdown"]) -> None:
+        """Return once all middleware has handled the event. Raises PluginError if one fails."""
+        self._events.put_nowait({"type": f"lifespan.{event}"})
+        reply = await self._replies.get()
+        if reply["type"].endswith(".failed"):
+            raise PluginError(f"a middleware's process_{event} failed: {reply['message']}")

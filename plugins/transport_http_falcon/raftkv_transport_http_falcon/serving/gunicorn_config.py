@@ -1,0 +1,105 @@
+"""Reads a `gunicorn.conf.py`. Our worker handles connections itself, so most of gunicorn's settings would have no
+effect; those are refused, with their equivalent."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Mapping
+from functools import wraps
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
+
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import reason_of
+
+__all__ = ["environment_warnings", "merge_settings", "read_gunicorn_config"]
+
+_HONOURED: Final = frozenset(
+    {
+        *("on_starting", "on_reload", "when_ready", "nworkers_changed", "on_exit"),
+        *("pre_fork", "post_fork", "post_worker_init", "worker_int", "worker_abort", "worker_exit", "child_exit"),
+        *("raw_env", "pidfile", "proc_name", "worker_tmp_dir"),
+    }
+)
+_REMEDIES: Final = {
+    "set transport.http.bind": ("bind",),
+    "set transport.http.workers": ("workers", "threads"),
+    "set transport.http.connections_max": ("worker_connections", "backlog"),
+    "set transport.http.graceful_timeout_s": ("graceful_timeout",),
+    "set transport.http.keepalive_s": ("keepalive",),
+    "set transport.http.header_bytes_max": ("limit_request_line", "limit_request_field_size"),
+    "set transport.http.headers_max": ("limit_request_fields",),
+    "set transport.http.trusted_proxies": ("forwarded_allow_ips", "proxy_allow_ips"),
+    "set transport.http.access_log": ("accesslog", "access_log_format"),
+    "set transport.http.tls_cert_file": ("certfile", "ssl_context"),
+    "set transport.http.tls_key_file": ("keyfile",),
+    "set transport.http.tls_client_ca_file": ("ca_certs", "cert_reqs"),
+    "set node.hang_timeout_s": ("timeout",),
+    "set logging.level": ("loglevel",),
+    "set logging.format": ("logger_class", "logconfig", "logconfig_dict", "logconfig_json"),
+    "set PYTHONPATH": ("pythonpath",),
+    "redirect the standard error of `raftkv serve`": ("errorlog", "capture_output", "syslog"),
+    "scrape /metrics": ("statsd_host", "statsd_prefix", "dogstatsd_tags"),
+    "select middleware in [middleware]": ("pre_request", "post_request"),
+    "set it in the service manager": ("daemon", "user", "group", "umask", "chdir"),
+}
+_REMEDY_OF: Final = {name: remedy for remedy, names in _REMEDIES.items() for name in names}
+
+
+def environment_warnings() -> list[str]:
+    if not os.environ.get("GUNICORN_CMD_ARGS"):
+        return []
+    return ["GUNICORN_CMD_ARGS is ignored; use the options of [transport.http], and gunicorn_config_file for hooks"]
+
+
+def read_gunicorn_config(path: str) -> dict[str, Any]:
+    """Run the file, if there is one, and return its hooks and settings. Raises ConfigError."""
+    if not path:
+        return {}
+    from gunicorn.config import Config  # type: ignore[import-untyped]  # noqa: PLC0415 - only Linux has gunicorn
+
+    where = f"[transport.http] gunicorn_config_file {path}"
+    try:
+        names = _run_file(path)
+    except (Exception, SystemExit) as error:
+        raise ConfigError(f"{where}: {reason_of(error, path)}") from error
+    config = Config()
+    honoured, refused = {}, []
+    for name, value in names.items():
+        if name not in config.settings or isinstance(value, ModuleType):  # such as `import syslog`
+            continue
+        if name in _HONOURED:
+            try:
+                config.set(name, value)
+            except (TypeError, ValueError) as error:
+                raise ConfigError(f"{where}: {name} is invalid: {error}") from error
+            honoured[name] = config.settings[name].get()
+        elif value or config.settings[name].default:  # otherwise it leaves a feature off, as we do
+            refused.append(f"{name} ({_REMEDY_OF.get(name, 'no equivalent')})")
+    if refused:
+        raise ConfigError(f"{where}: RaftKV's worker cannot honour these settings; remove {', '.join(refused)}")
+    return honoured
+
+
+def _run_file(path: str) -> dict[str, Any]:
+    module = sys.modules["__config__"] = ModuleType("__config__")  # gunicorn's name for it
+    module.__file__ = path
+    exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(module))  # noqa: S102
+    return vars(module)
+
+
+def merge_settings(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of both. The file's values replace ours, and its hooks run after ours."""
+    shared_hooks = {name: _chain(ours[name], hook) for name, hook in theirs.items() if callable(ours.get(name))}
+    return {**ours, **theirs, **shared_hooks}
+
+
+def _chain(first: Callable[..., None], second: Callable[..., None]) -> Callable[..., None]:
+    @wraps(first)  # gunicorn checks the signature
+    def hook(*arguments: Any) -> None:
+        first(*arguments)
+        second(*arguments)
+
+    return hook

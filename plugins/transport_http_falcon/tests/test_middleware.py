@@ -1,0 +1,224 @@
+"""Falcon middleware around the API."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import falcon
+import falcon.testing
+import pytest
+from raftkv_transport_http_falcon.hookspecs import HttpRoute
+
+from plugins.transport_http_falcon.tests.conftest import Endpoint
+from raftkv_core import commands
+from raftkv_core.values import raise_for_status
+from raftkv_testing.deployment import Deployment
+from raftkv_testing.http_app import HttpApp
+from tools.docs.check import ROOT
+
+LARGE = bytes(900_000)
+
+
+class Recorder:
+    def __init__(self, name: str = "a", calls: list[str] | None = None) -> None:
+        self.name, self.calls = name, [] if calls is None else calls
+
+    async def process_startup(self, scope: Any, event: Any) -> None:
+        self.calls.append(f"{self.name} startup")
+
+    async def process_shutdown(self, scope: Any, event: Any) -> None:
+        self.calls.append(f"{self.name} shutdown")
+
+    async def process_request(self, req: Any, resp: Any) -> None:
+        resp.set_header("X-Seen", "yes")
+        self.calls.append(f"{self.name} request")
+
+    async def process_resource(self, req: Any, resp: Any, resource: Any, params: Any) -> None:
+        self.calls.append(f"{self.name} {req.uri_template} {params}")
+
+    async def process_response(self, req: Any, resp: Any, resource: Any, succeeded: bool) -> None:
+        self.calls.append(f"{self.name} {resp.status_code} {succeeded}")
+
+
+class Obedient:
+    """Rewrites, responds, writes or fails as the request's headers say."""
+
+    async def process_request(self, req: Any, resp: Any) -> None:
+        req.method = req.get_header("X-Method") or req.method
+        req.path = req.get_header("X-Path") or req.path.removeprefix("/api")
+        if req.get_header("X-Cached"):
+            resp.text, resp.complete = "cached", True
+        if req.get_header("X-Fail") == "before":
+            raise falcon.HTTPBadGateway
+
+    async def process_response(self, req: Any, resp: Any, resource: Any, succeeded: bool) -> None:
+        if req.get_header("X-Write"):
+            await req.store.propose(commands.add(b"count", 1))
+        if req.get_header("X-Fail") == "after":
+            raise falcon.HTTPBadGateway
+
+
+def test_hooks_run_in_falcons_order(serve: Any) -> None:
+    """The first component is the outermost, and the management listener has none."""
+    calls: list[str] = []
+    served = serve(Recorder("a", calls), Recorder("b", calls))
+    assert served.request("PUT", "/v1/kv/%FF", b"1").status == 204
+    assert served.management.get("/health").status == 200
+    served.close()
+    route = r"/v1/kv/{key} {'key': b'\xff'}"
+    assert calls == [
+        *("a startup", "b startup", "a request", "b request", f"a {route}", f"b {route}"),
+        *("b 204 True", "a 204 True", "b shutdown", "a shutdown"),
+    ]
+
+
+def test_middleware_sees_refusals_and_unknown_routes(serve: Any) -> None:
+    """Its headers stay on the error, also if a large body is refused before it arrives."""
+    served = serve(recorder := Recorder(), access="names")
+    user = served.add_name("reader", read=["a"])
+    for status, request in (
+        (401, ("GET", "/v1/kv/a")),
+        (401, ("PUT", "/v1/kv/a", LARGE)),
+        (403, ("PUT", "/v1/kv/a", b"1", user)),
+        (404, ("GET", "/v1/nothing", None, user)),
+        (405, ("PATCH", "/v1/kv/a", b"", user)),
+    ):
+        answer = served.request(*request)
+        assert (answer.status, answer.headers["x-seen"], recorder.calls[-1]) == (status, "yes", f"a {status} False")
+
+
+def test_the_final_method_and_path_are_authorized(serve: Any) -> None:
+    """A rewrite gains no permission, and cannot turn a cross-origin read into a write."""
+    served = serve(Obedient(), access="names")
+    reader, writer = served.add_name("reader", read=["a"]), served.add_name("writer", write=["*"])
+    assert served.request("PUT", "/api/v1/kv/a", LARGE, writer).status == 204
+    assert served.get("/livez", X_Path="/v1/kv/a").status == 401
+    assert served.get("/v1/kv/a", X_Path="/v1/kv/b", **reader).status == 403
+    assert served.get("/v1/kv/a", X_Path="/metrics", **reader).status == 403
+    assert served.get("/v1/kv/a", X_Method="DELETE", **reader).status == 403
+    served.get("/v1/kv/a", X_Method="DELETE", Origin="http://other", **writer).assert_problem(403, "cross_origin")
+    assert served.get("/api/v1/kv/a", **reader).body == LARGE
+
+
+def test_a_rewrite_never_changes_a_key_or_loses_a_body(serve: Any) -> None:
+    """A rewrite that would do so is refused, and an import works under another path."""
+    served = serve(Obedient())
+    served.request("PUT", "/api/v1/kv/%FF", b"1").assert_problem(400, "bad_target")
+    as_put = {"X-Method": "PUT", "X-Path": "/v1/kv/a"}
+    served.request("POST", "/v1/import", b"1", as_put).assert_problem(400, "bad_target")
+    assert served.store.commands == []
+    line = b'{"key": "a%", "value": "1"}\n'
+    assert served.request("POST", "/api/v1/import", line, {"Content-Type": "application/x-ndjson"}).status == 200
+    assert served.get("/api/v1/kv/a%25").body == b"1"
+
+
+def test_host_is_checked_for_a_response_of_middleware(serve: Any) -> None:
+    """A cache in middleware does not open the store to DNS rebinding."""
+    served = serve(Obedient())
+    assert served.get("/v1/kv/a", X_Cached="1").body == b"cached"
+    refused = served.raw(b"GET /v1/kv/a HTTP/1.1\r\nHost: other.example\r\nX-Cached: 1\r\n\r\n")
+    assert refused.startswith(b"HTTP/1.1 421")
+    assert b"cached" not in refused
+
+
+def test_cors_opens_reads_only(serve: Any) -> None:
+    """Falcon's CORSMiddleware works on a listener with tokens, whose preflights carry none."""
+    origin = {"Origin": "https://app.example"}
+    served = serve(falcon.CORSMiddleware(allow_origins=origin["Origin"]), access="names")
+    admin = served.add_name("root", admin=True)
+    preflight = served.request("OPTIONS", "/v1/kv", None, {**origin, "Access-Control-Request-Method": "GET"})
+    assert (preflight.status, preflight.headers["access-control-allow-methods"]) == (200, "GET, HEAD")
+    read = served.get("/v1/kv", **origin, **admin)
+    assert (read.status, read.headers["access-control-allow-origin"]) == (200, origin["Origin"])
+    assert served.get("/v1/kv", **origin).status == 401
+    served.request("PUT", "/v1/kv/a", b"1", origin | admin).assert_problem(403, "cross_origin")
+
+
+def test_watches_and_exports_stream(serve: Any) -> None:
+    """An event arrives while the watch is open, and an export is sent in chunks."""
+    served = serve(Recorder())
+    with served.connect() as connection, connection.makefile("rb") as lines:
+        connection.sendall(b"GET /v1/watch?prefix=a HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+        assert b"x-seen: yes\r\n" in lines
+        served.request("PUT", "/v1/kv/a", b"streamed")
+        assert any(b"streamed" in line for line in lines)
+    export = served.get("/v1/export")
+    assert export.headers["transfer-encoding"] == "chunked"
+    assert b"streamed" in export.body
+
+
+def test_a_cancelled_request_reaches_process_response(serve: Any, eventually: Any) -> None:
+    """When a waiting client disconnects, middleware sees status 499."""
+    served = serve(recorder := Recorder())
+    assert served.request("POST", "/v1/locks/a?ttl_s=600", b"").status == 200
+    with served.connect() as connection:
+        connection.sendall(b"POST /v1/locks/a?wait_s=60 HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+        eventually(lambda: recorder.calls.count("a request") == 2, "the second request")
+    eventually(lambda: recorder.calls[-1] == "a 499 False", "process_response")
+
+
+class Orders:
+    def __init__(self, store: Any) -> None:
+        self.store = store
+
+    async def on_post(self, req: Any, resp: Any, how: bytes) -> None:
+        if how == b"refused":
+            raise_for_status(await req.store.propose(commands.put(b"a", b"", lease=7)))
+        if how != b"nothing":
+            await (self.store if how == b"own" else req.store).propose(commands.add(b"orders", 1))
+        raise falcon.HTTPBadGateway
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "headers", "status", "outcome"),
+    [
+        ("POST", "/orders/own", {}, 502, "unknown"),
+        ("POST", "/orders/callers", {}, 502, "unknown"),
+        ("POST", "/orders/nothing", {}, 502, "not_applied"),
+        ("POST", "/orders/refused", {}, 404, "not_applied"),
+        ("PUT", "/v1/kv/a", {"X-Fail": "before"}, 502, "not_applied"),
+        ("PUT", "/v1/kv/a", {"X-Fail": "after"}, 502, "unknown"),
+        ("PUT", "/v1/kv/a", {"If-Match": '"7"'}, 412, "not_applied"),
+        ("GET", "/v1/kv", {"X-Fail": "after"}, 502, "not_applied"),
+        ("GET", "/v1/kv", {"X-Fail": "after", "X-Write": "1"}, 502, "unknown"),
+    ],
+)
+def test_a_failure_after_a_write_is_unknown(method: str, path: str, headers: Any, status: int, outcome: str) -> None:
+    """A failed route or middleware reports `not_applied` only if the request wrote nothing."""
+    app = HttpApp(routes=[HttpRoute("/orders/{how}", f"{__name__}:Orders")], middleware=[Obedient()])
+
+    async def request() -> Any:
+        async with falcon.testing.ASGIConductor(app) as conductor:
+            return await conductor.simulate_request(method, path, headers=headers)
+
+    result = asyncio.run(request())
+    assert (result.status_code, result.json["outcome"]) == (status, outcome)
+
+
+def test_the_test_kit_has_users() -> None:
+    """With `falcon.testing`, a user's permissions apply as on a node."""
+
+    async def statuses() -> list[int]:
+        app = HttpApp(access="names")
+        shop = await app.add_user("shop", write=["shop/*"])
+        async with falcon.testing.ASGIConductor(app, headers=shop) as conductor:
+            return [(await conductor.put(f"/v1/kv/{key}", body="1")).status_code for key in ("shop/a", "bank/a")]
+
+    assert asyncio.run(statuses()) == [204, 403]
+
+
+@pytest.mark.long
+def test_the_manuals_example_runs_on_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The configuration selects the middleware of a one-file plugin, and gives it its settings."""
+    page = (ROOT / "docs/extend/middleware.md").read_text()
+    code, toml = (page.partition(f"```{language}\n")[2].partition("```")[0] for language in ("py", "toml"))
+    (tmp_path / "cors.py").write_text(code)
+    monkeypatch.setenv("OTEL_TRACES_EXPORTER", "none")
+    with Deployment(
+        tmp_path, storage="memory", extra=toml.replace("plugins =", "[plugins]\nfiles =")
+    ).started() as node:
+        for origin, allowed in (("https://app.example", True), ("https://other.example", False)):
+            headers = Endpoint(node.port).get("/v1/kv", Origin=origin).headers
+            assert ("access-control-allow-origin" in headers) == allowed

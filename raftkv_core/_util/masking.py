@@ -1,0 +1,53 @@
+"""Recognizes secrets in a configuration, and masks them wherever it is shown."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+__all__ = ["MASK", "is_secret", "mask_secrets"]
+
+MASK: Final = "********"
+
+_SECRET = re.compile(r"(^|_)(token|secret|password|passphrase|credential|private_key|api_key)s?$")
+_ALSO_MASKED = re.compile(
+    r"(^|_)(auth|authorization|cookie|header|passwd|pass|pwd|apikey|(secret|access|signing|encryption)_key)s?$"
+)
+_WORD_BOUNDARY = re.compile(r"[-. ]|(?<=[a-z])(?=[A-Z])")
+_URL = re.compile(
+    r"(?P<scheme>\b[a-z][a-z0-9+.-]*://)(?P<user>\S*@)?(?P<host>[^/?#\s]*)(?P<path>[^?#\s]*)(?P<query>\S*)", re.I
+)
+_TOKEN_IN_PATH = re.compile(r"[\w:-]{20,}")
+"""Webhooks carry their credential as a long segment of the path."""
+_INLINE = re.compile(r"((?:password|pwd|secret|token)\s*=\s*|\bbearer\s+)('[^']*'|[^\s;]+)", re.I)
+"""A credential in a connection string or a header's value."""
+
+
+def is_secret(key: str) -> bool:
+    """Return whether the key's name suggests a secret. Members compare checksums of all other options, so the
+    result must not change between releases."""
+    return bool(_SECRET.search(key))
+
+
+def mask_secrets(value: Any, key: str = "", *, is_hidden: bool = False) -> Any:
+    """Return a copy of a plain value without anything that may be a credential. All values below a key that suggests
+    one are masked, such as those in a table `headers`."""
+    name = _WORD_BOUNDARY.sub("_", key).lower()
+    is_hidden = is_hidden or is_secret(name) or bool(_ALSO_MASKED.search(name))
+    if isinstance(value, Mapping):
+        return {inner: mask_secrets(item, str(inner), is_hidden=is_hidden) for inner, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [mask_secrets(item, is_hidden=is_hidden) for item in value]
+    if is_hidden and value and not isinstance(value, bool):
+        return MASK
+    return _INLINE.sub(rf"\1{MASK}", _URL.sub(_mask_url, value)) if isinstance(value, str) else value
+
+
+def _mask_url(url: re.Match[str]) -> str:
+    if url["user"] and "?" in url["user"]:  # the @ may be part of the query
+        return url["scheme"] + MASK
+    user = f"{MASK}@" if url["user"] else ""
+    path = _TOKEN_IN_PATH.sub(MASK, url["path"]) if url["scheme"].lower().startswith("http") else url["path"]
+    query = url["query"] and url["query"][0] + MASK
+    return f"{url['scheme']}{user}{url['host']}{path}{query}"

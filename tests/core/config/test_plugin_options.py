@@ -1,0 +1,104 @@
+"""Options of plugins: paths, secrets, and their JSON Schema."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import jsonschema_rs
+import msgspec
+import pytest
+import tomlkit
+
+from raftkv_core.config import Config, load_config
+from raftkv_core.config.json_schema import config_schema
+from raftkv_core.errors import ConfigError
+from raftkv_core.hookspecs import ServicePlugin
+from raftkv_server.cli.config_text import render, show
+from raftkv_testing.registry import registry_of
+from tests.support.commands import run_here
+from tools.docs.check import ROOT
+
+
+class Target(msgspec.Struct, forbid_unknown_fields=True):
+    folder: Path
+
+
+class Settings(msgspec.Struct, forbid_unknown_fields=True):
+    folder: Path = Path("out")
+    spare: Path | None = None
+    inputs: list[Path] = []
+    targets: list[Target] = []
+    cache_bytes: int = 0
+    extra: dict[str, Any] = {}
+
+
+REGISTRY = registry_of(ServicePlugin("dump", "dump:run", settings=Settings))
+HEAD = 'service.use = ["dump"]\n[service.dump]\n'
+
+
+def resolve(folder: Path, text: str) -> Any:
+    (folder / "raftkv.toml").write_text(HEAD + text)
+    return load_config(folder / "raftkv.toml", environ={}, registry=REGISTRY)
+
+
+def test_path_options_are_relative_to_the_file(tmp_path: Path) -> None:
+    """A worker gets absolute `Path`s, for defaults, lists and inner tables too."""
+    config = resolve(tmp_path, 'spare = "a"\ninputs = ["b"]\ntargets = [{folder = "c"}]').config
+    [(_plugin, settings)] = Config.from_json(config.to_json()).extensions_of("service", REGISTRY)
+    assert settings == Settings(tmp_path / "out", tmp_path / "a", [tmp_path / "b"], [Target(tmp_path / "c")])
+    assert '# folder = "out"' in render(REGISTRY, {"service.use": ["dump"]})
+    with pytest.raises(ConfigError, match="folder = 1: expected a path"):
+        resolve(tmp_path, "folder = 1")
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        'url = "redis://:hunter2@shown/0"',
+        'urls = ["postgres://me:a/b@hunter2@shown/db"]',
+        'url = "https://shown/hook?sig=hunter2"',
+        'url = "https://shown/services/T0/hunter2hunter2hunter2abc"',
+        'dsn = "host=shown password=hunter2"',
+        'headers = {shown = "hunter2"}',
+        'shown = {X-Api-Key = "hunter2", clientSecret = "hunter2", Authorization = "hunter2"}',
+        'targets = [{name = "shown", password = "hunter2"}]',
+        'tokens = {shown = "hunter2"}',
+    ],
+)
+def test_config_show_masks_secrets(tmp_path: Path, table: str) -> None:
+    """Secrets in URLs, headers and nested tables are hidden, and the text around them stays."""
+    text = show(resolve(tmp_path, f"extra = {{{table}}}")).partition("extra = ")[2]
+    assert "hunter2" not in text
+    assert "shown" in text
+
+
+@pytest.mark.parametrize(
+    ("text", "is_valid"),
+    [
+        ('plugins = ["a.py"]', True),
+        (HEAD + 'cache_bytes = "64MiB"\nspare = "a"\ntargets = [{folder = "c"}]', True),
+        (HEAD + "targets = [{folder = 1}]", False),
+        (HEAD + 'fodler = "a"', False),
+        ('service.use = ["dmup"]', False),
+        ("node.leader_priority = -1", False),
+    ],
+)
+def test_the_schema_knows_plugins_options(text: str, is_valid: bool) -> None:
+    """A JSON Schema validator accepts valid files, and finds wrong names, types and ranges."""
+    assert jsonschema_rs.is_valid(config_schema(REGISTRY), tomlkit.parse(text).unwrap()) == is_valid
+
+
+def test_the_printed_schema_accepts_the_sample_files() -> None:
+    """`raftkv config schema` covers the installed plugins."""
+    schema = msgspec.json.decode(run_here("config", "schema", environ={}).stdout)
+    samples = list(ROOT.glob("config/*.toml"))
+    assert samples
+    for sample in samples:
+        jsonschema_rs.validate(schema, tomlkit.parse(sample.read_text()).unwrap())
+
+
+def test_a_missing_part_of_a_namespace_package_is_found() -> None:
+    """OpenTelemetry's API alone does not count as its other distributions."""
+    requires = {"opentelemetry.trace": "present", "opentelemetry.nothing": "absent"}
+    assert ServicePlugin("dump", "dump:run", requires=requires).why_incomplete().endswith("pip install absent")
