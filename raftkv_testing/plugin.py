@@ -10,6 +10,8 @@ claims, because capabilities that are not claimed are not tested:
       claimed      durable
       not claimed  shared_readers: 9 tests do not apply
 
+For a consensus engine that is not `simulatable`, it also lists each promise that applies but was NOT CHECKED.
+
 The name of a capability selects its tests: `pytest -k durable`.
 """
 
@@ -73,10 +75,22 @@ def _described(contract: Any, where: str) -> list[str]:
         if name not in claimed:
             count = len(_tests_of(contract, name))
             lines.append(f"  not claimed  {name}: {count} {'test does' if count == 1 else 'tests do'} not apply")
+    lines += [f"  NOT CHECKED  {promise}" for promise in _unchecked_promises(contract)]
     if hasattr(contract, "own_operations"):
         names = ", ".join(operation.name for operation in contract.own_operations)
         lines.append(f"  own_operations: {names or 'none, so operations beyond the claims are not tested'}")
     return lines
+
+
+def _unchecked_promises(contract: Any) -> list[str]:
+    """Return the docstrings of the tests that are left out only because the engine cannot be simulated."""
+    claimed = contract.capabilities()
+    return [
+        " ".join((test.__doc__ or name).split())
+        for owner in reversed(contract.__mro__)
+        for name, test in vars(owner).items()
+        if getattr(test, "needs_capabilities", frozenset()) - claimed == {"simulatable"}
+    ]
 
 
 def _tests_of(contract: type[Any], capability: str) -> set[str]:

@@ -14,8 +14,10 @@ members, each other claim adds tests, and the engine must refuse by name what it
 
 An engine that claims `simulatable` runs in simulated time, on simulated disks and a simulated network (see
 `raftkv_testing.simulation.context`): with crashes and power losses at any disk operation, partitions and frozen
-nodes. Other engines run on real files, sockets and time, and skip the tests that need simulation; their authors must
-test faults themselves. If your engine needs additional objects, override one method:
+nodes. Other engines run on real files, sockets and time, with short deadlines and members that stop. The summary of
+`raftkv_testing.plugin` lists the promises that were not checked; test those yourself.
+
+If your engine needs additional objects, override one method:
 
     class TestMine(ConsensusContract):
         plugin = MINE

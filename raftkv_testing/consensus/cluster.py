@@ -37,6 +37,9 @@ REAL_GRACE_S: Final = 5.0
 
 POLL_S: Final = 0.002
 
+SHORT_TIMEOUTS_S: Final = tuple(1e-5 * 1.5**step for step in range(21))
+"""From 10 µs to 33 ms, so that a deadline passes at each step of a request."""
+
 OTHER_EPOCH: Final = "78" * 16
 
 T = TypeVar("T")
@@ -197,6 +200,15 @@ class ClusterMember:
     def power_loss(self) -> None:
         """Cut the power. Unsynced data is lost, except for parts that the seed selects."""
         self.node.power_loss(self._cluster.simulation.random)
+
+    async def go_down(self, *, loses_power: bool = True) -> None:
+        """Cut the power, or kill the process. Outside the simulation, stop without transferring leadership."""
+        if not self.is_simulated:
+            await self.stop()
+        elif loses_power:
+            self.power_loss()
+        else:
+            self.kill()
 
     def move(self) -> Member:
         """Give the member another address, which no configuration has yet. The member must be down."""
@@ -490,6 +502,16 @@ class ClusterUnderTest:
         await until(lambda: self.referee.complaints or condition(), sentence)
         self.referee.check()
 
+    def slow_link(self, source: ClusterMember, target: ClusterMember, latency_s: tuple[float, float]) -> None:
+        """Delay the messages in one direction, if the network is simulated."""
+        if source.is_simulated:
+            self.network.slow(source.node_id, target.node_id, latency_s)
+
+    def heal(self) -> None:
+        """Repair all links, if the network is simulated."""
+        if isinstance(self._hosts, Simulation):
+            self.network.heal()
+
     def others(self, *but: ClusterMember) -> list[ClusterMember]:
         return [member for member in self.members.values() if member not in but]
 
@@ -500,8 +522,7 @@ class ClusterUnderTest:
 
     async def finish(self) -> None:
         """End a test: check that all members agree, that nothing failed, and that all stop."""
-        if isinstance(self._hosts, Simulation):
-            self.network.heal()
+        self.heal()
         await self.settle()
         for member in self.running:
             assert not member.machine.faults, f"{member} called fatal: {member.machine.faults}"

@@ -81,7 +81,6 @@ class DurabilityContract(ConsensusKit):
             await cluster.settle()
             cluster.referee.check()
 
-    @needs("simulatable")
     @on_cluster()
     async def test_trimming_keeps_what_the_machine_needs(self, cluster: ClusterUnderTest) -> None:
         """Neither `trim` nor the engine removes entries above `machine.durable`, which the next replay needs."""
@@ -103,7 +102,8 @@ class DurabilityContract(ConsensusKit):
                 f"the log of {member} begins after {log.base.index}, but its machine is durable up to {durable} only"
                 ": a log is never trimmed beyond `durable`"
             )
-        cluster.lose_power()
+        for member in cluster.running:
+            await member.go_down()
         await cluster.restart()
         await cluster.leader()
         await cluster.settle()

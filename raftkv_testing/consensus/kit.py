@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final, TypeVar, get_args
 
 import msgspec
 
+from raftkv_core._util.schema import to_typed
 from raftkv_core.hookspecs import ConsensusPlugin
 from raftkv_core.interfaces.consensus import Consensus, ConsensusCapability, ConsensusContext, Position
 from raftkv_testing.consensus.cluster import ClusterUnderTest
@@ -100,7 +101,8 @@ class ConsensusKit:
     @classmethod
     def checked_settings(cls) -> msgspec.Struct:
         """Validate the settings with the plugin's schema, as the core does."""
-        return msgspec.convert(dict(cls.settings), cls.plugin.settings)
+        settings: msgspec.Struct = to_typed(dict(cls.settings), cls.plugin.settings)
+        return settings
 
     @classmethod
     def capabilities(cls) -> frozenset[ConsensusCapability]:

@@ -9,7 +9,7 @@ from typing import Final
 
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Level
-from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest
+from raftkv_testing.consensus.cluster import SHORT_TIMEOUTS_S, ClusterMember, ClusterUnderTest
 from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
 
 __all__ = ["ReadsContract"]
@@ -41,7 +41,24 @@ class ReadsContract(ConsensusKit):
             await cluster.leader()
             await _read_everywhere(cluster, "linearizable")
 
-    @needs("linearizable_reads", "replicated", "simulatable")
+    @needs("linearizable_reads", "replicated")
+    @on_cluster()
+    async def test_a_read_that_times_out_is_not_served_locally(self, cluster: ClusterUnderTest) -> None:
+        """Whenever the deadline passes, a lagging member raises Unavailable instead of returning its own index."""
+        leader = await cluster.leader()
+        lagging = cluster.others(leader)[0]
+        room, lagging.machine.room = lagging.machine.room, 0
+        await leader.write()
+        acknowledged = cluster.referee.acknowledged
+        for timeout_s in SHORT_TIMEOUTS_S:
+            with suppress(Unavailable):
+                index = await lagging.read_index("linearizable", timeout_s=timeout_s)
+                assert index >= acknowledged, (
+                    f"a read with a timeout of {timeout_s:g} s missed an acknowledged write: raise Unavailable"
+                )
+        lagging.machine.room = room
+
+    @needs("linearizable_reads", "replicated")
     @on_cluster()
     async def test_a_read_after_a_failover_sees_what_was_acknowledged(self, cluster: ClusterUnderTest) -> None:
         """After the leader dies, the first reads of its successor are complete, even without new writes."""
@@ -49,13 +66,13 @@ class ReadsContract(ConsensusKit):
             leader = await cluster.leader()
             survivors = cluster.others(leader)
             for one, other in permutations(survivors, 2):
-                cluster.network.slow(one.node_id, other.node_id, (0.01, 0.02))
+                cluster.slow_link(one, other, (0.01, 0.02))
             await leader.write()
-            leader.kill()
+            await leader.go_down(loses_power=False)
             electing = asyncio.ensure_future(cluster.leader())
             await asyncio.gather(*(_read_until(electing, survivor) for survivor in survivors))
             await _read_everywhere(cluster, "linearizable")
-            cluster.network.heal()
+            cluster.heal()
             await leader.start()
 
     @needs("linearizable_reads", "replicated", "simulatable")

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 
 from raftkv_core.errors import NotApplied, OutcomeUnknown, RaftkvError
-from raftkv_testing.consensus.cluster import ClusterUnderTest, until
+from raftkv_testing.consensus.cluster import SHORT_TIMEOUTS_S, ClusterUnderTest, until
 from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
 
 __all__ = ["ReplicationContract"]
@@ -23,6 +23,46 @@ class ReplicationContract(ConsensusKit):
         for follower in cluster.others(leader):
             for _ in range(5):
                 await follower.write()
+        await cluster.settle()
+
+    @needs("replicated")
+    @on_cluster()
+    async def test_a_write_that_times_out_has_a_true_outcome(self, cluster: ClusterUnderTest) -> None:
+        """Whenever the deadline passes, an entry that was reported as NotApplied is never applied."""
+        for timeout_s in SHORT_TIMEOUTS_S:
+            # Within one process, only a large entry is sure to take longer than the shortest timeout.
+            size = 1_000_000 if timeout_s == SHORT_TIMEOUTS_S[0] else 10
+            calls = [
+                member.submit(cluster.new_entry(member, size), timeout_s=timeout_s) for member in cluster.running
+            ]
+            await asyncio.gather(*calls)
+            await (await cluster.leader()).write_at_last()
+            cluster.referee.check()
+
+    @needs("replicated")
+    @on_cluster()
+    async def test_writes_on_the_last_running_member_have_true_outcomes(self, cluster: ClusterUnderTest) -> None:
+        """With all other members down, writes end by their deadline, and their outcomes hold after a restart."""
+        leader = await cluster.leader()
+        for follower in cluster.others(leader):
+            await follower.go_down()
+        await asyncio.gather(*(leader.submit(timeout_s=0.3) for _ in range(4)))
+        await cluster.restart()
+        await leader.write_at_last()
+        cluster.referee.check()
+
+    @needs("replicated")
+    @on_cluster()
+    async def test_an_outdated_member_does_not_undo_writes(self, cluster: ClusterUnderTest) -> None:
+        """A member misses writes, and restarts first while the leader stays down: no acknowledged entry is lost."""
+        outdated = cluster.others(await cluster.leader())[0]
+        await outdated.go_down()
+        leader = await cluster.leader()
+        await leader.write()
+        for member in cluster.running:
+            await member.go_down()
+        await cluster.restart([outdated, *cluster.others(outdated, leader)])
+        await outdated.write_at_last()
         await cluster.settle()
 
     @needs("replicated", "simulatable")
@@ -63,18 +103,18 @@ class ReplicationContract(ConsensusKit):
         await leader.write_at_last()
         await cluster.settle()
 
-    @needs("replicated", "simulatable")
+    @needs("replicated")
     @on_cluster()
     async def test_the_acknowledged_survives_any_one_member(self, cluster: ClusterUnderTest) -> None:
-        """Each member in turn loses power right after an acknowledgement; the others have the entry and continue."""
+        """Each member in turn goes down right after an acknowledgement; the others have the entry and continue."""
         for victim in (await cluster.leader(), *cluster.members.values()):
             await cluster.leader()
             for other in cluster.others(victim):
-                cluster.network.slow(victim.node_id, other.node_id, (0.02, 0.03))
+                cluster.slow_link(victim, other, (0.02, 0.03))
             await asyncio.gather(*(member.write() for member in cluster.running))
             await victim.write()
-            victim.power_loss()
-            cluster.network.heal()
+            await victim.go_down()
+            cluster.heal()
             for member in cluster.running:
                 await member.write_at_last()
             await cluster.settle()
@@ -82,10 +122,10 @@ class ReplicationContract(ConsensusKit):
             await (await cluster.leader()).write()
             await cluster.settle()
 
-    @needs("replicated", "simulatable")
+    @needs("replicated")
     @on_cluster(seeds=2)
     async def test_a_leader_that_dies_is_replaced(self, cluster: ClusterUnderTest) -> None:
-        """The leader is killed during writes: the others elect a new one, all outcomes were correct, nothing is
+        """The leader goes down during writes: the others elect a new one, all outcomes were correct, nothing is
         lost."""
         for _ in range(3):
             leader = await cluster.leader()
@@ -94,8 +134,8 @@ class ReplicationContract(ConsensusKit):
                 for _ in range(10)
                 for member in cluster.members.values()
             ]
-            await asyncio.sleep(cluster.simulation.random.uniform(0, 0.003))
-            leader.kill()
+            await asyncio.sleep(cluster.simulation.random.uniform(0, 0.003) if leader.is_simulated else 0.001)
+            await leader.go_down(loses_power=False)
             await asyncio.gather(*calls)
             await (await cluster.leader()).write()
             await leader.start()
@@ -185,13 +225,13 @@ class ReplicationContract(ConsensusKit):
             await (await cluster.leader()).write()
             await cluster.settle()
 
-    @needs("replicated", "simulatable")
+    @needs("replicated")
     @on_cluster()
     async def test_a_member_that_was_away_catches_up(self, cluster: ClusterUnderTest) -> None:
         """It catches up even if the others have trimmed the entries that it lacks: from their logs, or by a
         snapshot."""
         away = cluster.others(await cluster.leader())[0]
-        away.power_loss()
+        await away.go_down()
         leader = await cluster.leader()
         for _ in range(6):
             for _ in range(20):

@@ -194,9 +194,14 @@ def _refused(spec: Spec, directory: Path, taken_bytes: int, _parent: Parent) -> 
     return found
 
 
+_open_engines: list[object] = []
+"""Engines that live until the process exits. A sync in a destructor must not count as the sync of a commit."""
+
+
 def _promise(spec: Spec, directory: Path, with_sync: bool, _parent: Parent) -> dict[str, Any]:
     """Return the promise that the engine has broken if this process survives; "" if there is none to test."""
     storage = spec.storage(directory)
+    _open_engines.append(storage)
     commit_number(storage, 1)  # the first commit may sync for other reasons, such as a new file
     storage.sync()
     at_risk = storage.commits_at_risk

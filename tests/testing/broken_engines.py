@@ -260,6 +260,14 @@ class FollowerReadsLocally(ReferenceRaft):
         return self.machine.applied.index
 
 
+class ReadsLocallyAfterATimeout(ReferenceRaft):
+    async def read_index(self, level: Level, timeout_s: float) -> int:
+        try:
+            return await super().read_index(level, timeout_s)
+        except Unavailable:
+            return self.machine.applied.index
+
+
 class LeaderReadsLocally(ReferenceRaft):
     async def _read(self, level: Level, timeout_s: float) -> int:
         return self.commit

@@ -12,6 +12,7 @@ import threading
 import time
 import zlib
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -404,6 +405,14 @@ class SyncsAfterTheCommit(Journal):
     """Says that each commit is durable, although only `sync` syncs."""
 
     commits_at_risk = 0
+
+
+class SyncsInItsDestructor(SyncsAfterTheCommit):
+    """Syncs when it is dropped, as RocksDB does."""
+
+    def __del__(self) -> None:
+        with suppress(StorageError):  # it is closed already
+            self.sync()
 
 
 class TidiesUp(SqliteStorage):

@@ -15,6 +15,7 @@ from tests.testing.reference_raft import ReferenceRaft
 
 ONE: tuple[ConsensusCapability, ...] = ("linearizable_reads", "lease_reads", "simulatable")
 SEVERAL: tuple[ConsensusCapability, ...] = ("replicated", "membership", *ONE)
+NOT_SIMULATED: tuple[ConsensusCapability, ...] = ("replicated", "linearizable_reads")
 
 
 def _plugin(engine: type[Consensus], claims: tuple[ConsensusCapability, ...]) -> ConsensusPlugin:
@@ -44,6 +45,18 @@ class Broken(NamedTuple):
 
 
 BROKEN = [
+    Broken(
+        broken.CallsUnknownNotApplied,
+        NOT_SIMULATED,
+        "test_a_write_that_times_out_has_a_true_outcome",
+        "NotApplied promises that it never is",
+    ),
+    Broken(
+        broken.ReadsLocallyAfterATimeout,
+        NOT_SIMULATED,
+        "test_a_read_that_times_out_is_not_served_locally",
+        "missed an acknowledged write",
+    ),
     Broken(
         broken.AppliesBeforeTheSync,
         ONE,

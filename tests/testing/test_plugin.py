@@ -106,3 +106,17 @@ class TestMore(TestBare):
     author.runpytest_subprocess("--collect-only", "-q").stdout.fnmatch_lines(
         ["TestBare *", "  own_operations: none, so * are not tested", "TestMore *", "  own_operations: incr"]
     )
+
+
+def test_unchecked_promises_are_shown(author: pytest.Pytester) -> None:
+    """An engine that is not simulatable gets the tests that need no simulation, and a list of the other promises."""
+    author.makepyfile("""
+        from raftkv_core import ConsensusPlugin
+        from raftkv_testing.consensus import ConsensusContract
+
+        class TestMine(ConsensusContract):
+            plugin = ConsensusPlugin("mine", "mine:Mine", lambda _settings: frozenset({"replicated"}))
+    """)
+    result = author.runpytest_subprocess("--collect-only", "-q")
+    result.stdout.fnmatch_lines(["*::test_a_member_that_was_away_catches_up", "  NOT CHECKED  An isolated leader *"])
+    result.stdout.no_fnmatch_line("*NOT CHECKED*lease*")

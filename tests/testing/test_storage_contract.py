@@ -303,6 +303,7 @@ MAINTAIN = "test_maintain_changes_no_row"
 ENGINES = [
     FalseClaim("NeverSyncs", SYNCED, r"a commit and sync\(\) returned before any fsync"),
     FalseClaim("SyncsAfterTheCommit", SYNCED, "commits_at_risk is 0, but 1 commit.* before any fsync"),
+    FalseClaim("SyncsInItsDestructor", SYNCED, "commits_at_risk is 0, but 1 commit.* before any fsync"),
     FalseClaim("CommitsInTwoHalves", "test_a_killed_writer_leaves_whole_commits", "whole or not at all", 20),
     FalseClaim("CommitsInTwoHalves", COMMIT, "whole or not at all"),
     FalseClaim("JournalsEachRow", COMMIT, "whole or not at all"),
