@@ -397,3 +397,12 @@ def test_user_signals_harm_no_process(tmp_path: Path, eventually: Eventually) ->
         assert node.request("PUT", "/v1/kv/a", b"1").status == 204
         assert node.process.poll() is None
         assert pids <= {node.process.pid, *node.pids()}
+
+
+@pytest.mark.long
+def test_a_worker_that_cannot_boot_stops_the_master(gunicorn: Start, tmp_path: Path, eventually: Eventually) -> None:
+    """The master exits instead of forking new workers without end."""
+    (file := tmp_path / "gunicorn.conf.py").write_text("def post_fork(server, worker): 1 / 0")
+    server = gunicorn(gunicorn_config_file=str(file), wait=False)
+    eventually(lambda: server.process.poll() == 1, "the master's exit")
+    assert "ZeroDivisionError" in server.output()

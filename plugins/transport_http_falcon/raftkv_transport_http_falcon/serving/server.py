@@ -201,9 +201,12 @@ def serve(config: Config, connect: Connect) -> int:
     settings.connections_max = allow_files(settings.connections_max)
     sockets = listen(settings)
     server = HttpServer(config, settings, connect, sockets, from_file)
+    master_pid = os.getpid()
     try:
         _Master(server, refresh).run()
     except SystemExit as end:
         code = end.code if isinstance(end.code, int) else 1
+        if os.getpid() != master_pid:  # a worker exits here too, and the master must see its boot failure
+            return code
         return 1 if code in _BOOT_FAILURES else code  # for the supervisor, 3 means a refused data directory
     return 0
