@@ -33,6 +33,7 @@ from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
 from raftkv_client.connections.overdue import Overdue, Silent
 from raftkv_client.connections.request_log import is_logging_requests, log_attempt
 from raftkv_client.connections.retry_rules import Failure, Verdict, decide_retry, retry_window_s
+from raftkv_client.connections.tracing import is_tracing, trace_attempt
 from raftkv_client.connections.wire import NotSent, Request, Response, document
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
 from raftkv_client.system import clock
@@ -141,8 +142,8 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
             node = nodes.current
             exchange = progress.begin_attempt(node)
             try:
-                if is_logging_requests():
-                    answer = yield from _exchange_and_log(exchange, progress.request, call.tried + progress.refusals)
+                if is_logging_requests() or is_tracing():
+                    answer = yield from _observe_exchange(exchange, progress.request, call.tried + progress.refusals)
                 else:
                     answer = yield exchange
                 progress.check_origin(answer)
@@ -363,6 +364,15 @@ def _read_answer(call: Call[T], node: Node, answer: Response) -> T:
         return call.read(answer)
     except (KeyError, TypeError, ValueError) as foreign:
         raise InvalidRequest(f"{node.url} does not answer like a RaftKV node", code="foreign_answer") from foreign
+
+
+def _observe_exchange(exchange: Exchange, request: Request, attempt: int) -> Steps[Response]:
+    node, encoded, timeout_s, rivals = exchange
+
+    def send(data: bytes) -> Steps[Response]:
+        return _exchange_and_log((node, data, timeout_s, rivals), request, attempt)
+
+    return trace_attempt(node, request, encoded, attempt, send) if is_tracing() else send(encoded)
 
 
 def _exchange_and_log(exchange: Exchange, request: Request, attempt: int) -> Steps[Response]:

@@ -1,0 +1,62 @@
+"""Continues the application's OpenTelemetry trace: a client span for each attempt, and `traceparent` for the node.
+
+The client never imports OpenTelemetry first: a program that has not imported it has no span. Calls outside a span,
+such as the renewals of a background thread, start no trace. Keys, values and credentials stay out of spans.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Generator
+from typing import Any
+
+from raftkv_client.connections.nodes import Node
+from raftkv_client.connections.wire import Request, Response
+
+__all__ = ["is_tracing", "trace_attempt"]
+
+_Attempt = Generator[Any, Any, Response]
+
+
+def is_tracing() -> bool:
+    """Return whether the caller is within a span."""
+    if "opentelemetry.trace" not in sys.modules:
+        return False
+    current_span = getattr(sys.modules["opentelemetry.trace"], "get_current_span", None)  # None during its import
+    return current_span is not None and current_span().get_span_context().is_valid
+
+
+def trace_attempt(
+    node: Node, request: Request, encoded: bytes, number: int, send: Callable[[bytes], _Attempt]
+) -> _Attempt:
+    """Run `send` within a span, on the encoded request with the trace's headers. `number` counts from 1."""
+    from opentelemetry import trace  # noqa: PLC0415
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator  # noqa: PLC0415
+
+    route = "/".join(request.target.partition("?")[0].split("/")[:3])  # `/v1/kv`, without the key
+    span = trace.get_tracer("raftkv_client").start_span(
+        f"{request.method} {route}",
+        kind=trace.SpanKind.CLIENT,
+        attributes={"http.request.method": request.method, "server.address": node.host, "server.port": node.port},
+    )
+    if number > 1:
+        span.set_attribute("http.request.resend_count", number - 1)
+    headers: dict[str, str] = {}
+    TraceContextTextMapPropagator().inject(headers, trace.set_span_in_context(span))  # baggage may hold secrets
+    lines = "".join(f"\r\n{name}: {value}" for name, value in headers.items())
+    failure = ""
+    try:
+        response = yield from send(encoded.replace(b"\r\n", f"{lines}\r\n".encode(), 1))
+    except OSError as error:
+        failure = type(error).__name__
+        raise
+    else:
+        span.set_attribute("http.response.status_code", response.status)
+        if response.status >= 400 and response.status not in (404, 409, 412):  # these are often a call's result
+            failure = str(response.status)
+        return response
+    finally:
+        if failure:
+            span.set_attribute("error.type", failure)
+            span.set_status(trace.StatusCode.ERROR)
+        span.end()
