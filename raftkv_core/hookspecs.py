@@ -149,9 +149,10 @@ class TransportPlugin:
     check: Callable[[Any], None] = field(default=lambda _settings: None)
     """Raises ConfigError, with a remedy, if this machine lacks something that these settings name, such as a token
     file. Called before a node starts and by `raftkv config check`."""
-    dry_run: Callable[[Any, Any], Sequence[str]] = field(default=lambda _config, _registry: ())
-    """Loads the code that only its own processes would load, given the `Config` and the `Registry`. Returns warnings,
-    and raises ConfigError if they could not start. Called by `raftkv config check`, and never in a node."""
+    dry_run: str = ""
+    """`package.module:function`, which `raftkv config check` calls with the `Config` and the `Registry`. It loads the
+    code that only the transport's processes would, returns warnings, and raises ConfigError if they could not start.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ import site
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, Final
 
 import msgspec
@@ -87,8 +88,11 @@ def check_start(config: Config, registry: Registry) -> list[str]:
     check_join_files(config.node, Layout(config.node.data_dir))
     check_machine(config, registry, prepare=False)
     audit_rules(config.security)
-    transports = [registry.transport(selected.name) for selected in config.transports]
-    return [warning for transport in transports for warning in transport.dry_run(config, registry)]
+    warnings: list[str] = []
+    for selected in config.transports:
+        if dry_run := registry.transport(selected.name).dry_run:
+            warnings += resolve_name(dry_run)(config, registry)
+    return warnings
 
 
 def audit_rules(settings: SecuritySettings) -> list[str]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from ipaddress import ip_network
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -147,12 +147,6 @@ def _listeners(settings: HttpSettings) -> Sequence[Listener]:
     return [clients, management]
 
 
-def _dry_run(config: Any, registry: Any) -> Sequence[str]:
-    from raftkv_transport_http_falcon.serving.dry_run import dry_run  # noqa: PLC0415 - it imports Falcon
-
-    return dry_run(config, registry)
-
-
 @hookimpl
 def raftkv_register_transport(register: Register) -> None:
     register(
@@ -164,7 +158,7 @@ def raftkv_register_transport(register: Register) -> None:
             stop_s=lambda settings: settings.graceful_timeout_s + EXIT_TIMEOUT_S,
             waits=True,
             check=lambda settings: settings.check_files(),
-            dry_run=_dry_run,
+            dry_run="raftkv_transport_http_falcon.serving.dry_run:dry_run",
             summary="HTTP API: Falcon under gunicorn, in separate processes",
         )
     )

@@ -89,6 +89,14 @@ def test_middleware_sees_refusals_and_unknown_routes(serve: Any) -> None:
         assert (answer.status, answer.headers["x-seen"], recorder.calls[-1]) == (status, "yes", f"a {status} False")
 
 
+def test_a_refused_client_is_not_asked_for_its_body(serve: Any) -> None:
+    """With `Expect`, the refusal passes middleware and replaces `100 Continue`."""
+    with serve(Recorder(), access="names").connect() as connection, connection.makefile("rb") as lines:
+        connection.sendall(b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n")
+        assert lines.readline().startswith(b"HTTP/1.1 401")
+        assert b"x-seen: yes\r\n" in lines
+
+
 def test_the_final_method_and_path_are_authorized(serve: Any) -> None:
     """A rewrite gains no permission, and cannot turn a cross-origin read into a write."""
     served = serve(Obedient(), access="names")

@@ -26,7 +26,7 @@ import httptools
 
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX
 from raftkv_server.frontend.connections import SafeLogger, head_without_upgrade, node_stopping
-from raftkv_transport_http_falcon.connections.exchange import Scope
+from raftkv_transport_http_falcon.connections.exchange import REFUSAL, Scope
 from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY, Source, StreamedBody
 from raftkv_transport_http_falcon.connections.worker_state import WorkerState
 from raftkv_transport_http_falcon.problems import Problem, from_error
@@ -351,8 +351,15 @@ class Reader:
             if self._content_length > _SMALL_BYTES:
                 self._reserve(self._content_length)
             if self._expect:
-                self._receiver.admit(self._scope)
-                self._receiver.send_continue()
+                self._answer_expectation()
+
+    def _answer_expectation(self) -> None:
+        self._receiver.admit(self._scope)
+        if REFUSAL in self._scope:  # the application sends it, without the body
+            self.drop_body()
+            self._stream_body()
+        else:
+            self._receiver.send_continue()
 
     def _check_head(self) -> None:
         """Check the exact size. Only needed if the head arrived together with much other data."""
