@@ -13,7 +13,7 @@ __all__ = ["findings", "without_settled_alarms"]
 LAG_ENTRIES_MAX: Final = 10_000
 BEHIND_S_MAX: Final = 60.0
 """Both as in the alert `RaftkvMemberLags`."""
-NEWEST_FORMAT: Final = 9
+NEWEST_FORMAT: Final = 10
 
 
 def findings(survey: Survey) -> Iterator[Finding]:

@@ -45,7 +45,7 @@ from raftkv_core.commands.typed.keys import (
     PutKeeping,
     PutLeased,
 )
-from raftkv_core.commands.typed.leases import Expire, LeaseGrant, LeaseKeepalive, LeaseRevoke
+from raftkv_core.commands.typed.leases import Expire, ExpirePart, LeaseGrant, LeaseKeepalive, LeaseRevoke
 from raftkv_core.commands.typed.moves import MovedKey, MovedName, MovedRole
 from raftkv_core.commands.typed.transactions import LeasedTxn, Txn, WideTxn, check_lists
 from raftkv_core.errors import InvalidRequest
@@ -84,6 +84,7 @@ __all__ = [
     "format_7",
     "format_8",
     "format_9",
+    "format_10",
     "lease_grant",
     "lease_keepalive",
     "lease_revoke",
@@ -363,6 +364,11 @@ def expire(lease: int, expiry_ms: int) -> bytes:
     return _command(Expire(lease, expiry_ms))
 
 
+def expire_part(lease: int, expiry_ms: int, keys_max: int) -> bytes:
+    """Like `expire`, but remove at most `keys_max` keys. Later expiries remove the rest."""
+    return _command(ExpirePart(lease, expiry_ms, keys_max))
+
+
 def compact(revision: int) -> bytes:
     """Remove history at or below `revision`."""
     return _command(cluster.Compact(revision))
@@ -597,8 +603,13 @@ def format_8() -> bytes:
 
 
 def format_9() -> bytes:
-    """Raise the store to format 9, which finishes an upgrade. Releases before 0.1.7 cannot open it afterwards."""
+    """Raise the store to format 9. Releases before 0.1.7 cannot open it afterwards."""
     return _command(cluster.Format9())
+
+
+def format_10() -> bytes:
+    """Raise the store to format 10, which finishes an upgrade. Releases before 0.1.8 cannot open it afterwards."""
+    return _command(cluster.Format10())
 
 
 def raise_limits(sizes: int) -> bytes:

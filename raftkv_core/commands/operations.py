@@ -78,6 +78,8 @@ class Op(IntEnum):
     PERMISSION_SET = 60
     PERMISSIONS_REMOVE = 61
     MOVE_ROLES = 62
+    FORMAT_10 = 63
+    EXPIRE_PART = 64
 
 
 _LAST_OPERATIONS: Final = (

@@ -7,8 +7,9 @@ atomically, and reports truthfully when data is durable. A complete engine imple
 Threads: one writer thread at a time, and any number of reader threads. Only the thread that began a transaction uses
 it. All calls are synchronous, and none may touch an event loop. The node calls
 
-- in its writer thread, one after the other: write transactions, `sync`, `maintain`, `release_reserve`. The last
-  three are never called while a write transaction of the storage is open, but a restore may be in progress;
+- in its writer thread, one after the other: write transactions, `sync`, `maintain`, `release_reserve`,
+  `exceed_limit`. The last four are never called while a write transaction of the storage is open, but a restore may
+  be in progress;
 - in the thread of its event loop, so they must be fast, and at any time, even during a commit: `space` (which
   the writer thread calls too), `figures`, `restore_reserve`;
 - in a separate thread, while the writer thread keeps committing: `begin_restore`, everything that fills the restore,
@@ -268,6 +269,10 @@ class Storage(StorageReader):
     def release_reserve(self) -> None:
         """Release the held-back space, so that acknowledged writes can be stored. Called by the writer thread, after
         a StorageFull or right after opening, without an open write transaction. Default: does nothing."""
+
+    def exceed_limit(self) -> None:
+        """Let the next write transaction exceed `Space.limit_bytes` as far as it must. Called by the writer thread as
+        the last resort, when acknowledged writes do not fit even without the reserve. Default: does nothing."""
 
     def restore_reserve(self) -> None:
         """Hold back the reserve again if there is enough space. Called every second in the loop's thread, even while

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from math import inf
 from time import time
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from raftkv_core.commands.rules import Permission
@@ -18,7 +19,7 @@ from raftkv_core.interfaces.extensions import SignedIn
 from raftkv_core.interfaces.transport import NamesNews, Store
 from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server.auth.callers import Caller, Unauthorized, Validity
+from raftkv_server.auth.callers import Caller, SubjectNotSet, Unauthorized, Validity
 from raftkv_server.auth.tokens import digest_of, person_in, refusal_of
 from raftkv_server.fsm.user_records import Role, Token, User, decode_users
 
@@ -38,6 +39,19 @@ nothing else. The next line that is written counts the omitted ones.
 _logger = logging.getLogger("raftkv.transport")
 
 
+class OwnPermissions(NamedTuple):
+    """The rules and permissions that `raftkv token add` gave to a user."""
+
+    read: Sequence[str]
+    write: Sequence[str]
+    backup: bool
+    metrics: bool
+
+    @classmethod
+    def of(cls, user: User) -> OwnPermissions:
+        return cls(user.read, user.write, user.backup, user.metrics)
+
+
 class VisibleRoles(NamedTuple):
     """The users and roles that a caller may see, each in the order of their names."""
 
@@ -45,6 +59,8 @@ class VisibleRoles(NamedTuple):
     """The roles of each user. An admin has the role `root`."""
     permissions: Mapping[str, Sequence[Permission]]
     """The permissions of each role."""
+    own: Mapping[str, OwnPermissions] = MappingProxyType({})
+    """What each user may do apart from its roles."""
 
 
 def _only_monitors(known: User) -> bool:
@@ -109,6 +125,11 @@ class UserCache:
         self._require_confirmed(name)
         if token and not name:
             raise refusal_of(token, time())
+        if not name and subject in self._users:
+            raise SubjectNotSet(
+                f"the user {subject} may not log in with this certificate; give its password or token, or ask an "
+                f"admin to run `raftkv token add {subject} --subject {subject} --no-token`"
+            )
         if not name:
             raise Unauthorized(f"no name has the certificate's subject {subject!r}")
         self._used.add(credential)
@@ -151,6 +172,7 @@ class UserCache:
         return VisibleRoles(
             {name: self._users[name].all_roles for name in names},
             {role: self._roles[role].permissions for role in roles},
+            {name: OwnPermissions.of(self._users[name]) for name in names},
         )
 
     def unused_logins(self) -> dict[str, list[Token]]:

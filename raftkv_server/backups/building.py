@@ -37,7 +37,7 @@ def build_backup(filling: Iterable[bytes], to: Path) -> None:
         closing(registry.load(plugin)(Path(folder), registry.settings(plugin, {}))) as storage,
     ):
         with closing(StateMachine(storage)) as machine:
-            first = commands.genesis(os.urandom(16), history_id, DEFAULTS), commands.format_9()
+            first = commands.genesis(os.urandom(16), history_id, DEFAULTS), commands.format_10()
             for index, command in enumerate(chain(first, _with_limits(filling, machine)), 1):
                 entry = encode_entry(history_id, ProposalId("backup", 0, index), [command])
                 (applied,) = machine.apply(index - 1, [Entry(index, 1, EntryKind.COMMAND, entry)])

@@ -14,6 +14,9 @@ __all__ = ["STEP_BYTES", "TIME_SLICE_S", "Input", "Output"]
 
 STEP_BYTES: Final = 32 << 10
 """The most that is parsed or written in one step."""
+LARGE_BUFFERS_MAX: Final = 1_000
+SMALL_BUFFER_BYTES: Final = 4 << 10
+"""A transport's buffer counts as unread only once it is full, so a worker's further connections get a small one."""
 TIME_SLICE_S: Final = 0.005
 """Time for which one client's work may go on before others get their turn."""
 
@@ -79,7 +82,11 @@ class Output(Account):
         self._buffered_bytes = self._undelivered_bytes = 0
         self._stalled_since: float | None = None
         self._closes_when_read = False
-        transport.set_write_buffer_limits(2 * STEP_BYTES)  # that of TLS is eight times as high
+        if len(unread.large_buffers) < LARGE_BUFFERS_MAX:
+            unread.large_buffers.add(self)
+            transport.set_write_buffer_limits(2 * STEP_BYTES)  # that of TLS is eight times as high
+        else:
+            transport.set_write_buffer_limits(SMALL_BUFFER_BYTES)
 
     def write(self, data: bytes) -> None:
         """Write in steps as the client reads: the transport shares no memory, and under TLS it hides its buffer."""
@@ -113,6 +120,7 @@ class Output(Account):
     def discard(self) -> None:
         """Release everything, because the connection is lost."""
         self.backlog.clear()
+        self.unread.large_buffers.discard(self)
         self._count_buffered(0)
         self.drop = lambda _reason: None  # break the reference cycle
 

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 __all__ = ["EXIT_TIMEOUT_S", "ListenerSettings", "Seconds"]
 
 AUTO_WORKERS_MAX: Final = 8
+WORKER_CONNECTIONS: Final = 1_000
+FLEET_CONNECTIONS: Final = 12_800
+"""Enough for 10,000 clients of one user: they spread unevenly, and a worker keeps a tenth for other users."""
 EXIT_TIMEOUT_S: Final = 10.0
 """Seconds after `graceful_timeout_s` in which the processes must end."""
 
@@ -37,6 +40,9 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
 
     scaled_limits: ClassVar[tuple[str, ...]] = ("connections_max",)
     """The keys that limit each worker, and whose total stays when a CPU limit leaves fewer workers."""
+    serves_fleets: ClassVar[bool] = False
+    """Whether all workers together take 12,800 connections by default. Set it only if the transport limits the memory
+    for requests and responses across its connections."""
 
     bind: Annotated[str, Meta(description="address for clients, host:port")]
     insecure: Annotated[
@@ -61,8 +67,14 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
         int, Meta(description="worker processes; 0: one for each core within the CPU limit, up to 8", ge=0, le=64)
     ] = 0
     connections_max: Annotated[
-        int, Meta(description="open connections per worker; further ones are refused", ge=1, le=100_000)
-    ] = 1_000
+        int,
+        Meta(
+            description="open connections per worker; further ones are refused. 0: for `http` and `etcd`, 12,800 "
+            "divided among the workers; always at least 1,000",
+            ge=0,
+            le=100_000,
+        ),
+    ] = 0
     write_timeout_s: Annotated[Seconds, Meta(description="seconds that a client may leave an answer unread")] = 30.0
     keepalive_s: Annotated[Seconds, Meta(description="seconds before an idle connection is closed")] = 300.0
     graceful_timeout_s: Annotated[
@@ -71,6 +83,9 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
 
     def __post_init__(self) -> None:
         self._address("bind")
+        if not self.connections_max:
+            share = math.ceil(FLEET_CONNECTIONS / self._unlimited_workers) if self.serves_fleets else 0
+            force_setattr(self, "connections_max", max(WORKER_CONNECTIONS, share))
         if bool(self.tls_cert_file) != bool(self.tls_key_file):
             raise ValueError("tls_cert_file and tls_key_file go together: set both or none")
         if self.tls_client_ca_file and not self.tls_cert_file:
@@ -121,10 +136,15 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
         CPU time than the node. Beyond 8, the node is the bottleneck, so more workers would only use memory."""
         return self.workers or min(system.usable_cores(), AUTO_WORKERS_MAX)
 
+    @property
+    def _unlimited_workers(self) -> int:
+        """The number of workers without a CPU limit."""
+        return self.workers or min(system.visible_cores(), AUTO_WORKERS_MAX)
+
     def fit_to_cpu_limit(self) -> None:
         """Fix the number of workers, as the CPU limit may change later. If that limit leaves fewer workers, raise
         their `scaled_limits`, so that they take as many clients in all."""
-        unlimited_workers = self.workers or min(system.visible_cores(), AUTO_WORKERS_MAX)
+        unlimited_workers = self._unlimited_workers
         force_setattr(self, "workers", self.worker_count)  # a plugin's subclass may be frozen
         for name in self.scaled_limits:
             total = getattr(self, name) * unlimited_workers

@@ -29,6 +29,8 @@ class UnreadBudget:
         self.bytes_max = bytes_max
         self.held_bytes = 0
         """The memory in use. A shared piece counts once."""
+        self.large_buffers: set[Account] = set()
+        """The connections that may buffer the most before their bytes count."""
         self.behind: set[Account] = set()
         self._spared = int(spares_last)
         self._pieces: dict[bytes, tuple[bytes, int]] = {}

@@ -87,7 +87,7 @@ class ApplyContext:
         """The newest change of users that each member has reported to enforce. It is not part of the store."""
         self.aux = AuxRows(buffer, self.state)
         self.idempotency = IdempotencyTable(buffer, self.state, self.aux)
-        self.leases = Leases(buffer, self.state, self.aux)
+        self.leases = Leases(buffer, self.state, self.aux, self.users)
         self.times = Times(buffer, self.state, self.aux)
         self.quotas = Quotas(buffer, self.aux)
         self.new_cluster_format = 0

@@ -15,6 +15,9 @@ version at which its keys were last found writable, so renewals check the keys a
 right. A revoke always does from format 5 on, because an admin may have attached any key.
 
 A lease from a move belongs to `ANYONE`: to each user that may write all its keys, as in etcd.
+
+From format 10 on, a lease without an owner, or whose owner was deleted, passes to the first user that renews it or
+attaches a key, if it has keys and the user may write them all. Admins need no ownership, so they never take it.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ from raftkv_server.fsm.keys.wide import holds
 from raftkv_server.fsm.storage.aux_rows import AuxRows, Expiries, expiry_ms
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import USERS_KEY, State
-from raftkv_server.fsm.users import Principal
+from raftkv_server.fsm.users import Principal, Users
 
 __all__ = ["ANYONE", "LEASE_RULES_FORM", "LeaseRow", "Leases", "decode_lease", "lease_key"]
 
@@ -45,6 +48,7 @@ _ROW: Final = Struct(">BBQQB")
 _NOTHING: Final = bytes((FORMAT, 0))
 ID_BYTES: Final = 8
 LEASE_RULES_FORM: Final = format_of(Op.FORMAT_5)
+_TAKEOVER_FORM: Final = format_of(Op.FORMAT_10)
 _PAGE_KEYS: Final = 256
 ANYONE: Final = "*"
 """No user can have this name."""
@@ -85,7 +89,8 @@ def decode_lease(row: bytes) -> LeaseRow:
 class Leases:
     """The leases of one store. `tick_ms` is the current value of the setting."""
 
-    def __init__(self, buffer: WriteBuffer, state: State, aux: AuxRows) -> None:
+    def __init__(self, buffer: WriteBuffer, state: State, aux: AuxRows, users: Users) -> None:
+        self._users = users
         self._buffer = buffer
         self._state = state
         self._aux = aux
@@ -152,12 +157,20 @@ class Leases:
         """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises CommandRefused
         for another user's lease.
 
-        Clients renew all their leases together. So among several, one whose keys the user may no longer write
-        counts as gone, and the others go on.
+        Clients renew all their leases together. So among several, one counts as gone if the user may no longer
+        write its keys, or cannot take it over within its limit. The others go on.
         """
         if self.principal is None:
             return [self._keep_alive(lease, tick_ms) for lease in leases]
-        lost = {lease for lease in dict.fromkeys(leases) if self._has_lost(lease)}
+        lost = set()
+        for lease in dict.fromkeys(leases):
+            if not self._may_take_over(row := self._row(lease), lease):
+                if self._has_lost(lease, row):
+                    lost.add(lease)
+            elif len(leases) > 1 and self._is_at_limit(self.principal):
+                lost.add(lease)
+            else:
+                self._take_over(lease)
         if lost and len(leases) == 1:
             self._check_rights(*leases)
         return [0 if lease in lost else self._keep_alive(lease, tick_ms) for lease in leases]
@@ -174,6 +187,8 @@ class Leases:
 
     def check_revoke(self, lease: int) -> None:
         """Raise CommandRefused if the current user may not end the lease."""
+        if self._may_take_over(self._row(lease), lease):
+            return
         self._check_rights(lease)
         if self.principal and self._state.form >= LEASE_RULES_FORM and self._has_foreign_key(lease, self.principal):
             raise CommandRefused(
@@ -202,16 +217,35 @@ class Leases:
                 return True
         return False
 
+    def _may_take_over(self, row: LeaseRow | None, lease: int) -> bool:
+        user = self.principal
+        if user is None or user.is_admin or row is None or row.principal_id in (user.encoded, _ANYONE):
+            return False
+        if self._state.form < _TAKEOVER_FORM or user_of(row.principal_id) in self._users.by_name:
+            return False
+        return row.expiry_ms > 0 and any(self.keys(lease)) and not self._has_foreign_key(lease, user)
+
+    def _is_at_limit(self, user: Principal) -> bool:
+        return user.leases_max is not None and self.counts[user.name] >= user.leases_max
+
+    def _take_over(self, lease: int) -> None:
+        user, row = self.principal, self._row(lease)
+        assert user is not None
+        assert row is not None
+        self._count(row.principal_id, -1)
+        self._count(user.encoded, 1)
+        self._move(lease, row._replace(principal_id=user.encoded), row.expiry_ms)
+
     def _check_rights(self, lease: int) -> None:
-        if self.principal is not None and self._has_lost(lease):
+        if self.principal is not None and self._has_lost(lease, self._row(lease)):
             raise CommandRefused(
                 Status.FORBIDDEN, f"{self.principal.name} may no longer write all keys of lease {lease:x}"
             )
 
-    def _has_lost(self, lease: int) -> bool:
+    def _has_lost(self, lease: int, row: LeaseRow | None) -> bool:
         """Return whether the lease has a key that the current user may not write. Raises CommandRefused if it is
         another user's."""
-        principal, row = self.principal, self._row(lease)
+        principal = self.principal
         if principal is None or principal.is_admin or row is None or row.principal_id == principal.encoded:
             return False
         if row.principal_id != _ANYONE:
@@ -242,6 +276,8 @@ class Leases:
             raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
         if row.principal_id == _ANYONE:
             self._check_rights(lease)
+        elif self._may_take_over(row, lease):
+            self._take_over(lease)
         else:
             self._check_owner(lease, row)
         if row.own and self._buffer.get("lease_keys", lease_key(lease) + key) is None:

@@ -20,6 +20,7 @@ Use the machine only on the event loop's thread. Only `write_commit` runs in ano
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import count, islice
@@ -90,6 +91,8 @@ class StateMachine(Applier):
         self._engine_pending: deque[tuple[bytes, Position]] = deque()
         self.trim_pending = False
         """History may be left to remove after the last commit."""
+        self.buffer_bytes_max = sys.maxsize
+        """An entry that fills the write buffer beyond this pauses at its end, so that the next can await a commit."""
         self._is_aborted = False
         """A fault interrupted an entry."""
         self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], Steps[None]] | None = None
@@ -339,6 +342,8 @@ class StateMachine(Applier):
                 yield from self.on_executed(at.index, entry, outcomes, self._whole.revision)
         except Exception as error:  # noqa: BLE001 - raised again
             self._abort_entry(at, error)
+        if self.buffer.pending_bytes > self.buffer_bytes_max:
+            yield
         self._whole = self.state
         self._move(at)
         return AppliedEntry(proposal, outcomes)

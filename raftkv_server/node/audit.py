@@ -200,7 +200,7 @@ class AuditLog:
             if outcome.revision > revision and self._keys.bounds:
                 revision = outcome.revision
                 for key, is_put in self._machine.changes_at(revision):
-                    event = "expire" if op == Op.EXPIRE else "put" if is_put else "delete"
+                    event = "expire" if op in (Op.EXPIRE, Op.EXPIRE_PART) else "put" if is_put else "delete"
                     is_logged = key in self._keys
                     yield {"event": event, **sender, **_key(key), "revision": revision} if is_logged else {}
             if op in _LOGGED:

@@ -412,6 +412,7 @@ class NodeRuntime:
         """Answer all waiting clients truthfully, and close the connections."""
         parts = self.parts
         await parts.proposer.stop()
+        await parts.writes.removals.close()
         await parts.writes.revokes.close()
         await parts.reads.close()
         await parts.store.close()

@@ -41,9 +41,10 @@ def shared_options(config: Config, registry: Registry) -> dict[str, dict[str, st
 
 
 def _checksums(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Addresses are left out. Of a secret or a path, it only counts whether there is one."""
+    """Addresses are left out, and so is the capacity of a worker, which depends on the machine. Of a secret or a
+    path, it only counts whether there is one."""
     for key, value in table.items():
-        if not key.endswith(("bind", "advertise")):
+        if not key.endswith(("bind", "advertise", "connections_max", "streams_max")):
             is_hidden = is_secret(key) or key.endswith(("_file", "_dir"))
             yield key, _checksum(bool(value) if is_hidden else _without_secrets(value))[:_DIGITS]
 

@@ -514,7 +514,7 @@ def test_an_admin_finishes_an_upgrade(served: Any, run: Any) -> None:
     """It asks first, because there is no way back."""
     url = f"--url=http://127.0.0.1:{served.management.port}"
     assert (run("finish-upgrade", url).returncode, served.store.commands) == (2, [])
-    assert (run("finish-upgrade", url, "--yes").returncode, served.store.commands) == (0, [c.format_9()])
+    assert (run("finish-upgrade", url, "--yes").returncode, served.store.commands) == (0, [c.format_10()])
 
 
 def test_a_node_of_the_last_release_does_not_finish_an_upgrade(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import urllib.request
 from collections.abc import Iterator
@@ -56,6 +57,17 @@ class Postgres:
         with (self._folder / "output.log").open("ab") as log:
             command = [*NOT_ROOT, self._clients / "bin" / "patroni", "patroni.yml"]
             self._process = subprocess.Popen(command, cwd=self._folder, env=environ, stdout=log, stderr=log)
+
+    def reload_with(self, **options: object) -> None:
+        """Change options for etcd, and wait until Patroni has reloaded them."""
+        assert self._process is not None
+        file, log = self._folder / "patroni.yml", self._folder / "output.log"
+        config = json.loads(file.read_text())
+        config["etcd3"] |= options
+        file.write_text(json.dumps(config))
+        logged = log.stat().st_size
+        self._process.send_signal(signal.SIGHUP)
+        wait_for(lambda: b"no action" in log.read_bytes()[logged:].partition(b"Reloading")[2], "the reload")
 
     def kill(self) -> None:
         """End Patroni and PostgreSQL at once, as a power cut would."""

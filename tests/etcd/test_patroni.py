@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from raftkv_testing.deployment import wait_for
 from tests.etcd.patroni import Postgres, check_replication, pair_at
-from tests.etcd.servers import EtcdNode, leader_of
+from tests.etcd.servers import EtcdNode, Gateway, leader_of, text
 
 pytestmark = [
     pytest.mark.install,
@@ -62,4 +63,56 @@ def test_the_primary_stays_when_raftkvs_leader_dies(pair: tuple[Postgres, Postgr
     wait_for(lambda: not first.is_("primary") or clock_ms() > until_ms, "the time to live", 600)
     assert survivor.served("GET", "/v1/kv/%2Fservice%2Fdemo%2Fleader").headers["etag"] == key.headers["etag"]
     assert first.sql("select pg_postmaster_start_time()") == started
+    check_replication(first, second)
+
+
+def test_primary_survives_enabling_logins_and_rotating_credentials(
+    pair: tuple[Postgres, Postgres], cluster: list[EtcdNode]
+) -> None:
+    """In the order of docs/use/etcd.md, the leader key keeps its lease, and PostgreSQL is never restarted."""
+    first, second = pair
+    token = ""
+
+    def call(path: str, **body: object) -> dict:
+        with closing(Gateway(cluster[0].url)) as gateway:
+            status, response = gateway.post(f"/v3/{path}", body, token)
+        assert status == 200, response
+        return response
+
+    def add_user(name: str, role: str) -> None:
+        call("auth/user/add", name=name, password="secret")
+        call("auth/user/grant", user=name, role=role)
+
+    def switch_to(name: str) -> None:
+        add_user(name, "db")
+        for each in pair:
+            each.reload_with(username=name, password="secret")
+
+    def await_takeover(name: str) -> None:
+        own = call("auth/authenticate", name=name, password="secret")["token"]
+        with closing(Gateway(cluster[0].url)) as gateway:
+            wait_for(lambda: len(gateway.post("/v3/lease/leases", {}, own)[1].get("leases", ())) == 2, "both leases")
+
+    def state() -> object:
+        return call("kv/range", key=text(b"/service/demo/leader"))["kvs"], first.sql(
+            "select pg_postmaster_start_time()"
+        )
+
+    before = state()
+    add_user("root", "root")
+    call("auth/role/add", name="db")
+    call(
+        "auth/role/grant", name="db", perm={"permType": 2, "key": text(b"/service/"), "range_end": text(b"/service0")}
+    )
+    switch_to("db1")
+    for node in cluster:
+        node.stop()
+        node.config.write_text(node.config.read_text().replace("workers = 1\n", 'workers = 1\naccess = "names"\n'))
+        node.start()
+    token = call("auth/authenticate", name="root", password="secret")["token"]
+    await_takeover("db1")
+    switch_to("db2")
+    call("auth/user/delete", name="db1")
+    await_takeover("db2")
+    assert state() == before
     check_replication(first, second)

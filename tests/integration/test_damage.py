@@ -64,7 +64,7 @@ def start(nodes, *, storage="lmdb", more=""):
         node.start(wait=False)
     for node in made:
         node.wait_ready(PATIENCE_S)
-    wait_for(lambda: made[0].status()["format"] == 9, "format 9")
+    wait_for(lambda: made[0].status()["format"] == 10, "format 10")
     made[0].put("limit", GOOD)
     made[0].put("other", b"whole")
     assert [stored(node, "limit") for node in made] == [GOOD] * 3
@@ -304,7 +304,7 @@ def test_a_lone_node_names_the_remedy_and_its_keys_can_be_salvaged(nodes, tmp_pa
     """The export has every key outside the damaged pages, and a new store takes it. The node serves them too, for as
     long as it can open its store."""
     (node,) = nodes.start_cluster("node1")
-    wait_for(lambda: node.status()["format"] == 9, "format 9")
+    wait_for(lambda: node.status()["format"] == 10, "format 10")
     written = {f"shop/{number:04}": b"\xff<%04d>" % number + bytes(300) for number in range(200)}
     node.put("limit", GOOD)
     for key, value in written.items():
@@ -353,7 +353,7 @@ def test_the_scrub_notices_a_hidden_row(nodes):
 def test_a_lone_node_outlives_the_lease_of_a_bad_key(tmp_path):
     """That lease neither expires nor can be revoked, while others end as usual."""
     with Deployment(tmp_path, storage="lmdb").started() as node, Client(url(node)) as db:
-        wait_for(lambda: node.status()["format"] == 9, "format 9")
+        wait_for(lambda: node.status()["format"] == 10, "format 10")
         lease = node.request("POST", "/v1/leases?ttl_s=10").json()["lease"]
         assert node.request("PUT", f"/v1/kv/limit?lease={lease}", GOOD).status == 204
         assert db.get("limit").value == GOOD
@@ -371,7 +371,7 @@ def test_a_lone_node_outlives_the_lease_of_a_bad_key(tmp_path):
 def test_a_lone_node_that_knows_of_hidden_rows_gives_no_short_list(tmp_path):
     """Nor does it call a key missing. It serves the keys that it finds, and all again once a scrub passes."""
     with Deployment(tmp_path, storage="lmdb").started() as node:
-        wait_for(lambda: node.status()["format"] == 9, "format 9")
+        wait_for(lambda: node.status()["format"] == 10, "format 10")
         for number in range(20):
             assert node.request("PUT", f"/v1/kv/app/{number:02}", b"whole").status == 204
         paths = ["/v1/kv?prefix=app/", "/v1/kv?prefix=app/&level=stale", "/v1/kv/app/15"]

@@ -186,11 +186,11 @@ def test_the_last_release_cannot_join_a_newer_format(start: Start) -> None:
     """The refusal comes at once and names the remedy. After the upgrade, the same node can be added."""
     leader, newcomer = start(), start(is_released=True)
     fill(leader, 1)
-    wait_for(lambda: leader.status()["format"] == 9, "the format of a new cluster")
+    wait_for(lambda: leader.status()["format"] == 10, "the format of a new cluster")
     url = f"http://127.0.0.1:{leader.management_port}"
     refused = said_here("members", "add", "node2", newcomer.raft, "--url", url, "--timeout", "60")
     assert refused.returncode
-    said = f"node2 runs release {THEN}, which cannot read this store's format 9, so it was not added: upgrade it"
+    said = f"node2 runs release {THEN}, which cannot read this store's format 10, so it was not added: upgrade it"
     assert said in " ".join(refused.stderr.split())
     wait_for(lambda: len(leader.status()["members"]) == 1, "the end of the change")
     newcomer.stop()

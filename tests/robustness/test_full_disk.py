@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv_client import Client
 from raftkv_testing.deployment import Answer, Deployment, wait_for
 from raftkv_testing.mounts import Image, Mounts
 from tests.robustness.invariants import rows, unsound
@@ -143,6 +144,23 @@ def test_a_full_disk_takes_deletes_and_then_growth_again(full: Full) -> None:
     full.give_it_back()
     full.delete(range(8, len(full.rows) - 10))
     full.growth_returns()
+
+
+@full_disk
+@pytest.mark.parametrize("full", ["lmdb"], indirect=True)
+def test_large_delete_on_a_full_disk_is_refused_and_succeeds_in_parts(full: Full) -> None:
+    """Another program has taken the last byte, and the node never restarts."""
+    pid = full.node.pids("node")
+    full.take_the_rest()
+    problem = full.node.request("DELETE", "/v1/kv?prefix=k&limit=40").json()
+    assert (problem["code"], problem["outcome"]) == ("too_large", "not_applied")
+    with Client(f"http://127.0.0.1:{full.node.port}", timeout=PATIENCE_S) as client:
+        assert client.delete_range("k") == len(full.rows)
+    full.rows.clear()
+    assert rows(full.node) == {}
+    full.give_it_back()
+    full.growth_returns()
+    assert full.node.pids("node") == pid
 
 
 @pytest.mark.parametrize("commit_delay_ms", [100, 10_000])

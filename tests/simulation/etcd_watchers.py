@@ -91,6 +91,8 @@ def _with_late_progress(store: LimitedStore, choice: random.Random) -> LimitedSt
 class Call:
     """One stream. Implements the service's `Call`, and checks each response as it is sent."""
 
+    user_agent = b"simulation"
+
     def __init__(self, watchers: Watchers, host: Host, parts: Assembly) -> None:
         self.failure: Exception | None = None
         self._watchers = watchers

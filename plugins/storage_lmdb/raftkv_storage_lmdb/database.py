@@ -42,6 +42,8 @@ __all__ = ["Database"]
 _NO_TABLE: Final = b"\x00"
 _CLOSED: Final = "lmdb: the storage was closed; open it again"
 
+_EXCESS_STEP_BYTES: Final = 16 << 20
+"""Beyond `size_max`, the map grows in these steps."""
 _FULL_BYTES: Final = 1 << 20
 """With less free space, a file system counts as full when a commit fails."""
 
@@ -66,6 +68,8 @@ class Database:
         self._writing = False
         self._closed = False
         self._map_fixed = False
+        self.may_exceed_limit = False
+        """Whether the next write transaction may grow the file beyond `size_max`."""
         self._env = open_environment(folder, settings, readonly=readonly)
         try:
             with storage_errors(f"opening the tables in {folder / DATA_NAME}"):
@@ -118,7 +122,7 @@ class Database:
             return LmdbWrite(self, txn, self._tables, left)
 
     def end_write(self) -> None:
-        self._writing = False
+        self._writing = self.may_exceed_limit = False
 
     def commit_empty(self) -> None:
         """Commit without a change."""
@@ -202,7 +206,7 @@ class Database:
         """
         info = self._env.info()
         left = self._map_bytes - (info["last_pgno"] + 1) * self._page_bytes
-        if left >= self._map_bytes // 4 or self._map_fixed:
+        if left >= self._map_bytes // 4 or self._map_fixed or self._is_at_limit:
             return
         old_snapshots = any(read.txn.id() != info["last_txnid"] for read in self.reads)
         if old_snapshots and left >= self._map_bytes // 16:
@@ -211,14 +215,21 @@ class Database:
             self._remap(self._next_map_bytes)
 
     @property
+    def _is_at_limit(self) -> bool:
+        return 0 < self._size_max < self._map_bytes + self._page_bytes  # a map has whole pages
+
+    @property
     def _next_map_bytes(self) -> int:
+        if self._is_at_limit:
+            return self._map_bytes + _EXCESS_STEP_BYTES
         return min(2 * self._map_bytes, self._size_max or 2 * self._map_bytes)
 
     def can_grow(self) -> bool:
-        """Whether the map can be enlarged. Once this is False, it stays so. Ask first: LMDB unmaps the old
-        map, and would have none if the system then refused."""
-        size = self._next_map_bytes
-        self._map_fixed = self._map_fixed or size <= self._map_bytes or not can_map(size)
+        """Whether the map can be enlarged. Ask first: LMDB unmaps the old map, and would have none if the system
+        then refused."""
+        if self._is_at_limit and not self.may_exceed_limit:
+            return False
+        self._map_fixed = self._map_fixed or not can_map(self._next_map_bytes)
         return not self._map_fixed
 
     def begin_larger(self) -> Transaction[bytes]:
@@ -245,7 +256,7 @@ class Database:
     @property
     def limit_bytes(self) -> int | None:
         """Maximum size of the file, unless only the file system limits it."""
-        return self._map_bytes if self._map_fixed else self._size_max or None
+        return self._map_bytes if self._map_fixed and not self._is_at_limit else self._size_max or None
 
     @property
     def reads_open(self) -> int:

@@ -125,6 +125,9 @@ class LmdbStorage(Storage):
         with suppress(StorageFull):
             self._database.commit_empty()
 
+    def exceed_limit(self) -> None:
+        self._database.may_exceed_limit = True
+
     def restore_reserve(self) -> None:
         with storage_errors("holding the reserve"):
             self._reserve.hold()
@@ -137,7 +140,8 @@ class LmdbStorage(Storage):
 
     def _room(self, pages: Pages) -> Room:
         free = pages.free_bytes + self._growth_bytes(pages)
-        put_bytes = free - self._reserve.size_bytes if self._reserve.held else None
+        keeps_reserve = self._reserve.held and not self._database.may_exceed_limit
+        put_bytes = free - self._reserve.size_bytes if keeps_reserve else None
         return pages.room(put_bytes, self._growth_bytes(pages, HEADROOM_BYTES))
 
     # ---------------------------------------------------------------- lifecycle

@@ -148,6 +148,19 @@ def test_what_does_not_fit_never_happened(opens: Opens, directory: Path) -> None
     fill(storage, {"kv": {b"next": b"2"}})
 
 
+def test_one_commit_may_exceed_the_limit(opens: Opens) -> None:
+    """The file grows only as far as that commit needs, and reopens with the same limit."""
+    storage, rows = opens(size_max=8 * MIB), {b"%06d" % number: bytes(10_000) for number in range(1_000)}
+    storage.exceed_limit()
+    fill(storage, {"kv": rows})
+    assert (storage.space().limit_bytes, storage.space().free_bytes) == (8 * MIB, 0)
+    assert storage.space().file_bytes < 13 * MIB
+    with pytest.raises(StorageFull):
+        fill(storage, {"changes": rows, "next": rows})
+    storage.close()
+    assert contents(opens(size_max=8 * MIB)) == {"kv": rows}
+
+
 def test_space_counts_pages_that_can_be_used_again(opens: Opens) -> None:
     """Deleted rows count as free although the file does not shrink, and the figures are nearly exact."""
     storage = opens(size_max=64 * MIB)

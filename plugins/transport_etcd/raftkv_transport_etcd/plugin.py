@@ -18,25 +18,24 @@ from raftkv_core.addresses import Address
 from raftkv_core.hookspecs import CommandPlugin, Listener, Register, hookimpl
 from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_server.frontend import Seconds, ServingSettings, in_workers
+from raftkv_transport_etcd.counters import GRPC_COUNTS
 
-__all__ = ["ETCD", "GRPC_COUNTS", "EtcdSettings", "raftkv_register_commands", "raftkv_register_transport"]
-
-GRPC_COUNTS: Final = {status: f"_grpc_{status}" for status in range(17)}
-"""The counter of the calls that ended with each status of gRPC."""
+__all__ = ["ETCD", "EtcdSettings", "raftkv_register_commands", "raftkv_register_transport"]
 
 
 class EtcdSettings(ServingSettings, kw_only=True):
     """The settings in `[transport.etcd]`."""
 
     transport = "etcd"
-    counts = ("connections_dropped_total", "failures_total", "watches", "_revision", *GRPC_COUNTS.values())
+    counts = ("connections_dropped_total", "failures_total", "watches", "_revision", *GRPC_COUNTS)
+    serves_fleets = True
     scaled_limits = ("connections_max", "streams_max", "watches_max")
 
     bind: Annotated[str, Meta(description="address for etcd's clients, host:port")] = "127.0.0.1:2379"
     advertise: Annotated[str, Meta(description="address in the list of members, host:port; empty: bind")] = ""
     streams_max: Annotated[
         int, Meta(description="open requests and streams per worker; further ones are refused", ge=1)
-    ] = 20_000
+    ] = 30_000
     watches_max: Annotated[int, Meta(description="watches per worker; further ones are refused", ge=1)] = 50_000
     txn_operations_max: Annotated[
         int,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import closing, contextmanager
 
 from raftkv_transport_etcd.plugin import ETCD, EtcdSettings
@@ -25,6 +26,7 @@ FACTS = {
     "leader_changes": 2,
     "durations": [{"of": "log_syncs", "buckets": [("0.001", 1), ("+Inf", 3)], "sum_s": 20.0}],
     "move": None,
+    "pid": os.getpid(),
     "space": {"used_bytes": 1, "file_bytes": 4, "free_bytes": 9, "low": False},
 }
 """What a node's status has beyond that of the kit's store."""

@@ -142,10 +142,37 @@ def test_etcds_usual_alerts_have_their_series(serve):
         each for family in text_string_to_metric_families(get(server, "/metrics")[1]) for each in family.samples
     ]
     found = {(each.name, *each.labels.values()): each.value for each in samples}
-    assert [found["grpc_server_handled_total", code] for code in ("OK", "InvalidArgument", "Unavailable")] == [
+    assert [
+        found["grpc_server_handled_total", code, "", "unary"] for code in ("OK", "InvalidArgument", "Unavailable")
+    ] == [
         1,
         2,
         0,
     ]
     assert found["etcd_server_leader_changes_seen_total",] == 2
     assert found["etcd_disk_wal_fsync_duration_seconds_bucket", "+Inf"] == 3
+
+
+def test_dashboard_series_count_calls_streams_bytes_and_memory(serve):
+    """Started minus handled is the number of open streams, also after a client has cancelled one."""
+    etcd = (server := serve()).grpc()
+
+    def total(name, **labels):
+        families = text_string_to_metric_families(get(server, "/metrics")[1])
+        samples = [each for family in families for each in family.samples if each.name == name]
+        return sum(each.value for each in samples if labels.items() <= each.labels.items())
+
+    response = etcd("KV/Put", key=b"a", value=bytes(100))
+    assert total("etcd_network_client_grpc_received_bytes_total") == 105
+    assert total("etcd_network_client_grpc_sent_bytes_total") == response.ByteSize()
+    streams = [etcd.stream("Watch/Watch").send(create_request={"key": b"a"}) for _ in range(3)]
+    assert all(next(stream).created for stream in streams)
+    streams[0].cancel()
+    etcd("KV/Range", key=b"a")
+    watch = {"grpc_type": "bidi_stream", "grpc_service": "etcdserverpb.Watch"}
+    assert total("grpc_server_started_total", **watch) == 3
+    assert (
+        total("grpc_server_handled_total", **watch) == total("grpc_server_handled_total", grpc_code="Canceled") == 1
+    )
+    assert total("grpc_server_started_total", grpc_type="unary") == 2
+    assert total("process_resident_memory_bytes") > 10 << 20

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core import commands
 from raftkv_server.auth import Administration
 from raftkv_testing.transport import open_socket
 from raftkv_testing.transport.kit import eventually
@@ -52,6 +53,25 @@ def test_a_certificate_leads_to_its_name(serve):
     etcd("KV/Put", key=b"app/a")
     with pytest.raises(Failed, match="permission denied"):
         etcd("KV/Put", key=b"other")
+
+
+def test_certificate_of_a_user_with_a_password_is_refused_with_the_remedy(serve):
+    """The remedy admits the certificate. The gateway keeps etcd's text, after which Patroni logs in."""
+    server = serve(**TLS, tls_client_ca_file=CLIENTS, access="names")
+    server.apply(commands.user_create("app.example", "$2a$04$" + "x" * 53, 1))
+    users = Administration(server.store)
+    server.host.loop.run(users.add("app.example", write=["*"], token=False))
+    known = context("h2")
+    known.load_cert_chain(CLIENTS)
+    etcd = server.grpc(tls=known)
+    with pytest.raises(Failed, match=r"raftkv token add app\.example --subject app\.example --no-token"):
+        etcd("KV/Put", key=b"a")
+    assert etcd("Cluster/MemberList").members
+    stream = etcd.begin("/v3/kv/range", kind="application/json")
+    etcd.send(stream, b'{"key":"YQ=="}', end=True)
+    assert json.loads(etcd.whole(stream).body)["message"] == "etcdserver: user name is empty"
+    server.host.loop.run(users.add("app.example", subject="app.example", token=False))
+    assert etcd("KV/Put", key=b"a").header.revision == 1
 
 
 def test_a_failed_handshake_is_explained(serve, caplog):

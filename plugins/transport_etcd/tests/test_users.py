@@ -134,3 +134,21 @@ def test_new_users_leave_room_for_all_logins(server, boss, monkeypatch):
     for name in {*boss("Auth/UserList").users} - {"ann", "boss"}:
         server.grpc()("Auth/Authenticate", name=name, password="earlier")
     log_in(server, "second")
+
+
+def test_own_permissions_appear_as_virtual_roles(server, boss):
+    """Only the user and admins can read them, and revoking one names the command that works."""
+    add_token(server, "ann", write=["pay/*"], read=["motd"], backup=True)
+    bob = server.grpc(token=add_token(server, "bob", read=["*"]))
+    for client in boss, log_in(server):
+        assert client("Auth/UserGet", name="ann").roles == ["app", "raftkv:ann:rules", "raftkv:ann:backup"]
+        rules = client("Auth/RoleGet", role="raftkv:ann:rules").perm
+        assert [(each.key, each.range_end, each.permType) for each in rules] == [
+            (b"motd", b"", 0),
+            (b"pay/", b"pay0", 2),
+        ]
+        assert not client("Auth/RoleGet", role="raftkv:ann:backup").perm
+    with pytest.raises(Failed, match="permission denied"):
+        bob("Auth/RoleGet", role="raftkv:ann:rules")
+    with pytest.raises(Failed, match="raftkv token remove"):
+        boss("Auth/UserRevokeRole", name="ann", role="raftkv:ann:rules")

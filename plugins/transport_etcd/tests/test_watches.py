@@ -7,7 +7,7 @@ from collections import defaultdict
 from itertools import islice
 
 import pytest
-from raftkv_transport_etcd.services import events
+from raftkv_transport_etcd.services import events, idle_watches
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
@@ -338,3 +338,67 @@ def test_a_watch_from_a_negative_revision_is_cancelled(etcd):
         "etcdserver: mvcc: required revision has been compacted",
     )
     assert not next(stream.send(create_request={"key": b"a"})).canceled
+
+
+@pytest.fixture
+def await_polls(monkeypatch):
+    """`await_polls(count)` lets that many polls for idle watches run. There are no others."""
+    due, poll = [], idle_watches.IdleWatches._poll
+
+    async def counted(self):
+        if due:
+            await poll(self)
+            due.pop()
+
+    def wait(count=1):
+        due.extend(range(count))
+        eventually(lambda: not due, "polls")
+
+    monkeypatch.setattr(idle_watches, "POLL_INTERVAL_S", 0.002)
+    monkeypatch.setattr(idle_watches.IdleWatches, "_poll", counted)
+    return wait
+
+
+@pytest.mark.parametrize("limit", [{"history_revisions": 20}, {"history_bytes": 200_000}], ids=str)
+def test_idle_watch_is_notified_halfway_through_the_history(server, stream, await_polls, limit):
+    """It gets one notification for each half. A watch with recent events, or from a future revision, gets none."""
+    value = bytes(10_000)
+    server.apply(commands.settings(limit))
+    server.put(b"busy", value=value)
+    create(stream, key=b"idle")
+    create(stream, key=b"busy")
+    create(stream, key=b"idle", start_revision=1_000)
+    responses = []
+    for _ in range(25):
+        server.put(b"busy", value=value)
+        while not (response := next(stream)).events:
+            responses.append(response)
+        await_polls()
+    assert [(each.watch_id, each.header.revision) for each in responses] == [(0, 12), (0, 22)]
+
+
+def test_notifications_never_overtake_events(server, stream, await_polls):
+    """A client that resumes from any notification has all earlier events."""
+    server.apply(commands.settings({"history_revisions": 8}))
+    create(stream, key=b"rare")
+    for first in range(2, 62, 6):
+        server.put(b"rare", *[b"other"] * 5)
+        await_polls()
+        assert revisions(next(stream).events) == [first]
+        await_polls()
+        notification = next(stream)
+        assert (notification.header.revision, len(notification.events)) == (first + 5, 0)
+
+
+@pytest.mark.parametrize("is_left_to_clients", [False, True])
+def test_idle_watch_behind_an_early_compaction(server, stream, await_polls, is_left_to_clients):
+    """It is notified, unless the limits on the history are lifted."""
+    if is_left_to_clients:
+        server.apply(commands.settings({"history_revisions": 1 << 62, "history_bytes": 1 << 62}))
+    create(stream, key=b"idle")
+    server.put(b"a", b"b", b"c")
+    await_polls()
+    server.apply(commands.compact(4))
+    await_polls(idle_watches.COMPACTED_POLLS + 2)
+    server.put(b"idle")
+    assert next(stream).header.revision == (5 if is_left_to_clients else 4)

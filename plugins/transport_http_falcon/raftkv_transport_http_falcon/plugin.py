@@ -25,6 +25,8 @@ __all__ = ["HttpSettings", "raftkv_register_commands", "raftkv_register_transpor
 class HttpSettings(ListenerSettings, kw_only=True):
     """The settings in `[transport.http]`."""
 
+    serves_fleets = True
+
     bind: Annotated[str, Meta(description="address for clients, host:port")] = "127.0.0.1:8080"
     advertise: Annotated[str, Meta(description="address announced to clients, host:port; empty: bind")] = ""
     management_bind: Annotated[

@@ -32,6 +32,7 @@ __all__ = [
     "Format7",
     "Format8",
     "Format9",
+    "Format10",
     "Genesis",
     "NodeOperation",
     "QuotaCount",
@@ -205,6 +206,11 @@ class Format8(FinishUpgrade, frozen=True):
 @describes(Op.FORMAT_9)
 class Format9(FinishUpgrade, frozen=True):
     pass
+
+
+@describes(Op.FORMAT_10)
+class Format10(FinishUpgrade, frozen=True):
+    """From now on, a user can take over a lease without an owner: see `fsm/leases.py`."""
 
 
 # -------------------------------------------------------------------- of nodes

@@ -16,7 +16,7 @@ from raftkv_server.fsm.storage.meta import SETTINGS_KEY, encode_settings
 __all__ = ["change_settings"]
 
 
-@applies(cluster.Format5, cluster.Format6, cluster.Format7, cluster.Format8, cluster.Format9)
+@applies(cluster.Format5, cluster.Format6, cluster.Format7, cluster.Format8, cluster.Format9, cluster.Format10)
 def _raise_format(_context: ApplyContext, _raise: cluster.RaiseFormat) -> None:
     """Accept a raise of the format. `Applier` does the work, as after any command that needs a newer format."""
 

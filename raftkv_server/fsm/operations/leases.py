@@ -37,21 +37,22 @@ def _revoke(context: ApplyContext, revoke: leases.LeaseRevoke) -> Steps[int]:
     return (yield from _end(context, revoke.lease))
 
 
-@applies(leases.Expire)
+@applies(leases.Expire, leases.ExpirePart)
 def _expire(context: ApplyContext, expire: leases.Expire) -> Steps[int]:
     if not context.leases.is_over(expire.lease, expire.expiry_ms, context.settings["tick_ms"]):
         return 0
-    return (yield from _end(context, expire.lease))
+    part_keys = expire.keys_max if isinstance(expire, leases.ExpirePart) else None
+    return (yield from _end(context, expire.lease, part_keys))
 
 
-def _end(context: ApplyContext, lease: int) -> Steps[int]:
-    """Remove the lease and its keys, or as many keys as one command may remove. Returns their number."""
+def _end(context: ApplyContext, lease: int, part_keys: int | None = None) -> Steps[int]:
+    """Remove the lease and its keys, up to `part_keys` and the limits of a command. Returns their number."""
     keys_max, bytes_left = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
     if context.state.form >= LEASE_RULES_FORM:
         keys_max, bytes_left = WIDE_KEYS_MAX, WIDE_BYTES_MAX
     for removed, (tkey, row) in enumerate(context.leases.records(lease)):
         bytes_left -= len(row) + (len(tkey) if context.state.sizes & LONG_KEYS else 0)
-        if removed == keys_max or bytes_left < 0:
+        if removed in (keys_max, part_keys) or bytes_left < 0:
             context.leases.end(lease)
             return removed
         context.keys.remove(tkey, row)

@@ -243,6 +243,9 @@ class CheckedStorage(CheckedReader, Storage):
     def release_reserve(self) -> None:
         self.engine.release_reserve()
 
+    def exceed_limit(self) -> None:
+        self.engine.exceed_limit()
+
     def restore_reserve(self) -> None:
         self.engine.restore_reserve()
 

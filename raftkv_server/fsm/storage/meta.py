@@ -125,7 +125,7 @@ def _row(missing: set[str]) -> tuple[Struct, list[str]]:
     return Struct(">BB" + "Q" * len(names)), names
 
 
-_ROWS: Final = {2: _row({"form", "lease_grace_ms"}), **dict.fromkeys((3, 4, 5, 6, 7, 8, 9), _row({"form"}))}
+_ROWS: Final = {2: _row({"form", "lease_grace_ms"}), **dict.fromkeys((3, 4, 5, 6, 7, 8, 9, 10), _row({"form"}))}
 """The layout of the state row in each format."""
 
 _FORMAT_1_STATE, _FORMAT_1_FIELDS = _row({"form", "lease_grace_ms", "tick_max_ms", "dedupe_bytes"})

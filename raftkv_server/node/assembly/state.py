@@ -64,6 +64,7 @@ class StateParts:
             blame=self.blame,
             thread=env.thread,
             snapshot_file=self.snapshot_file,
+            on_exceeding=self._warn_of_excess if self.low_bytes else None,
         )
         self.on_watches: Callable[[bool], None] = lambda _is_watched: None
         """Told whether anybody watches, whenever that may have changed."""
@@ -101,6 +102,11 @@ class StateParts:
         if snapshot_file is not None:
             snapshot_file.load()
         return storage, snapshot_file
+
+    def _warn_of_excess(self) -> None:
+        self.env.logger.warning(
+            "the store's file exceeds its size limit to hold acknowledged writes; `raftkv shrink` returns the excess"
+        )
 
     def _check_identity(self) -> None:
         known, stored = self.env.data.identity.cluster_id, self.machine.cluster_id.hex()

@@ -19,6 +19,7 @@ from raftkv_server.node.writes.batches import Batch, FutureSink
 from raftkv_server.node.writes.formats import can_raise_format, check_format
 from raftkv_server.node.writes.leader_tasks import Genesis, LeaseExpirer, Ticker
 from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.node.writes.removal_gate import RemovalGate
 from raftkv_server.node.writes.revokes import RevokeGate
 from raftkv_server.node.writes.sealing import Sealing
 from raftkv_server.node.writes.size_gate import SizeGate
@@ -36,7 +37,7 @@ class WriteParts:
         self._proposer = proposer
         self._build_space_monitor(state)
         self._build_background_tasks()
-        self._build_admission(reads)
+        self._build_admission(state, reads)
         self.sealing = Sealing(state.machine, proposer.propose, partial(state.env.random_bytes, 16))
         self.on_applied = (self.genesis.poll, self.expirer.poll, self.quota_monitor.poll, self.space.check)
 
@@ -92,7 +93,7 @@ class WriteParts:
             check_format=partial(check_format, machine, self._member_ids),
         )
 
-    def _build_admission(self, reads: ReadParts) -> None:
+    def _build_admission(self, state: StateParts, reads: ReadParts) -> None:
         config, machine = self._env.config, self._machine
         self.revokes = RevokeGate(
             machine,
@@ -101,6 +102,9 @@ class WriteParts:
             can_raise_format=self._can_raise_format,
             now=self._env.clock.boottime,
         )
+        self.removals = RemovalGate(
+            machine, self.space, state.committer, reads.make_apply_barrier(), now=self._env.clock.boottime
+        )
         self.admission = Admission(
             self._proposer,
             machine,
@@ -108,6 +112,7 @@ class WriteParts:
             reads.digest_check,
             self.revokes,
             size_gate=SizeGate(machine, self._proposer, members=self._member_ids, now=self._env.clock.boottime),
+            removals=self.removals,
             value_bytes=config.limits.value_bytes,
             check_format=partial(check_format, machine, self._member_ids),
             logger=self._env.logger,
@@ -124,11 +129,20 @@ class WriteParts:
         self.genesis.on_leadership(term)
 
     def _propose_expiry(self, command: bytes, timeout_s: float, weight: int) -> asyncio.Future[Outcome]:
-        if (gate := self.admission.write_gate) is None:
+        gate = self.admission.write_gate
+        if gate is None and self.space.removal_budget is None:
             return self._proposer.propose(command, timeout_s, weight)
         sink = FutureSink(asyncio.get_running_loop())
         batch = Batch(sink, 0, [command], self._env.clock.boottime() + timeout_s, [weight])
-        gate.add(batch, decode_command(command).operation, partial(self._proposer.add, batch, always=True))
+        operation, forward = decode_command(command).operation, partial(self._proposer.add, always=True)
+        if self.removals.concerns(operation):
+            queue = partial(self.removals.add, batch, operation, forward)
+        else:
+            queue = partial(forward, batch)
+        if gate is None:
+            queue()
+        else:
+            gate.add(batch, operation, queue)
         return sink.future
 
     def _can_raise_format(self) -> bool:

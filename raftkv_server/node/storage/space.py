@@ -2,8 +2,9 @@
 
 A commit that fails after its commands were acknowledged stops the node, so space must be checked in advance. A member
 reports through the log when it crosses its threshold. While any member is low on space, every node refuses writes
-that grow the store. Deletes and `compact` are still accepted. The leader then compacts all history but that of
-the last seconds, because deleted records are kept as history, and free their space only then.
+that grow the store. `compact` is still accepted, and so are deletes within the budget that each voter reports
+(`removal_space.py`). The leader then compacts all history but that of the last seconds, because deleted records are
+kept as history, and free their space only then.
 
 A member that is away cannot withdraw its report of low space, so the leader does that after a while. The same report
 lists the formats that a member reads and the sizes that it holds; the leader leaves those unchanged. A member that
@@ -29,6 +30,7 @@ from raftkv_core.values import Finding
 from raftkv_server.fsm.sizes import held_by, to_report
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.storage.committer import Committer
+from raftkv_server.node.storage.removal_space import budget_of, encode_budget, reported_budget, without_budget
 from raftkv_server.node.storage.snapshot_file import SnapshotFile
 from raftkv_server.node.writes.own_commands import OwnCommands, Propose
 from raftkv_server.wal import DurableLog
@@ -78,7 +80,7 @@ def low_bytes_of(storage: Storage, limits: LimitSettings) -> int:
 
 
 def commit_bytes_max(limits: LimitSettings, low_bytes: int) -> int:
-    """Return the largest size of a storage commit. Deletes are admitted however little space is left, and use more
+    """Return the largest size of a storage commit. Deletes are still admitted when space is low, and use more
     until their commit has ended, so all commits in flight must fit into the space left when growth is refused."""
     if not low_bytes:
         return limits.buffer_bytes
@@ -184,6 +186,9 @@ class SpaceMonitor:
         """This member is below its threshold."""
         self.may_refuse = False
         """A member has reported low space, or this one is low: ask `growth_refused` before admitting growth."""
+        self.removal_budget: int | None = None
+        """The space that the removals of one entry may need, here and on every voter; None if all have plenty."""
+        self._own_budget: int | None = None
         self._is_low_reported = False
         self._leases_max = 0
         """Limit on leases while growth is refused."""
@@ -266,6 +271,10 @@ class SpaceMonitor:
         in_storage, *on_disks = (free - low for free, low in places)
         for_files = [] if self._is_durable else [room // 2 for room in on_disks]  # a snapshot file, and the next
         self._room_bytes = min([in_storage, *for_files])
+        if self._is_durable and self.store_low_bytes:
+            usable_bytes = space.free_bytes + space.reserve_bytes
+            self._own_budget = budget_of(usable_bytes)
+            self._committer.limit_buffer(max(BUFFER_BYTES_MIN, usable_bytes // COMMITS_IN_ROOM))
         was = self.low
         self.low = any(free < low * (_RECOVERED if was else 1) for free, low in places)
         if self.low and not was:
@@ -287,8 +296,16 @@ class SpaceMonitor:
             self._live_bytes_max = machine.state.live_bytes + max(self.store_low_bytes, LOW_BYTES_MIN) // 2
         self._is_low_reported = any(report.low_space for report in machine.members.values())
         self.may_refuse = self.low or self._is_low_reported
+        self.removal_budget = min(self._budgets(), default=None)
         is_well = machine.accepts_commands and not self.may_refuse and not self._reports.in_flight
         self._committer.check_at_bytes = self._measured_at_bytes + self._check_every_bytes if is_well else 0
+
+    def _budgets(self) -> Iterator[int]:
+        if self._own_budget is not None:
+            yield self._own_budget
+        for node_id, report in self._machine.members.items():
+            if node_id != self._node_id and (budget := reported_budget(report.formats)) is not None:
+                yield budget
 
     def check(self) -> None:
         """Measure and report after applied entries. Between two polls, a fast writer could use up all remaining
@@ -318,6 +335,8 @@ class SpaceMonitor:
         reported = self._machine.members.get(self._node_id)
         formats = FORMATS_REPORTED + to_report(held_by(self._storage))
         is_low = self.low and self._node_id in self._members()  # an observer's disk is no concern of the others
+        if self._own_budget is not None and self._node_id in self._members():
+            formats += encode_budget(self._own_budget)
         if self._reports.in_flight or (reported is not None and reported[:2] == (formats, is_low)):
             return
         self._reports.send(commands.report(self._node_id, formats, low_space=is_low))
@@ -329,8 +348,8 @@ class SpaceMonitor:
         for node_id, polls in self._missed.items():
             if polls % AWAY_POLLS == 0:  # repeated in case it fails
                 self._logger.warning("a member that was low on space is away: growth goes on", member=node_id)
-                command = commands.report(node_id, self._machine.members[node_id].formats, low_space=False)
-                self._withdrawals.send(command)
+                formats = without_budget(self._machine.members[node_id].formats)
+                self._withdrawals.send(commands.report(node_id, formats, low_space=False))
 
     def _report_gone(self, present: Collection[str]) -> None:
         """As the leader, delete the reports of former members. A node that is deleted wrongly reports again."""

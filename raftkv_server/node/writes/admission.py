@@ -42,6 +42,7 @@ from raftkv_server.node.writes.batches import Batch, Sink
 from raftkv_server.node.writes.costly import Pricing, cost_of_bytes
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.recall import recall
+from raftkv_server.node.writes.removal_gate import RemovalGate
 from raftkv_server.node.writes.revokes import RevokeGate
 from raftkv_server.node.writes.size_gate import SizeGate, has_short_key
 
@@ -72,6 +73,7 @@ class Admission:
         revokes: RevokeGate,
         *,
         size_gate: SizeGate,
+        removals: RemovalGate,
         value_bytes: int,
         check_format: Callable[..., None],
         logger: Any,
@@ -94,6 +96,7 @@ class Admission:
         self._size_gate = size_gate
         self._check_format = check_format
         self._revokes = revokes
+        self._removals = removals
         self._checked_parts = 0
         self._unchecked: deque[Callable[[], None]] = deque()
 
@@ -187,7 +190,8 @@ class Admission:
                 continue
             self._checked_parts += self._pricing.take_looked_rows()
             is_revoke = isinstance(operation, LeaseRevoke)
-            if not (cost or is_revoke or lacking or self.write_gate):
+            needs_space = self._removals.concerns(operation)
+            if not (cost or is_revoke or needs_space or lacking or self.write_gate):
                 if renews != isinstance(operation, LeaseKeepalive):
                     end_run(number)
                     renews = not renews
@@ -199,12 +203,26 @@ class Admission:
             alone.cost = cost and max(cost, cost_of_bytes(len(command)))
             alone.growth = growth
             alone.renews = isinstance(operation, LeaseKeepalive) and not cost
-            queue = partial(self._queue_alone, alone, operation, principal_id, lacking)
+            forward = partial(self._queue_alone, operation, principal_id, lacking)
+            if needs_space:
+                queue = partial(self._removals.add, alone, operation, forward, partial(self._was_applied, command))
+            else:
+                queue = partial(forward, alone)
             if self.write_gate is None:
                 queue()
             else:
                 self.write_gate.add(alone, operation, queue)
         end_run(token + len(commands))
+
+    def _was_applied(self, data: bytes) -> bool:
+        """Return whether a valid command is a retry that apply only answers, and that therefore needs no space."""
+        principal_id, command = split_user(data)
+        decoded = decode_command(command)
+        if (key := decoded.idempotency_key) is None:
+            return False
+        if principal_id and (principal := self._machine.users.principals.get(principal_id)):
+            key = principal.scope + key
+        return self._machine.remembers(key, decoded.sequence)
 
     def _refusal_for(self, error: Exception) -> RequestError:
         if isinstance(error, RequestError):
@@ -212,7 +230,7 @@ class Admission:
         self._logger.error("the check of a command failed", exc_info=error)
         return NotApplied("the node failed to check this command; its log has the traceback", retryable=False)
 
-    def _queue_alone(self, batch: Batch, operation: TypedOperation, principal_id: bytes, lacking: int) -> None:
+    def _queue_alone(self, operation: TypedOperation, principal_id: bytes, lacking: int, batch: Batch) -> None:
         if isinstance(operation, LeaseRevoke):
             self._revokes.add(batch, operation.lease, principal_id)
         elif lacking:
@@ -238,10 +256,10 @@ class Admission:
             if self._unchecked:
                 asyncio.get_running_loop().call_soon(self._check_more)
 
-    def _check(self, command: bytes) -> tuple[bytes, TypedOperation, int]:
+    def _check(self, data: bytes) -> tuple[bytes, TypedOperation, int]:
         """Return the principal and the operation of a command that may be proposed, and the sizes that the store
         must take first; raise the client's error otherwise."""
-        principal_id, command = split_user(command)
+        principal_id, command = split_user(data)
         if len(command) > limits.COMMAND_BYTES_MAX:
             raise InvalidRequest(
                 f"the command has {len(command)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
@@ -267,12 +285,10 @@ class Admission:
                 f"the value has {largest} bytes; this node takes at most {self._value_bytes} (limits.value_bytes)",
                 code="value_too_large",
             )
-        if principal_id and key is not None and (principal := self._machine.users.principals.get(principal_id)):
-            key = principal.scope + key
         if (
             (growth := operation.growth())
             and (reason := self._space.growth_refused())
-            and (key is None or not self._machine.remembers(key, decoded.sequence))
+            and (key is None or not self._was_applied(data))
             and not (growth is Growth.CLAIM and self._space.accepts_claims())
             and (self._machine.state.revision or not leaves_nothing(operation))
         ):

@@ -20,7 +20,7 @@ from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.writes.batches import Batch
 from raftkv_server.node.writes.proposer import RETRY_INTERVAL_S, Proposer
 
-__all__ = ["RevokeGate"]
+__all__ = ["RevokeGate", "catch_up"]
 
 
 class RevokeGate:
@@ -71,7 +71,7 @@ class RevokeGate:
                 lease, machine.users.principals.get(principal_id)
             )
 
-        if not await self._catch_up(deadline):
+        if not await catch_up(self._barrier, deadline, self._now):
             return
         if machine.leases.weight(lease) < COMMAND_WEIGHT_MAX and not needs_format():
             return
@@ -83,12 +83,13 @@ class RevokeGate:
                         as_principal(principal_id, commands.format_5()), deadline - self._now()
                     )
 
-    async def _catch_up(self, deadline: float) -> bool:
-        """Return whether all acknowledged writes were applied here before the deadline. Like the proposer, it tries
-        again after a failure, as during an election."""
-        while (timeout_s := deadline - self._now()) > 0:
-            with suppress(RequestError, asyncio.TimeoutError):
-                await asyncio.wait_for(self._barrier.reach("linearizable", timeout_s), timeout_s)
-                return True
-            await asyncio.sleep(min(RETRY_INTERVAL_S, deadline - self._now()))
-        return False
+
+async def catch_up(barrier: ReadBarrier, deadline: float, now: Callable[[], float]) -> bool:
+    """Return whether all acknowledged writes were applied here before the deadline. Like the proposer, it tries again
+    after a failure, as during an election."""
+    while (timeout_s := deadline - now()) > 0:
+        with suppress(RequestError, asyncio.TimeoutError):
+            await asyncio.wait_for(barrier.reach("linearizable", timeout_s), timeout_s)
+            return True
+        await asyncio.sleep(min(RETRY_INTERVAL_S, deadline - now()))
+    return False

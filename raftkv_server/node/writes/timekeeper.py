@@ -28,6 +28,7 @@ _RAISING: Final = {
     7: commands.format_7,
     8: commands.format_8,
     9: commands.format_9,
+    10: commands.format_10,
 }
 """The formats that a new cluster may get. It gets 5 if a member runs 0.1.3, 6 with 0.1.4, and 7 with 0.1.5."""
 

@@ -101,6 +101,7 @@ PARTS = {
     Op.LEASE_KEEPALIVE: [12, None, [7, 8]],
     Op.LEASE_REVOKE: [13, b"l", 7],
     Op.EXPIRE: [14, None, 7, 3_000],
+    Op.EXPIRE_PART: [64, None, 7, 3_000, 5],
     Op.ADD: [16, None, b"n", -1],
     Op.PUT_LEASED: [17, None, b"a", b"v", 9, 1_000, None, False],
     Op.TXN_LEASED: [18, None, [], [[17, b"a", b"", 7, 0, None, True], [16, b"n", 1]], []],

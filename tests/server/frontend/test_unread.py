@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from raftkv_server.frontend import unread
+from raftkv_server.frontend.flow import Output
 from raftkv_server.frontend.unread import Account, Backlog, UnreadBudget
 
 
@@ -51,3 +53,13 @@ def test_stalled_clients_are_dropped_before_one_that_reads(monkeypatch: pytest.M
     reading.take(1_000)
     reading.add(chance.randbytes(200_000))
     assert (dropped, limit.held_bytes) == ([stalled], 899_000)
+
+
+def test_uncounted_buffers_of_a_fleet_stay_small() -> None:
+    """Only 1,000 connections get a large buffer, and a closed connection passes its own on."""
+    budget, sizes = UnreadBudget(1 << 20), []
+    transport = Mock(set_write_buffer_limits=sizes.append)
+    outputs = [Output(transport, budget, print) for _ in range(1_002)]
+    outputs[0].discard()
+    Output(transport, budget, print)
+    assert sizes == [64 << 10] * 1_000 + [4 << 10, 4 << 10, 64 << 10]

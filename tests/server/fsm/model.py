@@ -377,7 +377,7 @@ class Model:
             return [self._keep_alive(lease) for lease in arguments[0]]
         if op == Op.LEASE_REVOKE:
             return self._revoke(*arguments)
-        if op == Op.EXPIRE:
+        if op in (Op.EXPIRE, Op.EXPIRE_PART):
             return self._expire(*arguments)
         if op == Op.SKIP_REVISIONS:
             return self._skip_revisions(*arguments)
@@ -391,7 +391,7 @@ class Model:
             return self._report(*arguments)
         if op == Op.TICK:
             return self._tick(*arguments, term)
-        if op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8, Op.FORMAT_9):
+        if op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8, Op.FORMAT_9, Op.FORMAT_10):
             return None
         if op == Op.TIME:
             return self._time(*arguments)
@@ -609,22 +609,22 @@ class Model:
             raise _Refused(Status.LEASE_NOT_FOUND)
         return self._end(lease)
 
-    def _expire(self, lease: int, seen: int) -> int:
+    def _expire(self, lease: int, seen: int, keys_max: float = math.inf) -> int:
         known = self.leases.get(lease)
         if known is None or known.expiry != seen:
             return 0
         if known.expiry and self.grace is not None:
             known = known._replace(expiry=max(known.expiry, self._expiry(known.ttl, self.grace)))
             self.leases[lease] = known
-        return self._end(lease) if known.expiry <= self.clock_ms else 0
+        return self._end(lease, keys_max) if known.expiry <= self.clock_ms else 0
 
-    def _end(self, lease: int) -> int:
+    def _end(self, lease: int, keys_max: float = math.inf) -> int:
         """Remove as many of the lease's keys as one command may."""
         keys = self._keys_of(lease)
         if self.has_format_5:
             self._most = self.wide_keys_max, self.wide_bytes_max
         gone = 0
-        while keys[gone:] and gone < self._most[0]:
+        while keys[gone:] and gone < min(keys_max, self._most[0]):
             if sum(len(self._live[key].row()) for key in keys[: gone + 1]) > self._most[1]:
                 break
             gone += 1

@@ -239,8 +239,9 @@ actions: st.SearchStrategy[Action] = weighted(
     (2, st.tuples(st.just(Op.LEASE_GRANT), _leases, _ttls, _idempotency)),
     (1, st.tuples(st.just(Op.LEASE_KEEPALIVE), st.lists(_leases, min_size=1, max_size=3))),
     (1, st.tuples(st.just(Op.LEASE_REVOKE), _leases, _idempotency)),
+    (1, st.tuples(st.just(Op.EXPIRE_PART), st.integers(0, 9), st.integers(1, 2))),
     (4, st.tuples(st.just(Op.EXPIRE), st.integers(0, 9), st.sampled_from([0, 0, 0, 1]))),
-    (1, st.tuples(st.sampled_from([Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8, Op.FORMAT_9]))),
+    (1, st.tuples(st.sampled_from([Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8, Op.FORMAT_9, Op.FORMAT_10]))),
     (2, st.tuples(st.just(Op.TIME), st.integers(0, 3), st.integers(-1, 2), st.integers(0, 9))),
     (1, st.tuples(st.just(Op.SKIP_REVISIONS), st.integers(0, 20))),
     (1, st.tuples(st.just(Op.COMPACT), st.integers(-1, 6))),
@@ -388,9 +389,11 @@ class Sender:
             return Command(msgpack.packb([int(op), idempotency_key, *arguments]))
         if op == Op.LEASE_KEEPALIVE:
             return Command(commands.lease_keepalive(*rest))
-        if op == Op.EXPIRE:
+        if op in (Op.EXPIRE, Op.EXPIRE_PART):
             known = sorted(model.leases.items())
             lease, row = known[rest[0] % len(known)] if known else (7, Lease(1, 1, False))
+            if op == Op.EXPIRE_PART:
+                return Command(commands.expire_part(lease, row.expiry, rest[1]))
             return Command(commands.expire(lease, row.expiry + rest[1]))
         if op == Op.IN_TURN:
             name, step, operation = rest
@@ -459,7 +462,7 @@ class Sender:
         if op == Op.TIME:
             revision = max(0, model.revision - rest[1])
             return Command(commands.time(max(0, revision - rest[0]), revision, rest[2]))
-        if op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8, Op.FORMAT_9):
+        if op in (Op.FORMAT_5, Op.FORMAT_6, Op.FORMAT_7, Op.FORMAT_8, Op.FORMAT_9, Op.FORMAT_10):
             return Command(getattr(commands, op.name.lower())())
         if op == Op.GENESIS:
             return Command(genesis())

@@ -150,3 +150,50 @@ def test_a_malformed_author_is_refused(begun, command):
     begun.do(*TEAMS)
     assert begun.do(command)[0].status == Status.INVALID
     assert PRINCIPAL_HEAD[1] == Op.BY
+
+
+@pytest.fixture(params=["no owner", "deleted owner"])
+def orphaned(request, begun):
+    """The leases 7 (key a/1), 8 (keys a/2 and b) and 9 (no key) have no owner. Red and blue may write `a/*`."""
+    begun.do(*(c.name_add(name, write=["a/*"]) for name in ("red", "blue")), c.name_add("old", write=["*"]))
+    owner = principal_head(encode_principal("old", 3)) if request.param == "deleted owner" else b""
+    begun.do(*(owner + c.lease_grant(lease, 900) for lease in (7, 8, 9)))
+    begun.do(*(owner + c.put(key, b"", lease=lease) for key, lease in ((b"a/1", 7), (b"a/2", 8), (b"b", 8))))
+    begun.do(c.name_remove("old"), c.format_9())
+    return begun
+
+
+def statuses(node, *sent):
+    return [outcome.status for outcome in node.do(*sent)]
+
+
+@pytest.mark.parametrize("use", [c.lease_keepalive([7]), c.put(b"a/3", b"", lease=7)], ids=["renewal", "put"])
+def test_ownerless_lease_passes_to_its_first_user_from_format_10(orphaned, use):
+    """It is then private and counts for that user. An admin uses it without taking it."""
+    boss = principal_head(encode_principal("boss", 5))
+    assert statuses(orphaned, RED + use) == [Status.FORBIDDEN]
+    orphaned.do(c.format_10(), c.name_add("boss", admin=True))
+    sent = [head + use for head in (boss, RED, BLUE, boss, RED)]
+    assert statuses(orphaned, *sent) == [Status.OK, Status.OK, Status.FORBIDDEN, Status.OK, Status.OK]
+    counts = orphaned.machine.leases.counts
+    orphaned.commit()
+    orphaned.restart(orphaned.machine.applied.index)
+    assert (counts["red"], orphaned.machine.leases.counts) == (1, counts)
+
+
+def test_ownerless_lease_needs_permission_on_all_keys_and_at_least_one(orphaned):
+    """That holds for renewals, puts and revokes. A refused command takes no lease over."""
+    orphaned.do(c.format_10())
+    for lease in 8, 9:
+        uses = c.lease_keepalive([7, lease]), c.put(b"a/3", b"", lease=lease), c.lease_revoke(lease)
+        assert statuses(orphaned, *(RED + use for use in uses)) == [Status.FORBIDDEN] * 3
+    assert "red" not in orphaned.machine.leases.counts
+    assert statuses(orphaned, BLUE + c.lease_revoke(7)) == [Status.OK]
+
+
+def test_takeover_respects_the_limit_on_leases(orphaned):
+    """The user's own leases in the same renewal are still renewed."""
+    orphaned.do(c.format_10(), c.name_limit("red", {"leases": 1}), RED + c.lease_grant(1, 900))
+    alone, together = orphaned.do(RED + c.lease_keepalive([7]), RED + c.lease_keepalive([7, 1]))
+    assert (alone.status, together.payload) == (Status.TOO_MANY_LEASES, [0, 900])
+    assert statuses(orphaned, BLUE + c.lease_keepalive([7])) == [Status.OK]

@@ -129,11 +129,11 @@ def logger() -> Log:
     return Log()
 
 
-def make_config(directory: Path, *, storage: str = "memory", **sections: Any) -> Config:
+def make_config(directory: Path, *, storage: str | Selected = "memory", **sections: Any) -> Config:
     return Config(
         node=NodeSettings(data_dir=str(directory), bootstrap=True),
         log=LogSettings(segment_bytes=16 << 20),
-        storage=Selected(name=storage),
+        storage=Selected(name=storage) if isinstance(storage, str) else storage,
         consensus=Selected(name="solo"),
         transports=[],
         **{"limits": LimitSettings(request_timeout_s=30.0), **sections},  # the disk may be busy

@@ -45,9 +45,9 @@ ON_KEYS = [kind for kind in OF_CLIENTS if example_of(kind).key_operations()]
 WRITING = [kind for kind in ON_KEYS if any(each.writes for each in example_of(kind).key_operations())]
 SETTING = [kind for kind in WRITING if any(isinstance(each, KeyWrite) for each in example_of(kind).key_operations())]
 KEYS = (commands.put(KEY, b"1"), commands.put(SECOND_KEY, b"22"))
-BEFORE = (commands.format_9(), *KEYS, commands.lease_grant(LEASE, 60_000))
+BEFORE = (commands.format_10(), *KEYS, commands.lease_grant(LEASE, 60_000))
 MOVED = [MovedKey(KEY, b"1", 0, 1, 1, 1), MovedKey(SECOND_KEY, b"22", 0, 2, 2, 1)]
-BEFORE_A_MOVE = (commands.format_9(), commands.move_copy("ann", 3, MOVED, is_last=True))
+BEFORE_A_MOVE = (commands.format_10(), commands.move_copy("ann", 3, MOVED, is_last=True))
 """The operations of a move need a store that follows another, and that refuses all others."""
 
 
@@ -134,7 +134,7 @@ def test_an_operation_keeps_the_invariants_of_the_store(run, kind, leased):
         if issubclass(kind, Move):
             store = MachineStore()
             keys = [each._replace(lease=lease if each.key in leased else 0) for each in MOVED]
-            setup = [commands.format_9(), commands.move_copy("ann", 3, keys, is_last=True)]
+            setup = [commands.format_10(), commands.move_copy("ann", 3, keys, is_last=True)]
         else:
             setup = [commands.lease_grant(lease, 60_000), *(commands.put(key, b"1", lease=lease) for key in leased)]
         assert not any(store.apply(each).status for each in setup)

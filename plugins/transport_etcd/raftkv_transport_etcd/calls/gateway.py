@@ -19,6 +19,7 @@ from raftkv_server.frontend.connections import TIME_SLICE_S
 from raftkv_transport_etcd.calls.json_mapping import PART_BYTES, document_of, message_of, parts_of
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Fields
+from raftkv_transport_etcd.counters import CallCounters
 from raftkv_transport_etcd.failures import Failure, GrpcStatus
 from raftkv_transport_etcd.generated.etcd_pb2 import RangeResponse
 from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT
@@ -53,6 +54,8 @@ _decode_first: Final = json.JSONDecoder().raw_decode
 
 class Gateway:
     """A `Codec`."""
+
+    counters: CallCounters | None = None
 
     def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
         body = exchange.body or b"{}"

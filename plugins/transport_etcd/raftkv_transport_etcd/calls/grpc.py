@@ -11,8 +11,8 @@ from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import COMMAND_BYTES_MAX
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Fields
+from raftkv_transport_etcd.counters import RECEIVED_BYTES, SENT_BYTES, CallCounters
 from raftkv_transport_etcd.failures import Failure, printable
-from raftkv_transport_etcd.plugin import GRPC_COUNTS
 from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT
 
 __all__ = ["Grpc"]
@@ -22,17 +22,21 @@ _PREFIX: Final = Struct(">BL")
 _TYPE: Final = b"content-type", b"application/grpc"
 _BEGIN: Final = Fields(200, _TYPE)
 _OK: Final = Fields(None, (b"grpc-status", b"0"))
-_OK_COUNT: Final = GRPC_COUNTS[0]
 _NOTHING: Final = Fields(200, _TYPE, (b"grpc-status", b"0"))
 
 
 class Grpc:
-    """A `Codec`."""
+    """A `Codec` for one kind of call. A call that its client has cancelled was counted by its exchange."""
+
+    def __init__(self, counters: CallCounters) -> None:
+        self.counters: CallCounters | None = counters
+        self._handled = counters.handled
 
     def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
         body = exchange.body
         if len(body) < 5 or _PREFIX.unpack_from(body)[1] != len(body) - 5:
             raise InvalidRequest("this method takes exactly one message", code="malformed")
+        exchange.worker.metrics[RECEIVED_BYTES] += len(body) - 5
         return _message(kind, body[5:], body[0])
 
     def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
@@ -45,6 +49,7 @@ class Grpc:
             if at + 5 + length > len(body):
                 break
             found.append(_message(kind, body[at + 5 : at + 5 + length], is_compressed))
+            exchange.worker.metrics[RECEIVED_BYTES] += length
             at += 5 + length
         exchange.take(at)
         if not found and exchange.is_complete and exchange.body:
@@ -53,7 +58,8 @@ class Grpc:
 
     def answer(self, exchange: Exchange, response: Message) -> None:
         serialized = response.SerializeToString()
-        exchange.worker.metrics[_OK_COUNT] += 1
+        exchange.worker.metrics[self._handled[0]] += not exchange.is_answered
+        exchange.worker.metrics[SENT_BYTES] += len(serialized)
         exchange.answer(_BEGIN, _PREFIX.pack(0, len(serialized)) + serialized, _OK)
 
     async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
@@ -64,22 +70,24 @@ class Grpc:
             exchange.send(part)
             await exchange.drained()
         exchange.send(summary)
+        exchange.worker.metrics[SENT_BYTES] += response.size_bytes + len(summary)
         self.end(exchange)
 
     def send(self, exchange: Exchange, response: bytes, _kind: type[Message]) -> None:
         if not exchange.has_begun:
             exchange.begin(_BEGIN)
+        exchange.worker.metrics[SENT_BYTES] += len(response)
         exchange.send(_PREFIX.pack(0, len(response)) + response)
 
     def end(self, exchange: Exchange) -> None:
-        exchange.worker.metrics[_OK_COUNT] += 1
+        exchange.worker.metrics[self._handled[0]] += not exchange.is_answered
         if exchange.has_begun:
             exchange.end(_OK)
         else:
             exchange.answer(_NOTHING, b"")
 
     def refuse(self, exchange: Exchange, failure: Failure) -> None:
-        exchange.worker.metrics[GRPC_COUNTS[failure.status]] += 1
+        exchange.worker.metrics[self._handled[failure.status]] += not exchange.is_answered
         status = (
             (b"grpc-status", b"%d" % failure.status),
             (b"grpc-message", printable(failure.text)),

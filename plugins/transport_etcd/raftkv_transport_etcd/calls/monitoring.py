@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 from urllib.parse import parse_qs
@@ -12,11 +13,12 @@ from raftkv_server.auth import Authenticator
 from raftkv_server.frontend.prometheus import encode_metrics, node_metrics, quota_metrics
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.calls.gateway import Gateway, answer_document
+from raftkv_transport_etcd.calls.memory import resident_bytes
 from raftkv_transport_etcd.calls.routes import BaseRoute
 from raftkv_transport_etcd.connections.exchange import Exchange, Route
 from raftkv_transport_etcd.connections.heads import Fields
+from raftkv_transport_etcd.counters import CALL_COUNTERS, RECEIVED_BYTES, SENT_BYTES
 from raftkv_transport_etcd.failures import GrpcStatus
-from raftkv_transport_etcd.plugin import GRPC_COUNTS
 from raftkv_transport_etcd.services.cluster import CLUSTER_VERSION, VERSION, quota_of
 from raftkv_transport_etcd.services.health import LIVE_CHECKS, READY_CHECKS, Health
 from raftkv_transport_etcd.services.node import Node
@@ -24,6 +26,7 @@ from raftkv_transport_etcd.services.node import Node
 __all__ = ["monitoring_routes"]
 
 _TEXT: Final = "text/plain; charset=utf-8"
+_CODES: Final = {0: "OK", 1: "Canceled"} | {int(each): each.name.title().replace("_", "") for each in GrpcStatus}
 _HISTOGRAMS: Final = {
     "log_syncs": "etcd_disk_wal_fsync_duration_seconds",
     "commits": "etcd_disk_backend_commit_duration_seconds",
@@ -93,7 +96,7 @@ class _Metrics(BaseRoute):
             families = [
                 *node_metrics(status),
                 *(_etcd_metrics(status) if status else ()),
-                _calls(exchange.worker.metrics),
+                *_calls(exchange.worker.metrics),
             ]
             families += await quota_metrics(store) if status else []
             _answer(exchange, 200, *encode_metrics(families))
@@ -126,19 +129,29 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
     version = GaugeMetricFamily("etcd_server_version", "The version that clients are told", labels=["server_version"])
     version.add_metric([VERSION], 1)
     yield version
+    with suppress(OSError):  # the node process has just exited
+        memory_bytes = resident_bytes(status["pid"])
+        yield GaugeMetricFamily("process_resident_memory_bytes", "Memory of all processes of the node", memory_bytes)
     for each in status["durations"]:
         name = _HISTOGRAMS[each["of"]]
         yield HistogramMetricFamily(name, "Each counts at the average of its second", each["buckets"], each["sum_s"])
 
 
-def _calls(metrics: SharedMetrics) -> Any:
+def _calls(metrics: SharedMetrics) -> Iterator[Any]:
     from prometheus_client.metrics_core import CounterMetricFamily  # noqa: PLC0415 - most workers never show metrics
 
-    family = CounterMetricFamily("grpc_server_handled", "Calls that have ended, of all methods", labels=["grpc_code"])
-    family.add_metric(["OK"], metrics.total(GRPC_COUNTS[0]))
-    for status in GrpcStatus:
-        family.add_metric([status.name.title().replace("_", "")], metrics.total(GRPC_COUNTS[status]))
-    return family
+    names = ["grpc_type", "grpc_service"]
+    started = CounterMetricFamily("grpc_server_started", "Calls that have started", labels=names)
+    handled = CounterMetricFamily("grpc_server_handled", "Calls that have ended", labels=[*names, "grpc_code"])
+    for labels, counters in CALL_COUNTERS.items():
+        for status, code in _CODES.items():
+            handled.add_metric([*labels, code], metrics.total(counters.handled[status]))
+        started.add_metric(labels, metrics.total(counters.started))
+    yield started
+    yield handled
+    for direction, counter in ("received", RECEIVED_BYTES), ("sent", SENT_BYTES):
+        name = f"etcd_network_client_grpc_{direction}_bytes"
+        yield CounterMetricFamily(name, f"Bytes of gRPC messages {direction}", metrics.total(counter))
 
 
 def _query_of(exchange: Exchange) -> dict[str, list[str]]:

@@ -13,6 +13,7 @@ from raftkv_transport_etcd.calls.monitoring import monitoring_routes
 from raftkv_transport_etcd.calls.routes import BaseRoute, Codec, ServerStreamRoute, StreamRoute, UnaryRoute
 from raftkv_transport_etcd.connections.exchange import Exchange, Route
 from raftkv_transport_etcd.connections.heads import Head
+from raftkv_transport_etcd.counters import CALL_COUNTERS, CallCounters
 from raftkv_transport_etcd.services.methods import remedy_for
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.rpc_types import Method, ServerStreaming, Unary
@@ -24,7 +25,7 @@ PREFIXES: Final = ("/v3/", "/v3beta/")
 
 class Router:
     def __init__(self, methods: Iterable[Method], node: Node, authenticator: Authenticator) -> None:
-        grpc, gateway = Grpc(), Gateway()
+        grpc, gateway = Grpc(CALL_COUNTERS["unary", ""]), Gateway()
 
         def route(codec: Codec, method: Method) -> Route:
             if isinstance(method, Unary):
@@ -35,7 +36,7 @@ class Router:
 
         self._routes: dict[tuple[bytes, bytes, bool], Route] = {}
         for method in methods:
-            self._routes[b"POST", f"/{method.path}".encode(), True] = route(grpc, method)
+            self._routes[b"POST", f"/{method.path}".encode(), True] = route(Grpc(_counters_of(method)), method)
             for path in (prefix + name for name in method.routes.split() for prefix in PREFIXES):
                 self._routes[b"POST", path.encode(), False] = route(gateway, method)
         for path, page in monitoring_routes(node, authenticator).items():
@@ -44,6 +45,13 @@ class Router:
 
     def route(self, head: Head) -> Route:
         return self._routes.get(head[:3]) or self._unknown[head.is_grpc]
+
+
+def _counters_of(method: Method) -> CallCounters:
+    if isinstance(method, Unary):
+        return CALL_COUNTERS["unary", ""]
+    service = method.path.partition("/")[0]
+    return CALL_COUNTERS.get(("bidi_stream", service), CALL_COUNTERS["server_stream", ""])
 
 
 class _Unknown(BaseRoute):

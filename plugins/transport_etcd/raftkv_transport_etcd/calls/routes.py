@@ -12,10 +12,11 @@ from google.protobuf.message import Message
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import LeaderMonitor
 from raftkv_core.values import LeaderState
-from raftkv_server.auth import Authenticator, LimitedStore, RateLimited, SignInPending, Unauthorized
+from raftkv_server.auth import Authenticator, LimitedStore, RateLimited, SignInPending, SubjectNotSet, Unauthorized
 from raftkv_transport_etcd.calls.delays import delay
 from raftkv_transport_etcd.connections.exchange import SMALL_BYTES, Exchange
 from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Head
+from raftkv_transport_etcd.counters import CallCounters
 from raftkv_transport_etcd.failures import Failure, failure_of
 from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT, ServerStreaming, Streaming, Unary
 
@@ -30,6 +31,8 @@ just that time, and would give their watches up."""
 
 class Codec(Protocol):
     """Carries calls as gRPC or as JSON. Methods that read raise InvalidRequest for a malformed request."""
+
+    counters: CallCounters | None
 
     def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
         """Read the only request from a complete body."""
@@ -60,6 +63,7 @@ class BaseRoute:
 
     def __init__(self, codec: Codec, authenticator: Authenticator) -> None:
         self.codec = codec
+        self.counters = codec.counters
         self._authenticator = authenticator
 
     def admit(self, exchange: Exchange) -> LimitedStore:
@@ -72,6 +76,8 @@ class BaseRoute:
         except Unauthorized as error:
             if head.token:
                 raise
+            if isinstance(error, SubjectNotSet) and head.is_grpc:  # the gateway's clients log in after etcd's text
+                raise Unauthorized(str(error), code="subject_not_set") from None
             raise Unauthorized(str(error), code="no_token") from None
         if not (self._authenticator.is_open or connection.is_closing):
             connection.worker.shares.assign(connection, store.share)
@@ -215,6 +221,7 @@ class _Call(Generic[RequestT]):
         self._method = method
         self.drained = exchange.drained
         self.fail = exchange.fail
+        self.user_agent = exchange.head.user_agent
 
     async def receive(self) -> list[RequestT]:
         exchange = self._exchange

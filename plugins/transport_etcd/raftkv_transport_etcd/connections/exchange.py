@@ -19,6 +19,7 @@ from raftkv_server.auth import SignInPending
 from raftkv_server.frontend.connections import CROWDED, node_stopping
 from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.heads import Fields, Head
+from raftkv_transport_etcd.counters import CallCounters
 
 __all__ = ["AHEAD_BYTES", "BODY_BYTES_MAX", "SMALL_BYTES", "Exchange", "Route"]
 
@@ -41,6 +42,8 @@ class Route(Protocol):
     """Once it has begun, it runs to its end although the client has left."""
     waits: bool
     """It may run for any time, so a stop does not wait for it."""
+    counters: CallCounters | None
+    """None unless it serves gRPC."""
     small_bytes: int
     """A body up to this size is taken before `admit`. At least `SMALL_BYTES`."""
 
@@ -159,6 +162,8 @@ class Exchange(ABC):
     def open(self) -> None:
         worker = self.worker
         worker.metrics["requests_total"] += 1
+        if (counters := self.route.counters) is not None:
+            worker.metrics[counters.started] += 1
         worker.open_count += 1
         self.connection.open_count += 1
         streams_max = worker.settings.streams_max
@@ -210,6 +215,8 @@ class Exchange(ABC):
             self.body = b""  # a closed connection may stay in memory until the next garbage collection
         if not self.is_answered:
             self.is_answered = True
+            if (counters := self.route.counters) is not None:
+                self.worker.metrics[counters.cancelled] += 1
             self._interrupt()
         if self._held_bytes and self not in self.worker.running:
             self._hold(0)

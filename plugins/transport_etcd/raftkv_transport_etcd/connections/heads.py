@@ -25,6 +25,7 @@ class Head(NamedTuple):
     """The client wants a stream to end when this node has no leader."""
     is_from_browser: bool
     query: bytes
+    user_agent: bytes
 
 
 def head_of(method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]) -> Head:
@@ -42,6 +43,7 @@ def head_of(method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]
         b"true" in (found.get(b"hasleader"), found.get(b"grpc-metadata-hasleader")),
         b"origin" in found,
         query,
+        found.get(b"user-agent", b""),
     )
 
 

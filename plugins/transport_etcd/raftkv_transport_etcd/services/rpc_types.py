@@ -19,6 +19,8 @@ RequestT = TypeVar("RequestT", bound=Message)
 class Call(Protocol[RequestT]):
     """A stream, over gRPC or as JSON. Its task is cancelled when the client leaves."""
 
+    user_agent: bytes
+
     async def receive(self) -> list[RequestT]:
         """Wait for the next requests, in order. Returns [] when the client will send no more."""
 

@@ -2,6 +2,8 @@
 
 As in etcd, a caller that is no admin may only read its own record and its own roles, and learns nothing else from an
 error. A change waits only for the members in reach, because etcd's tools give up after five seconds.
+
+etcd gives permissions only through roles, so those from `raftkv token add` appear as read-only *virtual* roles.
 """
 
 from __future__ import annotations
@@ -13,13 +15,14 @@ from typing import Final
 from raftkv_core import commands
 from raftkv_core.commands import ROOT_ROLE, Permission
 from raftkv_core.errors import InvalidRequest, Refused
-from raftkv_server.auth import Administration, Authenticator, LimitedStore
+from raftkv_server.auth import Administration, Authenticator, LimitedStore, VisibleRoles
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
 
 __all__ = ["ROOT_USER", "Users"]
 
 ROOT_USER: Final = "root"
+_VIRTUAL_PREFIX: Final = "raftkv:"
 _SALT_END: Final = 29
 """Where the salt ends in a bcrypt hash. Its last letter holds only two bits."""
 _EVERYTHING: Final = Permission(b"", b"\0", writes=True)
@@ -53,10 +56,12 @@ class Users:
         return await self._change(store, commands.user_create(request.name, password_hash, int(time.time())))
 
     async def get(self, store: LimitedStore, request: pb.AuthNameRequest) -> pb.AuthRolesResponse:
-        roles = (await store.roles()).of_users.get(request.name)
+        visible = await store.roles()
+        roles = visible.of_users.get(request.name)
         if roles is None:
             store.require("admin")
             raise Refused("there is no such user; `etcdctl user list` shows the users", code="no_such_name")
+        roles = [*roles, *_virtual_roles(visible, request.name)]
         return pb.AuthRolesResponse(header=await self._header(), roles=roles)
 
     async def list_users(self, store: LimitedStore, _request: pb.AuthEmptyRequest) -> pb.AuthUserListResponse:
@@ -87,6 +92,11 @@ class Users:
         store.require("admin")
         if request.role == ROOT_ROLE:
             self._protect_root(request.name)
+        if request.role.startswith(_VIRTUAL_PREFIX):
+            visible = await store.roles()
+            if request.role in _virtual_roles(visible, request.name).keys() - visible.of_users.get(request.name, ()):
+                message = "this role stands for the user's own permissions; remove them with `raftkv token remove`"
+                raise Refused(message, code="virtual_role")
         return await self._change(store, commands.role_revoke(request.role, request.name))
 
     def _protect_root(self, name: str) -> None:
@@ -100,7 +110,11 @@ class Users:
         return await self._change(store, commands.role_create(request.name))
 
     async def get_role(self, store: LimitedStore, request: pb.AuthRoleRequest) -> pb.AuthRoleGetResponse:
-        permissions = (await store.roles()).permissions.get(request.role)
+        visible = await store.roles()
+        permissions = visible.permissions.get(request.role)
+        user = request.role.removeprefix(_VIRTUAL_PREFIX).partition(":")[0]
+        if (own := _virtual_roles(visible, user).get(request.role)) is not None:
+            permissions = [*(permissions or ()), *own]  # a real role of this name must not hide them
         if permissions is None:
             store.require("admin")
             raise Refused("there is no such role; `etcdctl role list` shows the roles", code="no_such_role")
@@ -137,6 +151,19 @@ class Users:
         store.require("admin")
         permission = Permission(request.key, request.range_end)
         return await self._change(store, commands.permissions_remove(request.role, [permission]))
+
+
+def _virtual_roles(visible: VisibleRoles, name: str) -> dict[str, list[Permission]]:
+    """Return the roles that stand for a user's own permissions."""
+    if (own := visible.own.get(name)) is None:
+        return {}
+    rules = [Permission.of_rule(rule, writes=rule in own.write) for rule in sorted({*own.read, *own.write})]
+    roles = {"rules": rules} if rules else {}
+    if own.backup:
+        roles["backup"] = []
+    if own.metrics:
+        roles["metrics"] = []
+    return {f"{_VIRTUAL_PREFIX}{name}:{kind}": permissions for kind, permissions in roles.items()}
 
 
 def _decode_hash(encoded: str) -> str:

@@ -23,7 +23,7 @@ from raftkv_transport_etcd.services.events import EventOptions, Events
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.rpc_types import Call
 
-__all__ = ["Watch", "WatchGroups"]
+__all__ = ["SEND_COST", "Watch", "WatchGroups"]
 
 SEND_COST: Final = 10
 """The work of sending a small response, in the units of `Pacer`. Each KiB costs one more."""
@@ -36,6 +36,7 @@ class Watch:
 
     __slots__ = (
         "after",
+        "began_after",
         "call",
         "encoded_id",
         "held",
@@ -72,6 +73,7 @@ class Watch:
         """The client wants no event up to this revision, which may lie in the future."""
         self.after = self.skips if request.start_revision > 0 else revision
         """The client has every event that it wants up to this revision, which this node may not have yet."""
+        self.began_after = self.after
         self.sent = 0
         """The revision of the last event or progress notification."""
         self.quiet_since = monotonic()
@@ -81,6 +83,11 @@ class Watch:
         self.is_ended = False
         self.left: asyncio.Future[None]
         """Done when it has left its group."""
+
+    @property
+    def resumes_after(self) -> int:
+        """The revision after which the client would resume on a new stream."""
+        return self.sent or self.began_after
 
     def skip_quiet_part(self, page: ChangesPage) -> None:
         """Move up to the first change in the next page that the watch lacks, so that a compaction below that does not

@@ -12,6 +12,7 @@ from raftkv_server.frontend.requests import KeyRange, Pacer
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
+from raftkv_transport_etcd.services.idle_watches import IdleWatches
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.progress import Progress
 from raftkv_transport_etcd.services.rows import span_of
@@ -37,6 +38,7 @@ class Watches:
     def __init__(self, node: Node, settings: EtcdSettings, metrics: SharedMetrics) -> None:
         self.node = node
         self.groups = WatchGroups(node, settings.progress_s)
+        self.idle = IdleWatches(node)
         self.metrics = metrics
         self.watches_max = settings.watches_max
 
@@ -123,6 +125,7 @@ class _Stream:
         watch = Watch(self._call, watch_id, request, span, revision=revision, moved=self._progress.moved)
         self._send(revision, pb.WatchResponse(watch_id=watch_id, created=True))
         self._watches[watch_id] = watch
+        self._shared.idle.add(watch, self._store)
         self._tasks[watch_id] = asyncio.ensure_future(self._run(watch_id, watch, revision))
         self._shared.metrics["watches"] += 1
         return watch_id
@@ -200,7 +203,9 @@ class _Stream:
     def _forget(self, watch_id: int) -> asyncio.Task[None]:
         self._shared.metrics["watches"] -= 1
         self._closers.pop(watch_id)()
-        self._watches.pop(watch_id).is_ended = True
+        watch = self._watches.pop(watch_id)
+        watch.is_ended = True
+        self._shared.idle.remove(watch)
         self._progress.moved.set()
         return self._tasks.pop(watch_id)
 

@@ -18,6 +18,7 @@ from raftkv_transport_etcd.calls.router import Router
 from raftkv_transport_etcd.connections.client_socket import ClientSocket, Worker
 from raftkv_transport_etcd.connections.http1 import Http1
 from raftkv_transport_etcd.connections.http2 import Http2
+from raftkv_transport_etcd.counters import CALL_COUNTERS
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.methods import methods_of
 from raftkv_transport_etcd.services.node import Node
@@ -54,6 +55,8 @@ class EtcdTransport(InProcessTransport):
         self._worker = Worker(settings, self.figures)
         connect = partial(ClientSocket, self._worker, partial(Http1, router.route), partial(Http2, router.route))
         self.figures["connections"] = self.figures["watches"] = 0  # a killed worker left its own
+        for counters in CALL_COUNTERS.values():
+            counters.cancel_open_calls(self.figures)
         await self._access.start()
         self._acceptor = Acceptor(
             settings,

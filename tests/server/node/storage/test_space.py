@@ -35,8 +35,8 @@ from raftkv_server.node.writes.formats import check_format
 
 Virtual = Callable[[Any], Any]
 
-REPORTED = [1, 3, 4, 5, 6, 7, 8, 9, 4_096, 1_572_864]
-"""The formats that a member reads, then the longest key and the largest value that its storage holds."""
+REPORTED = [1, 3, 4, 5, 6, 7, 8, 9, 10, 4_096, 1_572_864, (1 << 40) + (2 << 20)]
+"""The formats that a member reads, the longest key and largest value that it holds, and its budget for removals."""
 
 
 class Store(MemoryStorage):
@@ -57,7 +57,7 @@ class Bench:
         self.machine.apply(0, [tape.genesis()])
         self.proposed: list[tuple[bytes, asyncio.Future[Outcome]]] = []
         self.disk_free = 1 << 30
-        self.committer = SimpleNamespace(logged_bytes=0, check_at_bytes=0)
+        self.committer = SimpleNamespace(logged_bytes=0, check_at_bytes=0, limit_buffer=lambda _bytes_max: None)
         self.members = ["node1", "node2"]
         self.learners: list[str] = []
         self.away: list[str] = []
@@ -547,7 +547,7 @@ def test_an_observer_keeps_its_full_disk_to_itself(virtual: Virtual, tape: Any, 
         bench = Bench(tape, logger)
         bench.members, bench.storage.free = ["node2"], 999
         bench.space.poll()
-        assert await bench.apply() == [[Op.REPORT, None, "node1", REPORTED, False, False]]
+        assert await bench.apply() == [[Op.REPORT, None, "node1", REPORTED[:-1], False, False]]
         assert bench.space.growth_refused()
 
     virtual(work())

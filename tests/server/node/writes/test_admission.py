@@ -77,6 +77,7 @@ class Bench:
             self.check,
             SimpleNamespace(add=lambda batch, _lease, _author: self.queue.add(batch)),
             size_gate=SimpleNamespace(),
+            removals=SimpleNamespace(concerns=lambda _operation: False),
             value_bytes=value_bytes,
             check_format=self._check_format,
             logger=self.logger,

@@ -107,16 +107,16 @@ def new(tmp_path: Path) -> Iterator[Leader]:
 
 @pytest.fixture
 def leader(new: Leader) -> Leader:
-    """The leader of a cluster with format 9, at 1,002 seconds."""
+    """The leader of a cluster with format 10, at 1,002 seconds."""
     new.report("a", OURS)
     new.report("b", OURS)
     new.wait(1.75)
-    assert new.proposed == [Op.FORMAT_9]
+    assert new.proposed == [Op.FORMAT_10]
     new.proposed.clear()
     return new
 
 
-def test_a_new_cluster_gets_format_9_when_all_members_have_reported(new: Leader) -> None:
+def test_a_new_cluster_gets_format_10_when_all_members_have_reported(new: Leader) -> None:
     """Of the changes until then, only those of the last second get a time."""
     new.report("a", OURS)
     new.put(60)
@@ -124,7 +124,7 @@ def test_a_new_cluster_gets_format_9_when_all_members_have_reported(new: Leader)
     assert new.proposed == []
     new.report("b", OURS)
     new.wait(2)
-    assert (new.node.machine.state.form, new.times()) == (9, [None, 1_060_250])
+    assert (new.node.machine.state.form, new.times()) == (10, [None, 1_060_250])
 
 
 @pytest.mark.parametrize("form", [5, 6, 7])
@@ -139,7 +139,7 @@ def test_a_new_cluster_with_an_older_member_stays_at_its_format(new: Leader, for
 
 @pytest.mark.parametrize("keys", [0, 1])
 def test_a_restored_store_keeps_format_5(new: Leader, keys: int) -> None:
-    """Although all members read format 9. That holds for a store without keys too, and for `recover`."""
+    """Although all members read format 10. That holds for a store without keys too, and for `recover`."""
     node = new.node
     node.do(c.format_5(), *[c.put(b"k", b"")] * keys)
     node.install(node.stream())
@@ -260,7 +260,7 @@ def test_a_node_gives_times_to_its_workers(run: Run, connected: Any, eventually:
 
     async def work() -> None:
         async with connected() as (node, store):
-            await eventually(lambda: node.parts.machine.state.form == 9)
+            await eventually(lambda: node.parts.machine.state.form == 10)
             await asyncio.gather(store.propose(c.put(b"a", b"1")), store.propose(c.delete(b"a")))
             await eventually(lambda: node.parts.machine.times.revision == 2)
             deleted, put = (await store.history(b"a")).versions

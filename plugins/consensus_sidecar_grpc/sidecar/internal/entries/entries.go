@@ -15,7 +15,7 @@ const (
 	bodyAt    = headBytes + 4
 	// FormatLeast and FormatMost are the oldest and newest format that are accepted.
 	FormatLeast = 2
-	FormatMost  = 9
+	FormatMost  = 10
 )
 
 // BytesMax is the size of the largest entry (raftkv_core/limits.py).

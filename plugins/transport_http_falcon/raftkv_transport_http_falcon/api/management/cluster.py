@@ -164,8 +164,8 @@ class UpgradeResource(Resource):
     async def on_post(self, req: Request, resp: Response) -> None:
         timeout_s = req.timeout_s
         await req.store.audit({"event": "upgrade_request"})
-        await req.propose(commands.format_9(), timeout_s=timeout_s)
-        resp.set_header("raftkv-format", "9")
+        await req.propose(commands.format_10(), timeout_s=timeout_s)
+        resp.set_header("raftkv-format", "10")
         resp.status = 204
 
 

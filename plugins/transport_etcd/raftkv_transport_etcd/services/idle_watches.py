@@ -1,0 +1,120 @@
+"""Keeps idle watches resumable although the store compacts its history by itself, which etcd does not.
+
+A client resumes after the last revision that it received. So a watch gets an unrequested progress notification once
+that revision is halfway through the history, by revisions or by bytes. etcd sends none, so they must stay rare.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftkv_core.errors import Compacted, RequestError, StorageError
+from raftkv_server.auth import LimitedStore
+from raftkv_server.frontend.requests import Pacer
+from raftkv_transport_etcd.generated.etcd_pb2 import WatchResponse
+from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.watch_groups import SEND_COST, Watch
+
+__all__ = ["IdleWatches"]
+
+POLL_INTERVAL_S: Final = 0.5
+COMPACTED_POLLS: Final = 30
+"""A full disk or a client may compact ahead of the limits, even every second. The watches behind such a compaction
+are notified only after this many polls."""
+_EXEMPT_AGENT: Final = b"grpc-python/"
+"""python-etcd3 never resumes a watch, and its locks and `watch_once` raise IndexError at an empty response."""
+_UNLIMITED: Final = 1 << 61
+"""With higher limits, compaction is left to the clients, as in etcd."""
+
+
+class IdleWatches:
+    """Polls the history for all watches of a worker, while there are any."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._stores: dict[Watch, LimitedStore] = {}
+        self._task: asyncio.Task[None]
+        self._oldest = 0
+        """No watch would resume before this revision."""
+        self._safe_at = 0
+        """The store's revision when no watch was at risk."""
+        self._compacted_polls = 0
+
+    def add(self, watch: Watch, store: LimitedStore) -> None:
+        if watch.call.user_agent.startswith(_EXEMPT_AGENT) and not watch.wants_progress:
+            return
+        if not self._stores:
+            self._task = asyncio.ensure_future(self._run())
+        if not self._stores or watch.resumes_after < self._oldest:
+            self._oldest, self._safe_at = watch.resumes_after, 0
+        self._stores[watch] = store
+
+    def remove(self, watch: Watch) -> None:
+        if self._stores.pop(watch, None) is not None and not self._stores:
+            self._task.cancel()
+            del self._task
+
+    async def _run(self) -> None:
+        while self._stores:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            with suppress(RequestError, StorageError):  # the watches report a node that is down or corrupt
+                await self._poll()
+
+    async def _poll(self) -> None:
+        store = self._node.store
+        newest = await self._node.local_revision()
+        is_compacted = self._oldest < store.standing().compacted
+        self._compacted_polls = self._compacted_polls + 1 if is_compacted else 0
+        if newest <= self._oldest or (newest == self._safe_at and not is_compacted):
+            return
+        limits, oldest = await store.history_room(newest), self._oldest
+        if min(limits) < _UNLIMITED and await self._is_at_risk(oldest, limits):
+            await self._notify_before(await self._first_safe(newest, limits))
+        elif oldest == self._oldest:
+            self._safe_at = newest
+
+    async def _is_at_risk(self, revision: int, limits: tuple[int, int]) -> bool:
+        store = self._node.store
+        compacted = store.standing().compacted
+        if revision < compacted and self._compacted_polls >= COMPACTED_POLLS:
+            return True
+        try:
+            revisions_left, bytes_left = await store.history_room(max(revision, compacted))
+        except Compacted:  # the history is moving on
+            return True
+        revisions_left -= max(0, compacted - revision)
+        return 2 * revisions_left <= limits[0] or 2 * bytes_left <= limits[1]
+
+    async def _first_safe(self, newest: int, limits: tuple[int, int]) -> int:
+        """Bisect for the oldest revision in the newer half of the history."""
+        at_risk, safe = self._oldest, newest
+        while safe - at_risk > 1:
+            middle = (at_risk + safe) // 2
+            if await self._is_at_risk(middle, limits):
+                at_risk = middle
+            else:
+                safe = middle
+        return safe
+
+    async def _notify_before(self, safe: int) -> None:
+        await self._node.store.progress()
+        pacer = Pacer()
+        for watch, store in [*self._stores.items()]:
+            if is_at_risk := watch.resumes_after < safe:
+                self._notify(watch, store)
+            if pacer.is_due(SEND_COST if is_at_risk else 1):
+                await asyncio.sleep(0)
+        self._oldest = min((watch.resumes_after for watch in self._stores), default=safe)
+        self._compacted_polls = 0
+
+    def _notify(self, watch: Watch, store: LimitedStore) -> None:
+        """Send the revision up to which the client has all events. A watch that is behind waits for a later poll."""
+        if watch.is_ended or not watch.is_in_group or watch.held is not None or watch.call.is_congested:
+            return
+        start, end = watch.span
+        revision = store.quiet_until(watch.after, start=start, end=end)
+        if revision > watch.resumes_after:
+            watch.after = watch.sent = revision
+            watch.call.send(WatchResponse(header=self._node.header(revision)).SerializeToString() + watch.encoded_id)

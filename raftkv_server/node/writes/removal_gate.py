@@ -1,0 +1,217 @@
+"""Keeps removals of keys within the free space of the fullest voter. With ample space, commands skip this gate.
+
+Apply must give the same result on all members, so it cannot consider space. Instead, a removal is measured before it
+is proposed, and weighed so that the removals of one entry fit together. If it cannot fit, a client's removal is
+refused and an expiry is split. Large removals run one at a time, and small ones pass them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftkv_core import commands
+from raftkv_core.commands.entries import ENTRY_WEIGHT_MAX
+from raftkv_core.commands.typed.base import TypedOperation
+from raftkv_core.commands.typed.leases import Expire, ExpirePart, LeaseEnd
+from raftkv_core.errors import InvalidRequest, Overloaded, RequestError, Unavailable, node_stopping
+from raftkv_core.limits import WIDE_KEYS_MAX
+from raftkv_core.values import Outcome
+from raftkv_server.fsm.keys.wide import ROW_BYTES, STEP_ROWS
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.reads.barrier import ReadBarrier
+from raftkv_server.node.storage.committer import Committer
+from raftkv_server.node.storage.removal_space import AMPLE_BYTES, ONE_KEY_BYTES_MAX, deletes_of, needed_bytes
+from raftkv_server.node.storage.space import SpaceMonitor
+from raftkv_server.node.writes.batches import Batch, Sink
+from raftkv_server.node.writes.revokes import catch_up
+
+__all__ = ["RemovalGate"]
+
+SMALL_KEYS_MAX: Final = 256
+"""A small removal has at most this many keys, and fits into the lowest budget."""
+WAITING_BYTES_MAX: Final = 64 << 20
+_TASK_BYTES: Final = 4 << 10
+"""The memory of a waiting removal, besides its command."""
+
+Forward = Callable[[Batch], None]
+
+
+class _Fit(NamedTuple):
+    """The first keys of a removal that are within a limit, and the space that they need."""
+
+    keys: int
+    size_bytes: int
+    is_whole: bool
+
+
+class _SignallingSink:
+    """Passes the result of one command on, and sets `ended`."""
+
+    def __init__(self, sink: Sink) -> None:
+        self._sink = sink
+        self.ended = asyncio.Event()
+
+    def resolved(self, batch: Batch, outcomes: list[Outcome]) -> None:
+        self.ended.set()
+        self._sink.resolved(batch, outcomes)
+
+    def failed(self, batch: Batch, error: RequestError) -> None:
+        self.ended.set()
+        self._sink.failed(batch, error)
+
+
+class RemovalGate:
+    def __init__(
+        self,
+        machine: StateMachine,
+        space: SpaceMonitor,
+        committer: Committer,
+        barrier: ReadBarrier,
+        *,
+        now: Callable[[], float],
+    ) -> None:
+        """`barrier` waits for apply, and is closed with this object. `now` is the clock of the batches' deadlines."""
+        self._machine = machine
+        self._space = space
+        self._committer = committer
+        self._barrier = barrier
+        self._now = now
+        self._large = asyncio.Lock()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._unsent: set[Batch] = set()
+        self._waiting_bytes = 0
+        self._step_rows = 0
+        """Rows that all measurements have read since they last paused."""
+
+    def concerns(self, operation: TypedOperation) -> bool:
+        """Return whether the operation must pass this gate."""
+        if self._space.removal_budget is None:
+            return False
+        return isinstance(operation, LeaseEnd) or bool(deletes_of(operation))
+
+    def add(
+        self,
+        batch: Batch,
+        operation: TypedOperation,
+        forward: Forward,
+        was_applied: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Forward a batch of one removal, or fail it. `was_applied` returns whether it is a retry that apply only
+        answers."""
+        deletes = deletes_of(operation)
+        bytes_max = len(deletes) * ONE_KEY_BYTES_MAX
+        if deletes and bytes_max <= self._budget and not any(each.is_range() for each in deletes):
+            forward(self._weigh(batch, bytes_max))
+        elif self._waiting_bytes >= WAITING_BYTES_MAX and not isinstance(operation, Expire):
+            batch.fail(Overloaded("too many deletes are waiting while free space is short; retry later"))
+        else:
+            self._unsent.add(batch)
+            self._waiting_bytes += batch.bytes + _TASK_BYTES
+            task = asyncio.get_running_loop().create_task(self._admit(batch, operation, forward, was_applied))
+            self._tasks.add(task)
+            task.add_done_callback(partial(self._end, batch))
+
+    async def close(self) -> None:
+        """Refuse the removals that are still waiting."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._barrier.close()
+
+    @property
+    def _budget(self) -> int:
+        return self._space.removal_budget or AMPLE_BYTES
+
+    def _weigh(self, batch: Batch, size_bytes: int) -> Batch:
+        share = min(ENTRY_WEIGHT_MAX, -(-size_bytes * ENTRY_WEIGHT_MAX // self._budget))
+        batch.weights = [max(share, *(batch.weights or [1]))]
+        return batch
+
+    def _end(self, batch: Batch, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        self._waiting_bytes -= batch.bytes + _TASK_BYTES
+        if batch in self._unsent:
+            self._unsent.remove(batch)
+            error = node_stopping() if task.cancelled() else task.exception()
+            if not isinstance(error, RequestError):
+                error = Unavailable(f"the keys to remove could not be read ({error!r}); run `raftkv doctor`")
+            batch.fail(error)
+
+    async def _admit(
+        self, batch: Batch, operation: TypedOperation, forward: Forward, was_applied: Callable[[], bool]
+    ) -> None:
+        if not isinstance(operation, Expire) and not await catch_up(self._barrier, batch.deadline, self._now):
+            raise _too_late()
+        fit = await self._measure(operation, ONE_KEY_BYTES_MAX, SMALL_KEYS_MAX)
+        if fit.is_whole:
+            self._unsent.remove(batch)
+            forward(self._weigh(batch, fit.size_bytes))
+            return
+        try:
+            await asyncio.wait_for(self._large.acquire(), batch.deadline - self._now())
+        except asyncio.TimeoutError:
+            raise _too_late() from None
+        try:
+            fitting = await self._fit_large(batch, operation, was_applied)
+            fitting.sink = sink = _SignallingSink(batch.sink)
+            self._unsent.remove(batch)
+            forward(fitting)
+            await sink.ended.wait()
+        finally:
+            self._large.release()
+
+    async def _fit_large(self, batch: Batch, operation: TypedOperation, was_applied: Callable[[], bool]) -> Batch:
+        """Return the batch to propose, going by the space that earlier commands have left. Raises RequestError."""
+        await self._committer.visible(self._machine.applied.index)
+        self._space.measure()
+        budget = self._budget
+        fit = await self._measure(operation, budget, WIDE_KEYS_MAX)
+        if fit.is_whole or was_applied():
+            return self._weigh(batch, fit.size_bytes)
+        if not isinstance(operation, Expire):
+            raise _too_large(operation, fit, budget)
+        if self._machine.state.form >= ExpirePart.form:
+            part = commands.expire_part(operation.lease, operation.expiry_ms, fit.keys)
+            batch = Batch(batch.sink, batch.token, [part], batch.deadline)
+        return self._weigh(batch, budget)
+
+    async def _measure(self, operation: TypedOperation, bytes_max: int, keys_max: int) -> _Fit:
+        keys = size_bytes = 0
+        await self._pace(operation.count_parts())
+        for needed in needed_bytes(self._machine, operation):
+            if keys == keys_max or size_bytes + needed > bytes_max:
+                return _Fit(keys, size_bytes, is_whole=False)
+            keys += 1
+            size_bytes += needed
+            await self._pace(1 + needed // ROW_BYTES)
+        return _Fit(keys, size_bytes, is_whole=True)
+
+    async def _pace(self, rows: int) -> None:
+        """Limit the rows that all measurements together read in one event loop iteration."""
+        while self._step_rows >= STEP_ROWS:  # noqa: ASYNC110 - `_begin_step` is already scheduled
+            await asyncio.sleep(0)
+        self._step_rows += rows
+        if self._step_rows >= STEP_ROWS:
+            asyncio.get_running_loop().call_soon(self._begin_step)
+            await asyncio.sleep(0)
+
+    def _begin_step(self) -> None:
+        self._step_rows = 0
+
+
+def _too_late() -> Unavailable:
+    return Unavailable("the deadline passed before the removal could be checked against the free space; retry later")
+
+
+def _too_large(operation: TypedOperation, fit: _Fit, budget: int) -> InvalidRequest:
+    """Clients split their transactions after this code, also those of older releases."""
+    remedy = "Let the lease expire, or first delete its keys" if isinstance(operation, LeaseEnd) else "Delete them"
+    return InvalidRequest(
+        f"not enough free space to remove these keys at once: their values move into the history, and the fullest "
+        f"member has space for {fit.keys} of them ({budget >> 20} MiB). {remedy} in parts, as "
+        "`raftkv delete --prefix PREFIX` does",
+        code="too_large",
+    )
