@@ -30,6 +30,7 @@ from raftkv_core.errors import (
     LogDamaged,
     MachineFault,
     RaftkvError,
+    StorageError,
     StreamNeeded,
 )
 from raftkv_core.interfaces.transport import Finding, InProcessTransport, Store
@@ -193,7 +194,7 @@ class NodeRuntime:
             await self._start_read_only(str(error))
             if not self.parts.machine.history_id:  # there is no data to serve
                 raise
-        except DataDirectoryError as error:
+        except (DataDirectoryError, StorageError) as error:  # a replay may wait for a commit that fails
             if self._parts is None or not self._parts.full:
                 raise
             await self._start_read_only(str(error))
