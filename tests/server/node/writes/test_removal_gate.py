@@ -143,6 +143,7 @@ def test_store_recovers_from_a_logged_delete_that_does_not_fit(run, full_node, s
             with pytest.raises(NodeFailed, match="size limit"):
                 await crash()
         async with start_node(storage=SMALL) as node:
+            assert (await node.store.get(b"k00"))[0] is None
             await check_recovery(node)
 
     run(work())
