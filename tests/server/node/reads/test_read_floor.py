@@ -424,8 +424,9 @@ def test_stale_reads_continue_on_stalled_storage(run, member, monkeypatch):
 
     async def work():
         async with member() as (at, worker_store):
-            with monkeypatch.context() as stalled:
-                stalled.setattr(at.node.parts.state.committer, "_paused", True)
+            async with AsyncExitStack() as stalled:
+                await at.node.parts.state.committer.pause()
+                stalled.callback(at.node.parts.state.committer.resume)
                 revision = (await worker_store.get(b"a"))[1].revision
                 for store in (worker_store, at.node.store, await at.worker("socket")):
                     for limit in (10, 1_000):
