@@ -423,16 +423,15 @@ def test_stale_reads_continue_on_stalled_storage(run, member, monkeypatch):
     monkeypatch.setattr(scheduler, "COMMIT_WAIT_S", 0.001)
 
     async def work():
-        async with member() as (at, worker_store):
-            async with AsyncExitStack() as stalled:
-                await at.node.parts.state.committer.pause()
-                stalled.callback(at.node.parts.state.committer.resume)
-                revision = (await worker_store.get(b"a"))[1].revision
-                for store in (worker_store, at.node.store, await at.worker("socket")):
-                    for limit in (10, 1_000):
-                        page = await store.range(b"g", None, level="stale", limit=limit)
-                        assert ([key for key, _record in page.rows], page.info.revision) == ([b"old"], revision)
-                    assert (await store.get(b"a", level="stale"))[0].value == b"1"
-                assert "commits" not in at.cost()
+        async with member() as (at, worker_store), AsyncExitStack() as stalled:
+            await at.node.parts.state.committer.pause()
+            stalled.callback(at.node.parts.state.committer.resume)
+            revision = (await worker_store.get(b"a"))[1].revision
+            for store in (worker_store, at.node.store, await at.worker("socket")):
+                for limit in (10, 1_000):
+                    page = await store.range(b"g", None, level="stale", limit=limit)
+                    assert ([key for key, _record in page.rows], page.info.revision) == ([b"old"], revision)
+                assert (await store.get(b"a", level="stale"))[0].value == b"1"
+            assert "commits" not in at.cost()
 
     run(work())
