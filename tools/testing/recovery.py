@@ -16,12 +16,13 @@ INTERVAL_S: Final = 0.05
 
 def measure_recovery_s(requests: Sequence[Callable[[], bool]], *, began: float, limit_s: float) -> float:
     """Repeat the requests until all have succeeded quickly for `STEADY_S`. Return the time from `began` (monotonic)
-    to the end of the last slow or failed one, or `limit_s` if that is less."""
-    last_bad, steady_since = began, time.monotonic()
-    while time.monotonic() < steady_since + STEADY_S and last_bad < began + limit_s:
+    to the end of the last slow or failed one, or `limit_s` if that is less. The time before this call counts as
+    slow."""
+    last_bad = time.monotonic()
+    while time.monotonic() < last_bad + STEADY_S and last_bad < began + limit_s:
         for request in requests:
             sent = time.monotonic()
             if not request() or time.monotonic() - sent > NORMAL_S:
-                last_bad = steady_since = time.monotonic()
+                last_bad = time.monotonic()
         time.sleep(INTERVAL_S)
     return min(limit_s, last_bad - began)
