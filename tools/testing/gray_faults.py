@@ -11,11 +11,13 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftkv_testing.namespaces import Host, Network
+from raftkv_testing.waiting import wait_for
 
 __all__ = ["FAULTS", "LARGE_VALUE", "Victim", "firewall"]
 
@@ -68,11 +70,20 @@ def delay_fsyncs(seconds: float, victim: Victim) -> Iterator[None]:
     command = ["strace", "-qq", "-f", "-o", os.devnull, f"--trace={calls}", f"--inject={calls}:delay_exit={seconds}s"]
     with subprocess.Popen([*command, *(f"--attach={pid}" for pid in victim.pids)]) as tracer:  # noqa: S603
         try:
+            wait_for(lambda: all(map(_is_traced, victim.pids)), "strace to attach")
             yield
             if tracer.poll() is not None:
                 raise RuntimeError("strace ended early, so the disk was not slow")
         finally:
             tracer.terminate()
+
+
+def _is_traced(pid: int) -> bool:
+    """A process that has exited needs no tracer."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        status = Path(f"/proc/{pid}/status").read_text()
+        return "TracerPid:\t0\n" not in status or "zombie" in status
+    return True
 
 
 def drop_large_packets(victim: Victim) -> AbstractContextManager[None]:
