@@ -10,6 +10,7 @@ import warnings
 from typing import Any, Generic, TypeVar, cast
 
 from raftkv_client.blocks import Block
+from raftkv_client.delegation import DELEGATION
 from raftkv_client.ownership import Acquisition, Ledger, NeverAcquired
 from raftkv_client.steps.leases import Claim, Hold, LostFlag
 from raftkv_client.transactions import Compare
@@ -78,7 +79,7 @@ class Handle(Generic[F]):
             return self._ledger.leave(block.acquisition, self._bound) if block else self._ledger.release(self._bound)
         except NeverAcquired:  # an error in a `finally` would hide why `acquire` failed
             message = "nothing was released, as this caller did not acquire the lock; call `acquire()` before `try`"
-            warnings.warn(message, RuntimeWarning, stacklevel=4)
+            warnings.warn(message, RuntimeWarning, stacklevel=5 if DELEGATION.get() else 4)
             return []
 
 

@@ -6,15 +6,17 @@ row that matches applies:
 | caller                                     | `fence`, `token`, `lost` | `release()`                              |
 |--------------------------------------------|--------------------------|------------------------------------------|
 | uses the result of `with` or `acquire()`   | that claim, for ever     | that claim; RuntimeError if released     |
-| has a claim                                | its claim                | its claim                                |
+| has a claim                                | its claim                | its claim (2)                            |
 | failed in its last attempt                 | not held                 | nothing, with a warning                  |
 | had a claim that another caller released   | not held                 | RuntimeError (1)                         |
 | any other                                  | the oldest claim         | the oldest claim that `acquire()` made   |
 
 (1) With several holders, the claims of `acquire()` are interchangeable, so the last row applies.
+(2) Nothing, with a warning, if it is a block's claim and `acquire()` has failed inside that block.
 
 The end of a `with` block releases the claim of that block only. A caller is a thread or task in one `contextvars`
-context. Subtasks and `asyncio.to_thread` act for their parent until they make an attempt of their own.
+context. Subtasks and `asyncio.to_thread` act for their parent until they make an attempt of their own. If a task
+hands `acquire` or `release` itself to a thread, the task is the caller: see `delegation.py`.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from weakref import WeakKeyDictionary, WeakSet, ref
 
+from raftkv_client.delegation import DELEGATION, Delegation
 from raftkv_client.errors import Held, Lost, RequestError
 from raftkv_client.forks import process_mutex
 from raftkv_client.steps.keepalive import Renewer
@@ -49,6 +52,9 @@ class _State(Enum):
     FAILED = auto()
     GRANTED = auto()
     RELEASED = auto()
+
+
+_ACTIVE: Final = _State.PENDING, _State.GRANTED
 
 
 class _Key:
@@ -86,6 +92,8 @@ class Acquisition(Generic[F]):
         self.runner = self.caller
         """Differs from `caller` if a subtask awaits the call, as in `asyncio.gather`."""
         self.is_for_block = hold.block is not None
+        self.is_delegated = False
+        """Whether a thread made it for a task."""
         self.resumed_by: Acquisition[F] | None = None
         """Set if this acquisition's block has released the lock and taken it again."""
 
@@ -121,7 +129,7 @@ class Ledger(Generic[F]):
     """
 
     def __init__(self, unused: Acquisition[F]) -> None:
-        self._last = unused
+        self._last = self._unused = unused
         self._granted: list[Acquisition[F]] = []
         """Not yet released, the oldest first."""
         self._blocks: set[Acquisition[F]] = set()
@@ -132,19 +140,32 @@ class Ledger(Generic[F]):
         self._attempts: WeakKeyDictionary[_Key, list[Acquisition[F]]] = WeakKeyDictionary()
         self._errors: WeakSet[RequestError] = WeakSet()
         """Those of failed attempts. A caller that is handling one has failed, even if a helper made the attempt."""
+        self._delegated: WeakKeyDictionary[Task[Any], list[Acquisition[F]]] | None = None
+        """Created on first use, as few programs use the blocking client's locks in tasks."""
+
+    def delegate(self, *, to_acquire: bool) -> Delegation | None:
+        """Return the record of the running task, which is looking up `acquire` or `release`."""
+        if (task := find_running_task()) is None:
+            return None
+        with process_mutex():
+            if self._delegated is None:
+                self._delegated = WeakKeyDictionary()
+            attempts = self._delegated.setdefault(task, []) if to_acquire else self._delegated.get(task)
+            return None if attempts is None else Delegation(self, attempts, self._choose_delegated(attempts))
 
     def register(self, attempt: Acquisition[F]) -> None:
         """Record an attempt in the caller's context, where it replaces those that are over."""
         known = self._read_context()
         if attempt not in known:
-            active = _State.PENDING, _State.GRANTED
-            kept = [each for each in known if each.state in active or each in self._blocks]
+            kept = [each for each in known if each.state in _ACTIVE or each in self._blocks]
             self._write_context([*kept, attempt])
 
     def start(self, attempt: Acquisition[F], *, blocking: bool) -> None:
         """Run an attempt on this thread or task. For a re-entry, raises RuntimeError, or without `blocking`, Held."""
         attempt.runner = _identify_caller()
         self.register(attempt)
+        if self._delegated:
+            self._credit_task(attempt, self._delegated)
         if attempt.hold.places > 1 and not attempt.is_for_block:  # a producer takes places for its workers
             return
         for each in self._read_context():
@@ -187,6 +208,8 @@ class Ledger(Generic[F]):
             own = self._find_own(bound)
             if (own or self._last).state in (_State.PENDING, _State.FAILED):
                 raise NeverAcquired
+            if own and own.is_for_block and not bound and self._has_acquire_failed():
+                raise NeverAcquired
             if own and (own.state is _State.GRANTED or own.is_for_block):
                 return self._remove(own)
             error = sys.exc_info()[1]
@@ -218,6 +241,44 @@ class Ledger(Generic[F]):
 
     def _find_own(self, bound: Acquisition[F] | None) -> Acquisition[F] | None:
         """Apply the first four rows of the table."""
+        own = self._find_in_context(bound)
+        if bound or not self._delegated:
+            return own
+        if own and own.state is _State.GRANTED and not own.is_delegated and own.caller == _identify_caller():
+            return own
+        return self._find_delegated() or own
+
+    def _find_delegated(self) -> Acquisition[F] | None:
+        """Return what the task means that makes this call, or that has handed it to this thread."""
+        delegation = self.delegate(to_acquire=False) or DELEGATION.get()
+        if delegation is None or delegation.ledger is not self:
+            return None
+        chosen = delegation.chosen
+        if chosen.state is _State.GRANTED or chosen is self._choose_delegated(delegation.attempts):
+            return chosen
+        return None  # the program has stored the method, and any caller may be using it
+
+    def _choose_delegated(self, attempts: list[Acquisition[F]]) -> Acquisition[F]:
+        granted = [each for each in attempts if each.state is _State.GRANTED]
+        return (granted or attempts or [self._unused])[-1]
+
+    def _credit_task(
+        self, attempt: Acquisition[F], delegated: WeakKeyDictionary[Task[Any], list[Acquisition[F]]]
+    ) -> None:
+        """Let an attempt replace those of its task that are over."""
+        with process_mutex():
+            if task := find_running_task():  # the task's context records this attempt
+                if not any(each.state in _ACTIVE for each in delegated.get(task, ())):
+                    delegated.pop(task, None)
+            elif (delegation := DELEGATION.get()) and delegation.ledger is self:
+                attempt.is_delegated = True
+                kept = [each for each in delegation.attempts if each.state in _ACTIVE]
+                delegation.attempts[:] = [*kept, attempt]
+
+    def _has_acquire_failed(self) -> bool:
+        return any(each.state is _State.FAILED and not each.is_for_block for each in self._read_context())
+
+    def _find_in_context(self, bound: Acquisition[F] | None) -> Acquisition[F] | None:
         attempts = [each.current for each in self._read_context()]
         caller = _identify_caller()
         if bound:

@@ -304,3 +304,83 @@ def test_locks_can_be_mocked():
         lock.acquire.assert_awaited_once()
 
     asyncio.run(main())
+
+
+def in_executor(function, *arguments):
+    return asyncio.get_running_loop().run_in_executor(None, function, *arguments)
+
+
+@pytest.mark.parametrize("failure", ["raises", "returns false", "never starts"])
+@pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor])
+def test_task_whose_thread_failed_releases_nothing(db, in_thread, failure):
+    """Two tasks hand `acquire` and `release` to the same pooled thread, and only the holder's release counts."""
+    lock = db.lock("a", ttl=TTL_S, wait=0)
+
+    async def request():
+        if failure == "raises":
+            with pytest.raises((Held, RuntimeError)):
+                await in_thread(lock.acquire)
+        elif failure == "returns false":
+            assert not await in_thread(lock.acquire, False)
+        else:
+            asyncio.to_thread(lock.acquire).close()
+        assert not db.txn([lock.fence]).succeeded
+        with releases_nothing():
+            await in_thread(lock.release)
+        with releases_nothing() as caught:
+            lock.release()
+        assert caught[0].filename == __file__
+
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        await in_thread(lock.acquire)
+        await asyncio.create_task(request())
+        assert db.txn([lock.fence]).succeeded
+        await in_thread(lock.release)
+
+    asyncio.run(main())
+    assert not lock.locked()
+
+
+def test_task_releases_its_claim_on_any_pooled_thread(db):
+    """What a thread did in earlier calls does not matter."""
+    lock = db.lock("a", ttl=TTL_S, wait=0)
+
+    async def main():
+        run = asyncio.get_running_loop().run_in_executor
+        with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+            for taking, releasing in ((first, second), (second, first)):
+                await run(taking, lock.acquire)
+                await run(releasing, lock.release)
+
+    asyncio.run(main())
+    assert not lock.locked()
+
+
+def test_methods_that_a_task_stored_serve_each_thread_separately(db):
+    """A module may keep a lock's methods, and uvicorn imports modules inside a task."""
+    lock = db.lock("a", ttl=TTL_S)
+
+    async def main():
+        acquire, release = lock.acquire, lock.release
+        with ThreadPoolExecutor(1) as holder, ThreadPoolExecutor(1) as loser:
+            for _ in range(2):
+                assert holder.submit(acquire, False).result()
+                assert not loser.submit(acquire, False).result()
+                with releases_nothing():
+                    loser.submit(release).result()
+                holder.submit(release).result()
+
+    asyncio.run(main())
+    assert not lock.locked()
+
+
+def test_failed_acquire_inside_a_block_does_not_release_the_block(db):
+    """A function with `finally: release()` is called by a holder."""
+    lock = db.lock("a", ttl=TTL_S)
+    with lock:
+        assert not lock.acquire(blocking=False)
+        with releases_nothing():
+            lock.release()
+        assert db.txn([lock.fence]).succeeded
+    assert not lock.locked()
