@@ -9,6 +9,7 @@ def get(connect: Connect, key: Key) -> None:
 from __future__ import annotations
 
 import inspect
+import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
@@ -169,6 +170,7 @@ class CliClient(Client):
         if (local := self._operations.nodes.local) and local.is_memory and chosen == url:
             raise client.InvalidRequest(f"{url} would be private to this command; use file:FOLDER, or {SERVE_IT}")
         self._operations.nodes.is_patient = timeout == TIMEOUT_S
+        self._operations.nodes.outage_log.grace_s = math.inf  # a command reports its failures itself
         self._example, self._token_file = example, tokens
         given = {"url": url, "token_file": tokens, "ca_file": authorities}
         self.options = [

@@ -54,11 +54,13 @@ class AsyncConnection(asyncio.Protocol):
         self._over: asyncio.Future[Response] | None = None
 
     def ask(self, data: bytes) -> asyncio.Future[Response]:
-        """Send a request. The future returns the answer, or raises OSError."""
-        self.answer = Response()
-        self.answer.route, self._is_complete = self.route, False
+        """Send a request, or without `data` resume the last one. The future returns the answer, or raises OSError."""
+        if data:
+            self.answer, self._is_complete = Response(self.route), False
         self._over = over = asyncio.get_running_loop().create_future()
-        if self.transport is None:
+        if self._is_complete:
+            over.set_result(self.answer)
+        elif self.transport is None:
             self.fail(BrokenAnswer("the connection was closed"))
         else:
             self.transport.write(data)
@@ -183,10 +185,15 @@ class AsyncPool:
         if not await semaphore.acquire(timeout):
             raise NotSent(f"all {self._maximum} connections to it were in use")
         try:
-            kept = None if node.is_removed() else _take(node, idle)
-            connection = kept or await _connect(node, min(until - time.monotonic(), rivals.silence_s), rivals)
+            if rivals.resumed:
+                connection = cast("AsyncConnection", rivals.resumed)
+            else:
+                kept = None if node.is_removed() else _take(node, idle)
+                connection = kept or await _connect(node, until - time.monotonic(), rivals)
             try:
                 answer = await self._ask(connection, data, until - time.monotonic(), rivals.silence_s)
+            except Silent:
+                raise
             except OSError as error:
                 node.routes.retire(connection.route)
                 may_want_tls = isinstance(error, ConnectionError) and node.may_want_tls(connection.answer)
@@ -273,7 +280,7 @@ async def _connect(node: Node, timeout: float, rivals: Rivals) -> AsyncConnectio
     task = asyncio.ensure_future(_open(node, made, timeout, rivals))
     try:
         if not (await asyncio.wait({task}, timeout=timeout + _LOCAL_GRACE_S if node.local else timeout))[0]:
-            raise NotSent("timed out")
+            raise NotSent("timed out") from TimeoutError()
         task.result()
     except BaseException as error:
         task.cancel()
@@ -293,6 +300,7 @@ async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals:
         local = await in_own_thread(node, node.local.connect, timeout)
         await loop.create_connection(lambda: connection, sock=local)
         return
+    timeout = min(timeout, rivals.silence_s)  # a slow look-up has the whole time, as a retry would be no faster
     with Race(node, await _look_up(node), timeout, rivals) as race:
         while (sock := race.winner()) is None:
             for rival in race.due_rivals():
@@ -302,7 +310,13 @@ async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals:
             await _writable(list(race.pending), wait)
     connection.route = node.routes.identify(sock)
     context, name = (node.tls.context(), node.host) if node.tls else (None, None)
-    await loop.create_connection(lambda: connection, sock=sock, ssl=context, server_hostname=name)
+    handshake_s = max(timeout, 0.001) if node.tls else None
+    try:
+        await loop.create_connection(
+            lambda: connection, sock=sock, ssl=context, server_hostname=name, ssl_handshake_timeout=handshake_s
+        )
+    except ConnectionAbortedError as error:  # that is how asyncio reports the handshake's timeout
+        raise TimeoutError(str(error)) from error
 
 
 async def _look_up(node: Node) -> Addresses:

@@ -6,6 +6,7 @@ an OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So 
 - After a failure, the next node is asked. Once all have failed, there is a pause, longer each time and partly random.
 - If a node is slow to accept a connection, the others are tried too, and the first to accept gets the request.
 - One address may lead to several nodes, so a silent request is repeated on a new connection (`overdue.py`).
+- A request for a lock may be silent for an hour, so the client checks meanwhile that its claim is in the queue.
 - A request that was certainly not applied is sent again if the server says that it may succeed.
 - So is one that may have been applied: it is idempotent, by nature or by its sequence number (`idempotency.py`).
 - A caller over its rate stays with its node, and waits as long as that says.
@@ -23,6 +24,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Generator, Mapping
+from functools import lru_cache
 from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 from raftkv_client.connections.deadlines import NODE_TIMEOUT_S, PATIENCE, REFUSAL_S, retry_needs_s, with_deadline
@@ -48,6 +50,8 @@ ATTEMPT_S: Final = NODE_TIMEOUT_S
 """How long to wait for a node before trying another node or connection."""
 ATTEMPT_MAX_S: Final = 1_000_000.0
 """Sockets accept timeouts of at most some weeks, but callers may pass more."""
+PROBE_INTERVAL_S: Final = REFUSAL_S
+"""The least silence before each `Call.probe`. By then, a working node has queued or refused the request."""
 PAUSE_S: Final = 0.05
 PAUSE_MAX_S: Final = 1.0
 RATE_PAUSE_MAX_S: Final = 5.0
@@ -74,6 +78,7 @@ class Call(Generic[T]):
         "may_overlap",
         "needs_outcome",
         "only_reads",
+        "probe",
         "read",
         "request",
         "sent",
@@ -121,6 +126,8 @@ class Call(Generic[T]):
         self.needs_outcome = needs_outcome and not self.only_reads
         self.may_overlap = True
         """Whether an attempt may stay open during the next."""
+        self.probe: Callable[[], Steps[bool]] | None = None
+        """During a long wait, asks over another connection whether the node may still be working on the request."""
         self.tried = 0
         self.sent = 0.0
         """When the last attempt began, or the one that succeeded, by the clock passed to `attempts`."""
@@ -141,8 +148,9 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
             node = nodes.current
             exchange = progress.begin_attempt(node)
             try:
-                if is_logging_requests():
-                    answer = yield from _exchange_and_log(exchange, progress.request, call.tried + progress.refusals)
+                if call.probe or is_logging_requests():
+                    steps = _exchange_and_probe(exchange, call)
+                    answer = yield from _log_exchange(steps, node, progress.request, call.tried + progress.refusals)
                 else:
                     answer = yield exchange
                 progress.check_origin(answer)
@@ -172,15 +180,6 @@ class _Progress:
 
     error: RequestError
     """The error of the last attempt, until `prepare_retry` has judged it."""
-    refusals = 0
-    """The attempts that were over the caller's rate."""
-    overdue: Overdue | None = None
-    _has_unknown_attempt = False
-    """Whether an attempt other than `overdue` may have been applied."""
-    _is_in_flight = False
-    _timeouts = 0
-    _answer_s = 0.0
-    """The least time for a further attempt, once a node has refused the write."""
 
     def __init__(self, nodes: Nodes, call: Call[Any], clock: Callable[[], float], began: float, until: float) -> None:
         self._nodes = nodes
@@ -190,6 +189,15 @@ class _Progress:
         self._until = until
         self._rivals = nodes.rivals
         self.sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
+        self.refusals = 0
+        """The attempts that were over the caller's rate."""
+        self.overdue: Overdue | None = None
+        self._has_unknown_attempt = False
+        """Whether an attempt other than `overdue` may have been applied."""
+        self._is_in_flight = False
+        self._timeouts = 0
+        self._answer_s = 0.0
+        """The least time for a further attempt, once a node has refused the write."""
 
     @property
     def _may_be_applied(self) -> bool:
@@ -202,7 +210,10 @@ class _Progress:
         call = self._call
         call.tried += 1
         call.sent = self._clock()
-        timeout_s, rivals = self._allot_time(min(ATTEMPT_MAX_S, max(self._until - call.sent, 0.001)))
+        left_s = self._until - call.sent
+        if not 0.001 <= left_s <= ATTEMPT_MAX_S:
+            left_s = min(ATTEMPT_MAX_S, max(left_s, 0.001))
+        timeout_s, rivals = self._allot_time(left_s)
         self._refused_epochs, self._is_in_flight = self._nodes.refused_epochs, True
         self._node, self._head, self.request = node, node.head, call.request
         if timeout_s < REFUSAL_S and call.needs_outcome:
@@ -212,21 +223,25 @@ class _Progress:
 
     def _allot_time(self, left_s: float) -> tuple[float, Rivals]:
         """Return the timeout and the rivals of an attempt, so that time remains for another node."""
-        call, share_s = self._call, left_s
-        if self._nodes.local:
+        call, nodes = self._call, self._nodes
+        if nodes.local:
             return left_s, self._rivals
-        has_one_address = len(self._nodes.all) == 1
-        if left_s > 1:
-            longest_s = ATTEMPT_S * (1 + self._timeouts) if has_one_address else ATTEMPT_S
-            share_s = min(longest_s, left_s / 2) * (PATIENCE if call.needs_outcome else 1.0)
-            share_s = min(left_s, call.waits + max(self._answer_s, share_s))
+        has_one_address = len(nodes.all) == 1
+        share_s = ATTEMPT_S * (1 + self._timeouts) if has_one_address else ATTEMPT_S
+        patience = PATIENCE if call.needs_outcome else 1.0
+        if left_s <= 1.0:
+            share_s = left_s
+        elif call.waits or self._answer_s or left_s < 2 * share_s:
+            share_s = min(left_s, call.waits + max(self._answer_s, min(share_s, left_s / 2) * patience))
+        else:  # the same result, but `min` and `max` would slow down every request
+            share_s *= patience
         if not has_one_address:
             return share_s, self._rivals
         if not call.may_overlap:  # it is cut off only when even a slow node would have responded
             return min(left_s, max(share_s, call.waits + REFUSAL_S)), self._rivals
         if self.overdue and self.overdue.is_open:
             return share_s, Rivals((), overdue=self.overdue)
-        return left_s, Rivals((), silence_s=share_s if share_s < left_s else math.inf)
+        return left_s, _limit_silence(share_s if share_s < left_s else math.inf)
 
     def check_origin(self, answer: Response) -> None:
         """Note which attempt a response belongs to. Raises ConnectionError if its cluster was superseded since."""
@@ -238,9 +253,10 @@ class _Progress:
             _drop_superseded(self._nodes, answer, self._refused_epochs)
 
     def note_no_answer(self, raised: OSError) -> None:
-        if isinstance(raised, TimeoutError):
+        if isinstance(raised.__cause__ or raised, TimeoutError):
             self._timeouts += 1
         if isinstance(raised, Silent):
+            self._node.routes.retire(raised.connection.route)
             self._has_unknown_attempt = self._may_be_applied
             self.overdue = Overdue(raised.connection, self._call.tried, self._call.sent, self._refused_epochs)
             self._is_in_flight = False
@@ -260,7 +276,7 @@ class _Progress:
         self._node.has_answered = True
         if answer.status in _NODE_FAILURES:
             self._node.routes.retire(answer.route)
-        elif self._nodes.outage_log.is_reported and answer.status < 429:
+        elif self._nodes.outage_log.is_failing and answer.status < 429:
             self._nodes.outage_log.note_success("%s serves requests again", self._node.url)
         if "raftkv-impaired" in answer.headers:
             self._nodes.leave_impaired(self._node, answer.route, self._clock())
@@ -336,6 +352,8 @@ class _Progress:
         """Pause before the next attempt, or give up if that would begin too late."""
         call, nodes = self._call, self._nodes
         has_tried_all = self.error.code == "unreachable" and call.tried >= len(nodes.all)
+        if self._timeouts and len(nodes.all) == 1:  # the address may lead to other members than the hung one
+            has_tried_all = False
         window_s = retry_window_s(
             self._until - self._began,
             answer_s=self._answer_s,
@@ -365,10 +383,42 @@ def _read_answer(call: Call[T], node: Node, answer: Response) -> T:
         raise InvalidRequest(f"{node.url} does not answer like a RaftKV node", code="foreign_answer") from foreign
 
 
-def _exchange_and_log(exchange: Exchange, request: Request, attempt: int) -> Steps[Response]:
-    url, began = exchange[0].url, clock()
-    try:
+@lru_cache(maxsize=8)
+def _limit_silence(silence_s: float) -> Rivals:
+    return Rivals((), silence_s=silence_s)
+
+
+def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
+    """Wait for the response while the call's probe, if it has one, succeeds. Raises OSError."""
+    node, data, timeout_s, rivals = exchange
+    if call.probe is None or call.waits <= PROBE_INTERVAL_S:
         answer: Response = yield exchange
+        return answer
+    until, connection = clock() + timeout_s, None
+    while True:
+        silence_s = PROBE_INTERVAL_S * (1 + os.urandom(1)[0] / 512)  # waiters that began together probe apart
+        try:
+            answer = yield node, data, timeout_s, Rivals(rivals.nodes, rivals.after_s, silence_s, None, connection)
+        except Silent as silent:
+            connection = silent.connection
+        else:
+            return answer
+        is_waiting = False
+        try:
+            is_waiting = yield from call.probe()
+        finally:
+            if not is_waiting:
+                connection.close()
+        if not is_waiting:
+            node.routes.retire(connection.route)
+            raise TimeoutError("timed out")
+        data, timeout_s = b"", max(until - clock(), 0.001)
+
+
+def _log_exchange(steps: Steps[Response], node: Node, request: Request, attempt: int) -> Steps[Response]:
+    url, began = node.url, clock()
+    try:
+        answer = yield from steps
     except (OSError, GeneratorExit) as error:
         log_attempt(url, request, error, attempt, clock() - began)
         raise

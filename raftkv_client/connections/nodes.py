@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 
 from raftkv_client.connections.idempotency import SequenceNumbers
 from raftkv_client.connections.local import LocalStore, is_local
-from raftkv_client.connections.overdue import Overdue
-from raftkv_client.connections.request_log import INFO, REMINDER_S, OutageLog, log_change_of_node
+from raftkv_client.connections.overdue import OpenConnection, Overdue
+from raftkv_client.connections.request_log import OUTAGE_MIN_S, REMINDER_S, OutageLog, log_change_of_node
 from raftkv_client.connections.routes import MoveBudget, Route, Routes
 from raftkv_client.connections.tls import CERTIFICATE_FILE, TlsFiles
 from raftkv_client.connections.wire import NotSent, Response
@@ -62,6 +62,8 @@ class Rivals(NamedTuple):
     """If no response has begun after this long, the driver raises `Silent`, so that another connection is tried."""
     overdue: Overdue | None = None
     """An earlier attempt. If its result arrives first, the driver returns that."""
+    resumed: OpenConnection | None = None
+    """The connection of a `Silent`. The driver then sends nothing, and continues to wait there."""
 
     def without(self, node: Node) -> Rivals:
         return Rivals([each for each in self.nodes if each is not node], self.after_s)
@@ -103,7 +105,7 @@ class Nodes:
         self.current = self.all[0]
         self.local = self.current.local
         self.rivals = Rivals(self.all)
-        self.outage_log = OutageLog(INFO)
+        self.outage_log = OutageLog(OUTAGE_MIN_S)
         self.release_log = OutageLog()
         self._switch_logged_at: dict[Node, float] = {}
         self._moves = MoveBudget(len(self.all) - 1 or _RECONNECTS)
@@ -126,7 +128,7 @@ class Nodes:
         if self.current is node:
             self.current = to or self.all[(self.all.index(node) + 1) % len(self.all)]
             is_news = clock() - self._switch_logged_at.get(node, -math.inf) >= REMINDER_S
-            if self.current is not node and is_news and not self.outage_log.is_reported:
+            if self.current is not node and is_news and not self.outage_log.is_failing:
                 self._switch_logged_at[node] = clock()
                 log_change_of_node(node.url, self.current.url, reason)
 

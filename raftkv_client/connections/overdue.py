@@ -8,17 +8,22 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
+from raftkv_client.connections.routes import Route
 from raftkv_client.connections.wire import Response
 from raftkv_client.errors import error_of
 
-__all__ = ["POLL_INTERVAL_S", "Overdue", "Silent"]
+__all__ = ["POLL_INTERVAL_S", "OpenConnection", "Overdue", "Silent"]
 
 POLL_INTERVAL_S: Final = 0.05
 _CONCLUSIVE: Final = (404, 412)
 """Errors that are the result of the whole call. Others say nothing about the retry that is in flight."""
 
 
-class _Connection(Protocol):
+class OpenConnection(Protocol):
+    """A connection of either driver, whose request has no response yet."""
+
+    route: Route
+
     def poll(self) -> Response | None: ...
 
     def close(self) -> None: ...
@@ -27,7 +32,7 @@ class _Connection(Protocol):
 class Silent(TimeoutError):
     """No response has begun in time. The connection is still open, and now belongs to the call."""
 
-    def __init__(self, connection: _Connection) -> None:
+    def __init__(self, connection: OpenConnection) -> None:
         super().__init__("timed out")
         self.connection = connection
 
@@ -35,7 +40,7 @@ class Silent(TimeoutError):
 class Overdue:
     """An attempt whose response may still arrive."""
 
-    def __init__(self, connection: _Connection, number: int, sent: float, refused_epochs: tuple[str, ...]) -> None:
+    def __init__(self, connection: OpenConnection, number: int, sent: float, refused_epochs: tuple[str, ...]) -> None:
         self._connection = connection
         self.number = number
         self.sent = sent

@@ -1,6 +1,6 @@
 """Logs requests, changes of node and outages. Bodies, headers and queries stay out: they may hold secrets.
 
-Importing `logging` would slow down every start. A program that has not imported it cannot have turned the log on.
+Importing `logging` would slow down every start. A program that has not imported it gets only the warnings.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from raftkv_client.system import clock
 if TYPE_CHECKING:
     from logging import Logger
 
-__all__ = ["INFO", "REMINDER_S", "OutageLog", "is_logging_requests", "log_attempt", "log_change_of_node"]
+__all__ = ["OUTAGE_MIN_S", "REMINDER_S", "OutageLog", "is_logging_requests", "log_attempt", "log_change_of_node"]
 
 _DEBUG: Final = 10
-INFO: Final = 20
-_WARNING: Final = 30
+OUTAGE_MIN_S: Final = 3.0
+"""Requests that fail for a shorter time, as during an election, cause no warning."""
 REMINDER_S: Final = 60.0
 
 
@@ -37,6 +37,8 @@ def is_logging_requests() -> bool:
 
 
 def log_attempt(url: str, request: Request, result: Response | BaseException, attempt: int, took_s: float) -> None:
+    if not is_logging_requests():
+        return
     path = request.target.partition("?")[0]
     outcome = _describe(result)
     _logger().debug("%s %s at %s: %s, attempt %d, %.1f ms", request.method, path, url, outcome, attempt, took_s * 1e3)
@@ -51,31 +53,30 @@ class OutageLog:
     """Logs when failures begin, a reminder every `REMINDER_S`, and when they end. Failures that alternate with
     successes cause no more than two lines in that time."""
 
-    def __init__(self, level: int = _WARNING) -> None:
-        self._level = level
+    def __init__(self, grace_s: float = 0.0) -> None:
+        """`grace_s`: how long failures must last, without a success, before the first line."""
+        self.grace_s = grace_s
         self._began_at = self._logged_at = -math.inf
-        self.is_reported = False
-        """Whether the last line reported a failure."""
+        self.is_failing = False
+        self._is_reported = False
 
     def note_failure(self, message: str, *arguments: object) -> None:
         now = clock()
-        if now - self._logged_at < REMINDER_S:
+        if not self.is_failing:
+            self._began_at, self.is_failing = now, True
+        if now - self._began_at < self.grace_s or now - self._logged_at < REMINDER_S:
             return
-        self._logged_at = now
-        if self.is_reported:
-            self._log(f"{message} (for %.0f s now)", *arguments, now - self._began_at)
-        else:
-            self._began_at, self.is_reported = now, True
-            self._log(message, *arguments)
+        if self._is_reported:
+            message += f" (for {now - self._began_at:.0f} s now)"
+        self._logged_at, self._is_reported = now, True
+        _logger().warning(message, *arguments)
 
     def note_success(self, message: str, *arguments: object) -> None:
-        if self.is_reported:
-            self.is_reported = False
-            self._log(f"{message}, after %.0f s", *arguments, clock() - self._began_at)
-
-    def _log(self, message: str, *arguments: object) -> None:
-        if self._level >= _WARNING or "logging" in sys.modules:
-            _logger().log(self._level, message, *arguments)
+        self.is_failing = False
+        if self._is_reported:
+            self._is_reported = False
+            message += f", after {clock() - self._began_at:.0f} s"
+            _logger().warning(message, *arguments)
 
 
 def _describe(result: Response | BaseException) -> str:

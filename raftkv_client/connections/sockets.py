@@ -9,7 +9,7 @@ import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 from raftkv_client import system
 from raftkv_client.connections.addresses import Addresses, Race
@@ -111,8 +111,7 @@ class BlockingConnection:
 
     def poll(self) -> Response | None:
         """Return the response to an overdue request, if all of it has arrived. Raises OSError."""
-        answer = self.answer = self.answer or Response()
-        answer.route = self.route
+        answer = self.answer = self.answer or Response(self.route)
         self.limit(0.001)
         with suppress(TimeoutError):
             while not answer.feed(self.sock.recv(PART_BYTES)):
@@ -194,19 +193,21 @@ class BlockingPool:
     def exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals = NO_RIVALS) -> Response:
         """Send a request and return the answer. Raises OSError."""
         until = time.monotonic() + timeout
-        if rivals.overdue and (result := rivals.overdue.poll()):
+        overdue = rivals.overdue
+        if overdue and (result := overdue.poll()):
             return result
-        kept = None if node.is_removed() else self._take(node)
-        connection = kept or connect(node, min(timeout, rivals.silence_s), rivals)
+        if rivals.resumed:
+            connection = cast("BlockingConnection", rivals.resumed)
+        else:
+            kept = None if node.is_removed() else self._take(node)
+            connection = kept or connect(node, min(timeout, rivals.silence_s), rivals)
         self._used.add(connection)
-        answer = Response()
-        answer.route = connection.route
+        answer = Response(connection.route)
         try:
             if self._is_stopped:  # checked after `_used.add`, so that `stop` cannot miss the connection
                 raise ConnectionAbortedError
             self.round_trip(connection, data, answer, timeout, until, rivals=rivals)
         except Silent:
-            node.routes.retire(connection.route)
             raise
         except BaseException as error:  # closing the connection withdraws a claim that still waits
             connection.close()
@@ -218,9 +219,9 @@ class BlockingPool:
             raise
         finally:
             self._used.discard(connection)
-        if rivals.overdue and rivals.overdue.result:
+        if overdue and overdue.result:
             connection.close()
-            return rivals.overdue.result
+            return overdue.result
         if answer.is_reusable:
             self._keep(node, connection)
         else:
@@ -238,17 +239,24 @@ class BlockingPool:
         rivals: Rivals = NO_RIVALS,
     ) -> None:
         """Send a request and read until its response, or the overdue one, is complete. Raises OSError."""
-        wait_s = min(timeout, POLL_INTERVAL_S if rivals.overdue else rivals.silence_s)
-        connection.limit(timeout if rivals.overdue or len(data) > PART_BYTES else wait_s)
+        wait_s = POLL_INTERVAL_S if rivals.overdue else rivals.silence_s
+        if wait_s > timeout:  # noqa: PLR1730 - `min` would slow down every request
+            wait_s = timeout
+        send_s = timeout if rivals.overdue or len(data) > PART_BYTES else wait_s
+        if connection.timeout != send_s:
+            connection.limit(send_s)
         connection.send(data)
         is_silent = True
         while True:
-            connection.limit(wait_s)
+            if connection.timeout != wait_s:
+                connection.limit(wait_s)
             try:
                 if answer.feed(connection.sock.recv(PART_BYTES)):
                     return
                 is_silent = False
-            except TimeoutError:
+            except TimeoutError as error:
+                if error.errno:  # the kernel has given up on the connection
+                    raise
                 if is_silent and rivals.silence_s < timeout:
                     raise Silent(connection) from None
                 if not rivals.overdue:

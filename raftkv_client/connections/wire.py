@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
-from raftkv_client.connections.routes import NO_ROUTE
+from raftkv_client.connections.routes import NO_ROUTE, Route
 
 __all__ = ["BrokenAnswer", "NoHttp", "NotSent", "Request", "Response", "SpeaksTls", "document"]
 
@@ -64,10 +64,9 @@ class Request:
 class Response:
     """An answer that arrives piece by piece. To read it as a stream, clear `body` after each `feed`."""
 
-    route = NO_ROUTE
-    """That of the connection on which it arrived."""
-
-    def __init__(self) -> None:
+    def __init__(self, route: Route = NO_ROUTE) -> None:
+        self.route = route
+        """That of the connection on which it arrived."""
         self.status = 0
         """0 until the headers have arrived."""
         self.headers: dict[str, str] = {}

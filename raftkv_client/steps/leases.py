@@ -16,6 +16,7 @@ import os
 import sys
 import threading
 from collections.abc import Iterable
+from functools import partial
 from socket import gethostname
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
@@ -27,7 +28,7 @@ from raftkv_client.errors import Held, RequestError, Unauthorized, Unavailable
 from raftkv_client.forks import shared_float
 from raftkv_client.steps.operations import Operations, query, quoted
 from raftkv_client.transactions import Compare, compare
-from raftkv_client.values import Seconds, seconds
+from raftkv_client.values import Seconds, entry_of, seconds
 
 if TYPE_CHECKING:
     from asyncio import Task
@@ -41,6 +42,9 @@ GIVE_UP_S: Final = 1.0
 """Seconds that a caller who gives up, or a program that ends, waits for the release of a claim."""
 INHERITED_POLL_S: Final = 0.1
 """Seconds between the checks of a child process that waits for the loss of its parent's lease."""
+_PROBE_CLAIMS_MAX: Final = 32
+"""If each waiter read the whole queue, the cost would be quadratic."""
+_PROBE_TIMEOUT_S: Final = 4.0
 
 _THREAD_CLAIMS: Final[WeakValueDictionary[tuple[int, int, str, str], set[Claim]]] = WeakValueDictionary()
 """The claims that are held, by process, thread, store and path."""
@@ -360,7 +364,19 @@ class Claim(Hold):
 
         call = Call(request(wait), self._read_grant, timeout=timeout, waits=wait, with_wait=request if wait else None)
         call.may_overlap = False  # closing the slower connection would withdraw the claim that the faster one won
+        if wait and not self.operations.nodes.local:
+            call.probe = partial(self._may_be_queued, holder)
         return call
+
+    def _may_be_queued(self, holder: str) -> Steps[bool]:
+        """Return False if the store has no claim of this holder: a hung node never made it, or has let it expire."""
+        target = f"/v1/kv{query(prefix=self._prefix, limit=_PROBE_CLAIMS_MAX)}"
+        request = Request("GET", target, {"connection": "close"})  # or each waiter would keep two connections
+        call = Call(request, partial(_may_list_holder, holder), timeout=_PROBE_TIMEOUT_S)
+        try:
+            return (yield from attempts(self.operations.nodes, call, 0.0))
+        except RequestError:  # without proof, the claim keeps its place in the queue
+            return True
 
     @property
     def needs_release(self) -> bool:
@@ -389,6 +405,12 @@ class Claim(Hold):
 
     def _removal(self, lease: str) -> Request:
         return Request("DELETE", f"{self._path}{query(lease=lease)}")
+
+
+def _may_list_holder(holder: str, answer: Response) -> bool:
+    page = document(answer)
+    name = json.dumps(holder, ensure_ascii=False).encode(errors="replace")
+    return bool(page.get("next")) or any(name in entry_of(row).value for row in page["rows"])
 
 
 def _is_running(block: FrameType | None) -> bool:

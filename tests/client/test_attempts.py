@@ -17,6 +17,7 @@ from raftkv_client.connections.attempts import Call, Pause, attempts
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.overdue import Silent
+from raftkv_client.connections.routes import NO_ROUTE
 from raftkv_client.connections.wire import NotSent, Request, Response
 from raftkv_client.errors import Held, OutcomeUnknown, PreconditionFailed, RequestError, Unauthorized, Unavailable
 from tests.client.answers import NO_LEADER, answer
@@ -401,7 +402,7 @@ def test_write_takes_over_from_a_stuck_settler(monkeypatch: pytest.MonkeyPatch) 
     assert next(other)[1] == request
 
 
-@pytest.mark.parametrize(("failure", "abandoned"), [(AWAY, 0), (SILENT, 1), (Silent(Mock()), 1)])
+@pytest.mark.parametrize(("failure", "abandoned"), [(AWAY, 0), (SILENT, 1), (Silent(Mock(route=NO_ROUTE)), 1)])
 def test_cancelled_write_is_settled_only_if_it_was_sent(failure: OSError, abandoned: int) -> None:
     """A write whose connections were all refused costs later writes nothing."""
     nodes = Nodes("a:1", None, None, None)
@@ -415,7 +416,7 @@ def test_cancelled_write_is_settled_only_if_it_was_sent(failure: OSError, abando
 @pytest.mark.parametrize(("late", "outcome"), [(NO_LEADER, "not_applied"), (UNKNOWN, "unknown"), (None, "unknown")])
 def test_outcome_includes_the_overdue_attempt(late: Response | None, outcome: str) -> None:
     """A write is reported as not applied only if both connections have refused it."""
-    write, connection = start_write(Nodes("a:1", None, None, None)), Mock(poll=lambda: late)
+    write, connection = start_write(Nodes("a:1", None, None, None)), Mock(route=NO_ROUTE, poll=lambda: late)
     next(write)
     write.throw(Silent(connection))
     assert next(write)[3].overdue.poll() is None
@@ -430,7 +431,7 @@ def test_overdue_success_counts_from_its_own_start() -> None:
     steps: Any = attempts(Nodes("a:1", None, None, None), call, 0.0, iter(range(100)).__next__)
     next(steps)
     first_sent = call.sent
-    steps.throw(Silent(Mock(poll=lambda: DONE)))
+    steps.throw(Silent(Mock(route=NO_ROUTE, poll=lambda: DONE)))
     result = next(steps)[3].overdue.poll()
     with pytest.raises(StopIteration):
         steps.send(result)
@@ -450,7 +451,17 @@ def test_outage_logs_its_start_reminders_and_end(caplog: Any, monkeypatch: pytes
     assert [line for line in caplog.messages if "127.0.0.1" not in line] == [
         "switching from http://a:1 to http://b:1: unreachable",
         failure,
-        f"{failure} (for 60 s now)",
-        f"{failure} (for 120 s now)",
+        f"{failure} (for 70 s now)",
+        f"{failure} (for 130 s now)",
         f"{nodes.current.url} serves requests again, after 170 s",
     ]
+    assert {record.levelname for record in caplog.records if "requests" in record.message} == {"WARNING"}
+
+
+def test_brief_failures_cause_no_warning(caplog: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each success restarts the time that failures must last."""
+    nodes = Nodes("a:1", None, None, None)
+    for now in (0, 100):
+        monkeypatch.setattr(request_log, "clock", lambda now=now: now)
+        execute([NO_LEADER, NO_LEADER, DONE], nodes=nodes)
+    assert "http://a:1" not in caplog.text

@@ -6,15 +6,17 @@ import asyncio
 import inspect
 import socket
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from raftkv_client import AsyncClient, Client, OutcomeUnknown
-from raftkv_client.connections import addresses, attempts, routes
-from raftkv_client.steps import batches, keepalive
+from raftkv_client import AsyncClient, Client, OutcomeUnknown, Unavailable
+from raftkv_client.connections import addresses, attempts, retry_rules, routes
+from raftkv_client.steps import batches, keepalive, leases
 from raftkv_core import commands
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.client.answers import NO_LEADER
@@ -242,3 +244,84 @@ def test_claim_with_unknown_outcome_is_removed_after_the_outage(balance, use, db
         await until(lambda: not db.lock("a").locked())
 
     use(balancer.url, work)
+
+
+async def take_lock(client):
+    await resolve(client.get("opens a connection"))
+    held = await resolve(client.lock("a/é", ttl=TTL_S, holder='"zoë"').acquire())
+    await resolve(held.release())
+    return held.token
+
+
+@pytest.mark.parametrize("urls", [1, 2])
+@pytest.mark.usefixtures("short_attempts")
+def test_unlimited_wait_for_a_lock_leaves_a_hung_node(balance, use, monkeypatch, urls):
+    """The claim never reaches the queue, so the client repeats it elsewhere."""
+    monkeypatch.setattr(attempts, "PROBE_INTERVAL_S", 0.2)
+    members = [balance("healthy"), balance("healthy")][:urls]
+
+    async def work(client):
+        await resolve(client.get("opens a connection"))
+        members[0].set_open_connections("hung")
+        members[0].states = ["healthy" if urls == 1 else "hung"]
+        held = await resolve(client.lock("a", ttl=TTL_S).acquire())
+        assert not held.lost
+        await resolve(held.release())
+
+    use([each.url for each in members], work)
+
+
+@pytest.mark.parametrize("claims_max", [1, 32])
+def test_probes_keep_a_waiters_place(use, db, served, store_url, monkeypatch, claims_max):
+    """The waiter gets the lock with its first claim, also if that is granted during a probe."""
+    probe, results, tokens = leases.Claim._may_be_queued, [], []
+    held = db.lock("a/é", ttl=TTL_S, wait=0).acquire()
+
+    def record_probe(claim, holder):
+        if not tokens:
+            wait_for(lambda: db.line("a/é").waiting, "the claim")
+            tokens.append(max(entry.revision for entry in db.range("locks/")))
+        if len(results) == 2:
+            held.release()
+        results.append((yield from probe(claim, holder)))
+        return results[-1]
+
+    monkeypatch.setattr(attempts, "PROBE_INTERVAL_S", 0.02)
+    monkeypatch.setattr(leases, "_PROBE_CLAIMS_MAX", claims_max)
+    monkeypatch.setattr(leases.Claim, "_may_be_queued", record_probe)
+    assert [use(store_url, take_lock)] == tokens
+    assert all(results)
+
+
+@pytest.mark.usefixtures("short_attempts")
+def test_first_request_is_retried_after_a_hung_tls_handshake(use, monkeypatch):
+    """A new client reaches the second member behind its address, which here turns out not to speak TLS."""
+    monkeypatch.setattr(retry_rules, "REFUSED_S", 0.0)
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as thread, ExitStack() as peers:
+        server.settimeout(0.05)
+        url = f"https://127.0.0.1:{server.getsockname()[1]}"
+        call, accepted = thread.submit(use, url, lambda client: resolve(client.get("k"))), 0
+        while not call.done():
+            with suppress(TimeoutError, ConnectionError):
+                peer = peers.enter_context(server.accept()[0])
+                accepted += 1
+                if accepted > 1:
+                    peer.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        with pytest.raises(Unavailable) as raised:
+            call.result()
+    assert raised.value.code == "wrong_address"
+
+
+@pytest.mark.usefixtures("short_attempts")
+def test_slow_dns_look_up_is_not_cut_off(use, served, monkeypatch):
+    """A resolver whose first server is down takes longer than an attempt may be silent."""
+    look_up = socket.getaddrinfo
+
+    def look_up_slowly(host, *rest, **options):
+        if not options.get("flags"):
+            time.sleep(0.3)
+        return look_up(host, *rest, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up_slowly)
+    monkeypatch.setattr(retry_rules, "REFUSED_S", 0.0)
+    assert use(f"localhost:{served.port}", lambda client: resolve(client.add("n"))) == 1
