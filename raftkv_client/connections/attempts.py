@@ -35,6 +35,7 @@ from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
 from raftkv_client.connections.overdue import Overdue, Silent
 from raftkv_client.connections.request_log import is_logging_requests, log_attempt
 from raftkv_client.connections.retry_rules import Failure, Verdict, decide_retry, retry_window_s
+from raftkv_client.connections.tracing import is_tracing, trace_attempt
 from raftkv_client.connections.wire import NotSent, Request, Response, document
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
 from raftkv_client.system import clock
@@ -148,9 +149,9 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
             node = nodes.current
             exchange = progress.begin_attempt(node)
             try:
-                if call.probe or is_logging_requests():
-                    steps = _exchange_and_probe(exchange, call)
-                    answer = yield from _log_exchange(steps, node, progress.request, call.tried + progress.refusals)
+                if call.probe or is_logging_requests() or is_tracing():
+                    attempt = call.tried + progress.refusals
+                    answer = yield from _observe_exchange(exchange, call, progress.request, attempt)
                 else:
                     answer = yield exchange
                 progress.check_origin(answer)
@@ -386,6 +387,16 @@ def _read_answer(call: Call[T], node: Node, answer: Response) -> T:
 @lru_cache(maxsize=8)
 def _limit_silence(silence_s: float) -> Rivals:
     return Rivals((), silence_s=silence_s)
+
+
+def _observe_exchange(exchange: Exchange, call: Call[Any], request: Request, attempt: int) -> Steps[Response]:
+    node, encoded, timeout_s, rivals = exchange
+
+    def send(data: bytes) -> Steps[Response]:
+        steps = _exchange_and_probe((node, data, timeout_s, rivals), call)
+        return _log_exchange(steps, node, request, attempt) if is_logging_requests() else steps
+
+    return trace_attempt(node, request, encoded, attempt, send) if is_tracing() else send(encoded)
 
 
 def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:

@@ -37,8 +37,6 @@ def is_logging_requests() -> bool:
 
 
 def log_attempt(url: str, request: Request, result: Response | BaseException, attempt: int, took_s: float) -> None:
-    if not is_logging_requests():
-        return
     path = request.target.partition("?")[0]
     outcome = _describe(result)
     _logger().debug("%s %s at %s: %s, attempt %d, %.1f ms", request.method, path, url, outcome, attempt, took_s * 1e3)

@@ -12,6 +12,7 @@ import site
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, Final
 
 import msgspec
@@ -81,12 +82,17 @@ class Verdict(msgspec.Struct, frozen=True):
     """Why the node would not start."""
 
 
-def check_start(config: Config, registry: Registry) -> None:
-    """Raise ConfigError for a missing library, or an unusable file that the configuration names."""
+def check_start(config: Config, registry: Registry) -> list[str]:
+    """Raise ConfigError for a missing library, or an unusable file that the configuration names. Returns warnings."""
     load_selected(config, registry)
     check_join_files(config.node, Layout(config.node.data_dir))
     check_machine(config, registry, prepare=False)
     audit_rules(config.security)
+    warnings: list[str] = []
+    for selected in config.transports:
+        if dry_run := registry.transport(selected.name).dry_run:
+            warnings += resolve_name(dry_run)(config, registry)
+    return warnings
 
 
 def audit_rules(settings: SecuritySettings) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing, closing, nullcontext
 from functools import partial
+from time import perf_counter
 from typing import Any, Final, Generic, Protocol
 
 from google.protobuf.message import Message
@@ -12,10 +13,13 @@ from google.protobuf.message import Message
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import LeaderMonitor
 from raftkv_core.values import LeaderState
-from raftkv_server.auth import Authenticator, LimitedStore, RateLimited, SignInPending, Unauthorized
+from raftkv_server.auth import Authenticator, LimitedStore, RateLimited, SignInPending, SubjectNotSet, Unauthorized
+from raftkv_server.frontend import to_request_error
+from raftkv_server.frontend.connections import slow_requests
 from raftkv_transport_etcd.calls.delays import delay
 from raftkv_transport_etcd.connections.exchange import SMALL_BYTES, Exchange
 from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Head
+from raftkv_transport_etcd.counters import CallCounters
 from raftkv_transport_etcd.failures import Failure, failure_of
 from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT, ServerStreaming, Streaming, Unary
 
@@ -30,6 +34,8 @@ just that time, and would give their watches up."""
 
 class Codec(Protocol):
     """Carries calls as gRPC or as JSON. Methods that read raise InvalidRequest for a malformed request."""
+
+    counters: CallCounters | None
 
     def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
         """Read the only request from a complete body."""
@@ -60,6 +66,7 @@ class BaseRoute:
 
     def __init__(self, codec: Codec, authenticator: Authenticator) -> None:
         self.codec = codec
+        self.counters = codec.counters
         self._authenticator = authenticator
 
     def admit(self, exchange: Exchange) -> LimitedStore:
@@ -72,6 +79,8 @@ class BaseRoute:
         except Unauthorized as error:
             if head.token:
                 raise
+            if isinstance(error, SubjectNotSet) and head.is_grpc:  # the gateway's clients log in after etcd's text
+                raise Unauthorized(str(error), code="subject_not_set") from None
             raise Unauthorized(str(error), code="no_token") from None
         if not (self._authenticator.is_open or connection.is_closing):
             connection.worker.shares.assign(connection, store.share)
@@ -105,8 +114,9 @@ class UnaryRoute(BaseRoute):
         if method.answer is None:  # the login, whose password is then sent as a header
             self.small_bytes = HEAD_BYTES_MAX
 
-    async def run(self, exchange: Exchange) -> None:
+    async def run(self, exchange: Exchange) -> None:  # noqa: PLR0912 - the data path, where calls are costly
         method, codec, store = self._method, self.codec, None
+        began, outcome = perf_counter(), "cancelled"
         try:
             if needs_leader := exchange.head.needs_leader:
                 self._leader.require_leader()
@@ -128,6 +138,7 @@ class UnaryRoute(BaseRoute):
                     await codec.answer_long(exchange, response)
             else:
                 codec.answer(exchange, response)
+            outcome = "ok"
         except SignInPending as pending:
             if store is None:
                 exchange.pause = pending.wait
@@ -137,7 +148,17 @@ class UnaryRoute(BaseRoute):
             assert store is not None
             exchange.pause = partial(delay, exchange, store.name, refusal.with_traceback(None))
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
+            outcome = to_request_error(error).outcome
             self.refuse(exchange, error)
+        finally:
+            if (duration_s := perf_counter() - began) >= slow_requests.threshold_s and not self.waits:
+                slow_requests.log(
+                    operation=exchange.head.path.decode("latin-1"),
+                    user="" if store is None else store.name,
+                    client=exchange.connection.address,
+                    duration_s=round(duration_s, 3),
+                    outcome=outcome,
+                )
 
     def _is_authenticated(self, exchange: Exchange) -> bool:
         """Return whether the client has valid credentials. Having none is no refusal for the audit log."""
@@ -215,6 +236,7 @@ class _Call(Generic[RequestT]):
         self._method = method
         self.drained = exchange.drained
         self.fail = exchange.fail
+        self.user_agent = exchange.head.user_agent
 
     async def receive(self) -> list[RequestT]:
         exchange = self._exchange
