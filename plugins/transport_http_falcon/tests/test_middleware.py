@@ -131,6 +131,79 @@ def test_host_is_checked_for_a_response_of_middleware(serve: Any) -> None:
     assert b"cached" not in refused
 
 
+class Cache:
+    """Responds with a secret from one of its hooks, whoever the caller is."""
+
+    def __init__(self, hook: str) -> None:
+        self.hook = hook
+
+    def respond(self, hook: str, req: Any, resp: Any) -> None:
+        if hook == self.hook:
+            resp.status, resp.text, resp.etag, resp.complete = 200, "secret", "secret", True
+            resp.context.raftkv_authorized = req.path == "/public"
+
+    async def process_request(self, req: Any, resp: Any) -> None:
+        self.respond("request", req, resp)
+
+    async def process_resource(self, req: Any, resp: Any, resource: Any, params: Any) -> None:
+        self.respond("resource", req, resp)
+
+    async def process_response(self, req: Any, resp: Any, resource: Any, succeeded: bool) -> None:
+        self.respond("response", req, resp)
+
+
+@pytest.mark.parametrize("hook", ["request", "resource", "response"])
+def test_a_cached_response_is_authorized(serve: Any, hook: str) -> None:
+    """Whichever hook supplies it, only a caller with the permission gets its body and headers."""
+    served = serve(Cache(hook), access="names")
+    reader, auditor = served.add_name("reader", read=["a"]), served.add_name("auditor", read=["*"])
+    for status, method, path, user in (
+        (401, "GET", "/v1/kv/a", {}),
+        (401, "GET", "/api/v1/kv/a", {}),
+        (403, "GET", "/v1/kv/b", reader),
+        (403, "GET", "/v1/kv?prefix=b", reader),
+        (403, "GET", "/metrics", auditor),
+        (403, "DELETE", "/v1/kv/a", reader),
+        (200, "GET", "/v1/kv/%61", reader),
+        (200, "GET", "/v1/kv?prefix=b", auditor),
+        (200, "GET", "/livez", {}),
+    ):
+        answer = served.request(method, path, None, user)
+        assert (answer.status, "secret" in str(answer)) == (status, status == 200), (method, path)
+    assert served.request("OPTIONS", "/v1/kv/a", None, {"Access-Control-Request-Method": "GET"}).body == b""
+
+
+def test_middleware_can_authorize_its_own_response(serve: Any) -> None:
+    """With `raftkv_authorized`, it needs no token. Otherwise, outer middleware sees the refusal."""
+    served = serve(recorder := Recorder(), Cache("request"), access="names")
+    assert served.get("/public").body == b"secret"
+    assert (served.get("/private").status, recorder.calls[-1]) == (401, "a 401 False")
+
+
+def test_a_rewrite_may_also_change_the_scope(serve: Any) -> None:
+    """The final path counts also if middleware keeps ASGI's scope in step with the request."""
+
+    class Tenant:
+        async def process_request(self, req: Any, resp: Any) -> None:
+            req.path = req.scope["path"] = req.path.replace("/kv/", "/kv/tenant/")
+
+    served = serve(Tenant())
+    served.request("PUT", "/v1/kv/a", b"1")
+    assert b'"tenant/a"' in served.get("/v1/kv").body
+
+
+@pytest.mark.parametrize("line_break", ["%0D", "%0A"])
+def test_an_echoed_path_cannot_add_a_header(serve: Any, line_break: str) -> None:
+    """A line break in a header of middleware fails the request."""
+
+    class Echo:
+        async def process_request(self, req: Any, resp: Any) -> None:
+            resp.set_header("X-Echo", req.path)
+
+    answer = serve(Echo()).get(f"/v1/kv/a{line_break}x-forged:1")
+    assert (answer.status, "x-forged" in answer.headers) == (500, False)
+
+
 def test_cors_opens_reads_only(serve: Any) -> None:
     """Falcon's CORSMiddleware works on a listener with tokens, whose preflights carry none."""
     origin = {"Origin": "https://app.example"}

@@ -78,6 +78,8 @@ class _Channel:
     def _start(self, message: Message) -> None:
         headers, self.status = self._headers, message["status"]
         for raw_name, value in message["headers"]:
+            if b"\r" in raw_name or b"\r" in value:  # some clients end a line there; the exchange finds line feeds
+                raise ValueError("a response header contains a line break")
             name = raw_name.decode("latin-1")
             if name != "content-length" or self._exchange.scope["method"] == "HEAD":
                 headers[_Repeated(name) if name in headers else name] = value.decode("latin-1")

@@ -2,15 +2,16 @@
 
     process_request ─► routing and authorization ─► process_resource ─► responder ─► process_response
 
-Authorization is the innermost middleware, so it sees the final method and path. Without middleware, our own routes
-skip this loop (`app.App`).
+Authorization is the innermost middleware, so it sees the final method and path. A success that no responder
+produced, such as a cached one, is authorized on its way out. Without middleware, our own routes skip this loop
+(`app.App`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from typing import Any, Final, cast
+from typing import Any, Final, Literal, cast
 from urllib.parse import quote
 
 import falcon.asgi
@@ -18,6 +19,7 @@ import falcon.asgi
 from raftkv_core.errors import RequestError
 from raftkv_server.auth import LimitedStore, RateLimited, SignInPending
 from raftkv_transport_http_falcon.api.keyspace.bulk_import import ImportResource
+from raftkv_transport_http_falcon.api.keyspace.kv import KeyResource
 from raftkv_transport_http_falcon.api.messages.answers import Response
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.connections.exchange import REFUSAL, SAFE, WRITES, Scope
@@ -39,7 +41,9 @@ class FalconLoop(falcon.asgi.App[Request, Response]):
     """The ASGI application of a listener."""
 
     def __init__(self, router: Router, middleware: Sequence[Any]) -> None:
-        super().__init__(request_type=Request, response_type=Response, middleware=[*middleware, _Innermost()])
+        # Responses are checked twice: so that middleware sees a refusal, and so that it cannot undo one.
+        stack = [_ResponseCheck(), *middleware, _ResponseCheck()] if middleware else []
+        super().__init__(request_type=Request, response_type=Response, middleware=[*stack, _RequestCheck()])
         answer_errors(self, _on_error)
         self._routes = router
 
@@ -47,7 +51,7 @@ class FalconLoop(falcon.asgi.App[Request, Response]):
         if scope["type"] != "http":
             await super().__call__(scope, receive, send)
             return
-        call = scope[_CALL] = _Call(self._routes, send)
+        call = scope[_CALL] = _Call(self._routes, scope["path"], send)
         scope[WRITES] = 0
         token = CURRENT_SCOPE.set(scope)
         try:
@@ -63,12 +67,17 @@ class FalconLoop(falcon.asgi.App[Request, Response]):
         return call.respond, call.parameters, call.handler.resource, call.handler.template
 
 
-class _Innermost:
+class _RequestCheck:
     async def process_request(self, req: Request, resp: Response) -> None:
         await req.scope[_CALL].authorize(req, resp)
 
     async def process_response(self, req: Request, resp: Response, _resource: object, _succeeded: bool) -> None:
-        req.scope[_CALL].check_response(req, resp)
+        req.scope[_CALL].keep(req, resp)
+
+
+class _ResponseCheck:
+    async def process_response(self, req: Request, resp: Response, _resource: object, _succeeded: bool) -> None:
+        await req.scope[_CALL].check_response(req, resp)
 
 
 async def _on_error(req: Request, resp: Response, error: Exception, _parameters: Any) -> None:
@@ -86,41 +95,46 @@ class _Call:
     _req: Request
     _resp: Response
 
-    def __init__(self, router: Router, send: Callable[[Message], Awaitable[None]]) -> None:
+    def __init__(self, router: Router, path: str, send: Callable[[Message], Awaitable[None]]) -> None:
         self.handler: Handler | None = None
         """Set once the request is authorized."""
         self.parameters: dict[str, Any] = {}
         self.own_problem: Problem | None = None
         """The failure of one of our own responders, whose outcome is exact."""
         self._router = router
+        self._original_path = path
         self._send = send
         self._store: LimitedStore | None = None
         self._streams: list[object] = []
         self._hold_s = 0.0
-        self._is_cancelled = False
+        self._is_cancelled = self._is_response_authorized = False
 
     async def authorize(self, req: Request, resp: Response) -> None:
         """Find the route for the final method and path, and check the caller's access. Raises if it is denied."""
         scope = req.scope
-        if req.method == "OPTIONS" and b"access-control-request-method" in req.fields:
-            # A browser sends no token with a CORS preflight. The response is the same for every path.
+        if _is_preflight(req):  # its response is the same for every path
             resp.set_header("allow", "GET, HEAD")
             resp.complete = True
             return
-        raw_path = scope["raw_path"] if req.path == scope["path"] else _encode_rewritten(req.path)
-        while True:
-            try:
-                handler, self.parameters = self._router.find(req, raw_path)
-                break
-            except SignInPending as pending:
-                await pending.wait()
-        if STREAMED_BODY in scope and handler.right != "open" and not _is_import(req, handler):
+        handler, self.parameters = await self._find_route(req)
+        is_import = isinstance(handler.resource, ImportResource) and self._original_path == handler.template
+        if STREAMED_BODY in scope and handler.right != "open" and not is_import:
             # The connection has not kept the body, so a write would store an empty value.
             raise scope.get(REFUSAL) or Problem(400, "bad_target", "send a body of this size to its final path")
         self.handler = handler
+
+    async def _find_route(self, req: Request) -> tuple[Handler, dict[str, Any]]:
+        raw_path = req.scope["raw_path"] if req.path == self._original_path else _encode_rewritten(req.path)
+        while True:
+            try:
+                found = self._router.find(req, raw_path)
+                break
+            except SignInPending as pending:
+                await pending.wait()
         self._store = getattr(req, "store", None)
         if self._store is not None:
             req.store = track_writes(self._store)
+        return found
 
     async def respond(self, req: Request, resp: Response, /, **parameters: Any) -> None:
         assert self.handler is not None
@@ -128,13 +142,16 @@ class _Call:
         respond = self._respond_for_plugin if self.handler.is_plugin else self._respond_for_api
         try:
             await respond(self.handler, req, resp, parameters)
+            self._is_response_authorized = _is_success(resp.status_code)
+        except falcon.HTTPStatus as status:
+            self._is_response_authorized = _is_success(status.status_code)
+            raise
         except asyncio.CancelledError:  # middleware relies on `process_response`; `send` then raises this again
             self._is_cancelled = True
             raise falcon.HTTPStatus(CLIENT_CLOSED) from None
         except (Problem, RequestError) as error:
             if error.code in ("unauthorized", "forbidden", "names_unconfirmed"):  # its headers may describe data
-                resp.fields = headers
-                resp._cookies = resp._extra_headers = None
+                _reset_headers(resp, headers)
             raise
         finally:
             self._streams += resp.stream, resp.sse
@@ -171,11 +188,28 @@ class _Call:
             except RequestError as error:
                 raise from_error(error) from None
 
-    def check_response(self, req: Request, resp: Response) -> None:
-        """Check Host and Origin also if middleware has responded before the routing."""
+    def keep(self, req: Request, resp: Response) -> None:
+        """Remember both for `send`, which gets only ASGI's messages."""
         self._req, self._resp = req, resp
-        if self.handler is None:
-            self._router.access_control.check_browser(req.fields, req.scope, changes=req.method not in SAFE)
+
+    async def check_response(self, req: Request, resp: Response) -> None:
+        """Authorize a response that middleware has supplied. Raises if the caller may not have it."""
+        if self._is_response_authorized:
+            return
+        self._streams += resp.stream, resp.sse
+        is_success = _is_success(resp.status_code)
+        try:
+            if self.handler is None:
+                self._router.access_control.check_browser(req.fields, req.scope, changes=req.method not in SAFE)
+            if is_success and _is_preflight(req):
+                resp.data = resp.text = resp.media = resp.stream = resp.sse = None
+            elif is_success and not resp.context.get("raftkv_authorized"):
+                _require_keys(req, *await self._find_route(req))
+                self._is_response_authorized = True
+        except (Problem, RequestError):
+            if is_success:
+                _reset_headers(resp, {})
+            raise
 
     def note_rate_limit(self, error: Exception) -> None:
         if isinstance(error, RateLimited):
@@ -201,8 +235,28 @@ class _Call:
                 await stream.aclose()
 
 
-def _is_import(req: Request, handler: Handler) -> bool:
-    return isinstance(handler.resource, ImportResource) and req.scope["path"] == handler.template
+def _is_preflight(req: Request) -> bool:
+    """A browser sends no token with a CORS preflight."""
+    return req.method == "OPTIONS" and b"access-control-request-method" in req.fields
+
+
+def _is_success(status: int) -> bool:
+    return status < 300 or status == 304
+
+
+def _require_keys(req: Request, handler: Handler, parameters: dict[str, Any]) -> None:
+    """Check the permissions that the router leaves to a responder. Unless the path names a key, only that responder
+    knows which keys a response covers, so the caller needs them all."""
+    right: Literal["read", "write"] = "write" if handler.changes else "read"
+    if isinstance(handler.resource, KeyResource):
+        req.store.require(right, parameters["key"])
+    elif handler.right in ("any", "read", "write"):
+        req.store.require_range(right, b"", None)
+
+
+def _reset_headers(resp: Response, headers: dict[str, str]) -> None:
+    resp.fields = headers
+    resp._cookies = resp._extra_headers = None
 
 
 def _encode_rewritten(path: str) -> bytes:
