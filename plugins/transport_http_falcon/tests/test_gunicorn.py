@@ -406,3 +406,17 @@ def test_a_worker_that_cannot_boot_stops_the_master(gunicorn: Start, tmp_path: P
     server = gunicorn(gunicorn_config_file=str(file), wait=False)
     eventually(lambda: server.process.poll() == 1, "the master's exit")
     assert "ZeroDivisionError" in server.output()
+
+
+@pytest.mark.long
+def test_a_replacement_that_cannot_boot_is_retried(gunicorn: Start, tmp_path: Path, eventually: Eventually) -> None:
+    """A hook or middleware that fails for a while does not stop a running node."""
+    (needed := tmp_path / "needed").touch()
+    (file := tmp_path / "gunicorn.conf.py").write_text(f"def post_fork(server, worker): open('{needed}').close()")
+    server = gunicorn(gunicorn_config_file=str(file))
+    needed.unlink()
+    workers(server)[0].kill()
+    eventually(lambda: "FileNotFoundError" in server.output(), "the failed boot")
+    needed.touch()
+    server.wait_ready()
+    assert server.stop() == 0

@@ -10,6 +10,7 @@ import logging
 import math
 import os
 import socket
+import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -49,6 +50,7 @@ __all__ = ["HttpServer", "serve"]
 
 _ENVIRONMENT_OF_GUNICORN: Final = ("GUNICORN_PID", "GUNICORN_FD", "LISTEN_PID", "LISTEN_FDS")
 _BOOT_FAILURES: Final = (Arbiter.WORKER_BOOT_ERROR, Arbiter.APP_LOAD_ERROR)
+_BOOT_RETRY_S: Final = 1.0
 
 _logger = logging.getLogger("raftkv.http")
 
@@ -201,12 +203,21 @@ def serve(config: Config, connect: Connect) -> int:
     settings.connections_max = allow_files(settings.connections_max)
     sockets = listen(settings)
     server = HttpServer(config, settings, connect, sockets, from_file)
-    master_pid = os.getpid()
+    master, master_pid = _Master(server, refresh), os.getpid()
     try:
-        _Master(server, refresh).run()
+        master.run()
     except SystemExit as end:
         code = end.code if isinstance(end.code, int) else 1
-        if os.getpid() != master_pid:  # a worker exits here too, and the master must see its boot failure
-            return code
+        if os.getpid() != master_pid:  # a worker exits here too
+            return _worker_exit_status(code, is_replacement=master.worker_age > settings.worker_count)
         return 1 if code in _BOOT_FAILURES else code  # for the supervisor, 3 means a refused data directory
     return 0
+
+
+def _worker_exit_status(code: int, *, is_replacement: bool) -> int:
+    """A boot failure stops gunicorn's master, and with it the node. That is right at the start. Later, a plugin's
+    passing failure must not cost the cluster a member, so the master forks again after a backoff."""
+    if code in _BOOT_FAILURES and is_replacement:
+        time.sleep(_BOOT_RETRY_S)
+        return 1
+    return code

@@ -50,7 +50,7 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
             await site.open(list(make_middleware(config, node_registry(config.disabled)).values()))
         except Exception:
             _logger.exception("a worker cannot start")
-            sys.exit(Arbiter.WORKER_BOOT_ERROR)  # gunicorn then stops, instead of starting another
+            sys.exit(Arbiter.WORKER_BOOT_ERROR)
         add_routes(site.data.router, site.service)
         tune_gc()
         manager = self._manager(site)
