@@ -186,7 +186,9 @@ class _ConsoleLine:
             shown = f"\x1b[{_COLOURS.get(level, '0')}m{shown}\x1b[0m"
         parts = [str(event.pop("timestamp")), shown, _one_line(event.pop("event"))]
         parts += [f"{key}={quoted(value)}" for key, value in event.items()]
-        return " ".join(parts) + (f"\n{exception}" if exception else "")
+        # A message may quote a client. Indented, none of its lines can pass for a line of the log.
+        traceback = [f"  {_one_line(line)}" for line in str(exception).split("\n")] if exception else []
+        return "\n".join([" ".join(parts), *traceback])
 
 
 def _one_line(value: object) -> str:

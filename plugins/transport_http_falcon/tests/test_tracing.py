@@ -69,6 +69,16 @@ def test_both_clients_continue_the_applications_trace(serve: Any, monkeypatch: p
     assert not any("hidden" in span.to_json() for span in spans)
 
 
+def test_malformed_trace_headers_are_not_logged(
+    serve: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Baggage may hold secrets, and a caller without a token must not be able to fill the log."""
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", TracerProvider(shutdown_on_exit=False))
+    headers = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01", "tracestate": "hidden", "baggage": "session hidden"}
+    assert serve(Tracing(None)).get("/livez", **headers).status == 200
+    assert "hidden" not in caplog.text
+
+
 def test_a_missing_exporter_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error lists the installed exporters."""
     monkeypatch.setenv("OTEL_TRACES_EXPORTER", "nothing")

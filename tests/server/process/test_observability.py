@@ -97,6 +97,13 @@ def test_a_traceback_shows_no_local_variables(kind: str) -> None:
     assert "hunter2" not in stream.getvalue()
 
 
+def test_a_clients_text_in_an_exception_stays_text() -> None:
+    """It can neither forge a log line nor control the terminal."""
+    stream = configured(format="console")
+    logging.getLogger("raftkv").error("failed", exc_info=ValueError("no tenant \x1b[31m\r\nforged"))
+    assert stream.getvalue().splitlines()[1:] == [r"  ValueError: no tenant \x1b[31m\r", "  forged"]
+
+
 def test_the_module_is_cheap_until_it_is_used() -> None:
     """A command that logs nothing does not import structlog."""
     code = "import sys, raftkv_server.process.observability, raftkv_core.config; sys.exit('structlog' in sys.modules)"

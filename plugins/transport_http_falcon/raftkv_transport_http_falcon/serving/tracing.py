@@ -7,6 +7,7 @@ of its own and drops them when its queue is full, so a dead collector delays no 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import threading
 from importlib.metadata import EntryPoint, entry_points
@@ -30,12 +31,16 @@ FLUSH_TIMEOUT_S: Final = 1.0
 
 _SPAN: Final = "raftkv.span"
 _OTLP_EXPORTERS: Final = {"http/protobuf": "otlp_proto_http", "grpc": "otlp_proto_grpc"}
+_HEADER_PARSERS: Final = ("opentelemetry.baggage", "opentelemetry.trace.span")
+"""Loggers that warn of each malformed header of any caller, and quote it."""
 
 
 class Tracing:
     """Uses the process's tracer provider if a hook of gunicorn has set one, and otherwise creates it."""
 
     def __init__(self, _settings: object) -> None:
+        for name in _HEADER_PARSERS:
+            logging.getLogger(name).setLevel(logging.ERROR)
         self._is_configured = not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
         self._exporters = [] if self._is_configured else _find_exporters()
         self._provider: TracerProvider | None = None
