@@ -12,7 +12,8 @@ MASK: Final = "********"
 
 _SECRET = re.compile(r"(^|_)(token|secret|password|passphrase|credential|private_key|api_key)s?$")
 _ALSO_MASKED = re.compile(
-    r"(^|_)(auth|authorization|cookie|header|passwd|pass|pwd|apikey|(secret|access|signing|encryption)_key)s?$"
+    r"(^|_)(auth|authorization|cookie|header|passwd|pass|pwd|apikey"
+    r"|(secret|access|account|auth|client|encryption|hmac|license|master|routing|shared|signing)_key)s?$"
 )
 _WORD_BOUNDARY = re.compile(r"[-. ]|(?<=[a-z])(?=[A-Z])")
 _URL = re.compile(
@@ -20,8 +21,13 @@ _URL = re.compile(
 )
 _TOKEN_IN_PATH = re.compile(r"[\w:-]{20,}")
 """Webhooks carry their credential as a long segment of the path."""
-_INLINE = re.compile(r"((?:password|pwd|secret|token)\s*=\s*|\bbearer\s+)('[^']*'|[^\s;]+)", re.I)
-"""A credential in a connection string or a header's value."""
+_INLINE = (
+    re.compile(r"((?:password|pwd|secret|token|\Bkey|-key)\s*=\s*|\bbearer\s+)('[^']*'|[^\s;]+)", re.I),
+    re.compile(r"^([\w.-]+:)\S+(?=@(tcp|unix)\()"),  # MySQL's user:password@tcp(host)
+    re.compile(r"((?:authorization|cookie|-key|-token):\s*).+", re.I),
+    re.compile(r"(PRIVATE KEY-----).+", re.S),
+)
+"""Credentials in connection strings, header lines and PEM. Each follows the first group."""
 
 
 def is_secret(key: str) -> bool:
@@ -41,7 +47,14 @@ def mask_secrets(value: Any, key: str = "", *, is_hidden: bool = False) -> Any:
         return [mask_secrets(item, is_hidden=is_hidden) for item in value]
     if is_hidden and value and not isinstance(value, bool):
         return MASK
-    return _INLINE.sub(rf"\1{MASK}", _URL.sub(_mask_url, value)) if isinstance(value, str) else value
+    return _mask_text(value) if isinstance(value, str) else value
+
+
+def _mask_text(text: str) -> str:
+    text = _URL.sub(_mask_url, text)
+    for pattern in _INLINE:
+        text = pattern.sub(rf"\1{MASK}", text)
+    return text
 
 
 def _mask_url(url: re.Match[str]) -> str:

@@ -11,7 +11,7 @@ import msgspec
 import tomlkit
 from tomlkit.exceptions import TOMLKitError
 
-from raftkv_core._util.masking import MASK, is_secret
+from raftkv_core._util.masking import MASK, is_secret, mask_secrets
 from raftkv_core.errors import ConfigError
 
 __all__ = [
@@ -109,6 +109,8 @@ def _ordered(value: Any) -> Any:
 def describe(key: Key, value: Any) -> str:
     if value is None:
         return f"no {'.'.join(key)}"
+    for name in key[2:]:  # a plugin's option, and the tables within it
+        value = mask_secrets(value, name)
     return f"{'.'.join(key)} = {MASK if holds_secret(key, value) else _text(value)}"
 
 

@@ -11,8 +11,9 @@ from typing import Any, Final
 import msgspec
 
 from raftkv_core._util.masking import is_secret
+from raftkv_core._util.schema import fields
 from raftkv_core.config import Config
-from raftkv_core.hookspecs import WriteCheckPlugin
+from raftkv_core.hookspecs import Configurable, WriteCheckPlugin
 from raftkv_core.registry import Registry
 from raftkv_core.registry.loading import CORE
 from raftkv_core.values import Finding
@@ -35,9 +36,18 @@ def shared_options(config: Config, registry: Registry) -> dict[str, dict[str, st
         for each in plugins:
             tables[f"{kind}.{each.name}"] = {
                 **each.settings,
+                **{key: bool(each.settings[key]) for key in _path_keys(registry, kind, each.name) & {*each.settings}},
                 "the version": _version(config, registry, kind, each.name),
             }
     return {name: dict(_checksums(table)) for name, table in tables.items()}
+
+
+def _path_keys(registry: Registry, kind: str, name: str) -> set[str]:
+    """Return the options of a plugin that are paths. Those of the type `Path` may have any name."""
+    row = registry.find(kind, name)
+    if row is None or not isinstance(row.descriptor, Configurable):
+        return set()
+    return {key for key, field in fields(row.descriptor.settings).items() if field.is_path}
 
 
 def _checksums(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 import uvloop
 
+from raftkv_core._util.schema import to_plain
 from raftkv_core.addresses import Address
 from raftkv_core.config import Config, NodeSettings, Selected
 from raftkv_core.hookspecs import Listener, TransportPlugin
@@ -244,7 +245,7 @@ class ProcessHost(Host):
                 node=NodeSettings(data_dir=str(self._layout.path)),
                 storage=Selected(name="memory"),
                 consensus=Selected(name="solo"),
-                transports=[Selected(name=plugin.name, settings=msgspec.to_builtins(settings))],
+                transports=[Selected(name=plugin.name, settings=to_plain(settings))],
             ).to_json()
         )
         self._node = self.loop.call(lambda: StandInNode(self.store))

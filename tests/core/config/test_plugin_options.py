@@ -14,7 +14,9 @@ from raftkv_core.config import Config, load_config
 from raftkv_core.config.json_schema import config_schema
 from raftkv_core.errors import ConfigError
 from raftkv_core.hookspecs import ServicePlugin
+from raftkv_ops.init import options
 from raftkv_server.cli.config_text import render, show
+from raftkv_server.node.shared_options import shared_options
 from raftkv_testing.registry import registry_of
 from tests.support.commands import run_here
 from tools.docs.check import ROOT
@@ -64,6 +66,11 @@ def test_path_options_are_relative_to_the_file(tmp_path: Path) -> None:
         'shown = {X-Api-Key = "hunter2", clientSecret = "hunter2", Authorization = "hunter2"}',
         'targets = [{name = "shown", password = "hunter2"}]',
         'tokens = {shown = "hunter2"}',
+        'dsn = "me:hunter2@tcp(shown)/db"',
+        'dsn = "AccountName=shown;AccountKey=hunter2=="',
+        'shown = {license_key = "hunter2", account_key = "hunter2", routing_key = "hunter2", hmac_key = "hunter2"}',
+        'arguments = ["shown", "Authorization: Basic hunter2", "X-Api-Key: hunter2"]',
+        'shown = "-----BEGIN EC PRIVATE KEY-----\\nhunter2"',
     ],
 )
 def test_config_show_masks_secrets(tmp_path: Path, table: str) -> None:
@@ -71,6 +78,17 @@ def test_config_show_masks_secrets(tmp_path: Path, table: str) -> None:
     text = show(resolve(tmp_path, f"extra = {{{table}}}")).partition("extra = ")[2]
     assert "hunter2" not in text
     assert "shown" in text
+    for key, value in options.parse(f"{HEAD}extra = {{{table}}}".encode(), "").items():
+        assert "hunter2" not in options.describe(key, value), "as `raftkv deploy` lists a change"
+
+
+def test_members_may_have_different_paths(tmp_path: Path) -> None:
+    """The doctor does not report `Path` options just because the members' files are in different directories."""
+    checksums = []
+    for folder in (tmp_path / "node1", tmp_path / "node2"):
+        folder.mkdir()
+        checksums.append(shared_options(resolve(folder, 'spare = "a"').config, REGISTRY))
+    assert checksums[0] == checksums[1]
 
 
 @pytest.mark.parametrize(
