@@ -267,7 +267,7 @@ def test_a_node_that_refuses_a_plugin_says_so_in_one_line(tmp_path: Path, config
     )
     *before, last = node.stderr.splitlines()
     assert "storage 'journal' (raftkv-journal): LookupError: no settings? in __init__" in last
-    assert ("Traceback (most recent call last):" in before) == (debug == "1")
+    assert ("  Traceback (most recent call last):" in before) == (debug == "1")
     assert len(before) == 0 or debug == "1"
     assert node.returncode == 2
 
