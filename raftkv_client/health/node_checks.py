@@ -48,8 +48,6 @@ def _space(node_id: str, status: Status) -> Iterator[Finding]:
 
 
 def _sync_times(node_id: str, status: Status) -> Iterator[Finding]:
-    if (status.get("impairment") or {}).get("reason") == "slow_disk":
-        return  # the node reports that itself
     syncs, seconds = figure(status, "recent", "syncs"), figure(status, "recent", "sync_s")
     when = "in the last five minutes"
     if syncs is None:  # release 0.1.2

@@ -133,7 +133,7 @@ def stalled_disk(patient: Patient, monkeypatch: pytest.MonkeyPatch) -> None:
             assert leader.served("PUT", "/v1/kv/key", b"value").status == 204
         with monkeypatch.context() as patched:
             patched.setattr("raftkv_client.health.cluster_checks.LAG_ENTRIES_MAX", 5)
-            found = patient.expect("lag", "not_ready", "sync_times", "url")
+            found = patient.expect("impaired", "lag", "not_ready", "sync_times", "url")
         assert f":{slow.port} " in found.pop("url")["summary"]
         assert {each["node_id"] for each in found.values()} == {slow.node_id}
     finally:
