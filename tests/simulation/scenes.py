@@ -83,7 +83,7 @@ async def second_term(world: World, choice: random.Random) -> None:
     leader, follower = two
     world.network.partition([host.node_id for host in two], _names(world, but=two))
     world.network.slow(follower.node_id, leader.node_id, (2.0, 4.0))
-    await asyncio.gather(*(_write(world, leader, number * WRITE_S) for number in range(WRITES)))
+    await asyncio.gather(*(_write(world, leader, number * WRITE_S) for number in range(2 * WRITES)))
     await asyncio.sleep(choice.uniform(0.7, 1.4))
     world.network.heal()
     overtaker = _leader(world)
