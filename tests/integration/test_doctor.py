@@ -26,6 +26,12 @@ from tests.support.doctor import findings_of
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
 
+NO_DIGEST_POLLS = """
+from raftkv_server.node.storage import digest_check
+digest_check.ASK_INTERVAL_S = 86_400
+"""
+"""A member that compared digests itself could repair its data before the doctor has seen the difference."""
+
 
 class Patient:
     """A cluster, and its admin's commands."""
@@ -195,7 +201,7 @@ def removed_member(patient: Patient, gone: Deployment) -> None:
 def test_each_fault_is_found(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each staged fault gives exactly its findings, and they end with it."""
     monkeypatch.setattr("raftkv_client.health.node_checks.SYNC_S_MAX", 3_600)  # other tests share the disk
-    (tmp_path / "sitecustomize.py").write_text(PLANTED)
+    (tmp_path / "sitecustomize.py").write_text(PLANTED + NO_DIGEST_POLLS)
     environ = {"PYTHONPATH": str(tmp_path), "RAFTKV_TRANSPORT__HTTP__WORKERS": "1", "RAFTKV_LOG__STALL_S": "600"}
     with Cluster(tmp_path, engine=engine, names=True, environ=environ).started() as cluster:
         patient = Patient(cluster, tmp_path)
