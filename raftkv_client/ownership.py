@@ -151,6 +151,8 @@ class Ledger(Generic[F]):
             if self._delegated is None:
                 self._delegated = WeakKeyDictionary()
             attempts = self._delegated.setdefault(task, []) if to_acquire else self._delegated.get(task)
+            if attempts is None and self._is_handling_failure() and not self._read_context():
+                attempts = []  # the thread will not see the task's exception
             return None if attempts is None else Delegation(self, attempts, self._choose_delegated(attempts))
 
     def register(self, attempt: Acquisition[F]) -> None:
@@ -212,8 +214,7 @@ class Ledger(Generic[F]):
                 raise NeverAcquired
             if own and (own.state is _State.GRANTED or own.is_for_block):
                 return self._remove(own)
-            error = sys.exc_info()[1]
-            if isinstance(error, RequestError) and error in self._errors:
+            if self._is_handling_failure():
                 raise NeverAcquired
             if own and not bound and own.hold.is_exclusive:
                 raise self._not_held_error()
@@ -242,7 +243,7 @@ class Ledger(Generic[F]):
     def _find_own(self, bound: Acquisition[F] | None) -> Acquisition[F] | None:
         """Apply the first four rows of the table."""
         own = self._find_in_context(bound)
-        if bound or not self._delegated:
+        if bound or self._delegated is None:
             return own
         if own and own.state is _State.GRANTED and not own.is_delegated and own.caller == _identify_caller():
             return own
@@ -253,10 +254,11 @@ class Ledger(Generic[F]):
         delegation = self.delegate(to_acquire=False) or DELEGATION.get()
         if delegation is None or delegation.ledger is not self:
             return None
-        chosen = delegation.chosen
-        if chosen.state is _State.GRANTED or chosen is self._choose_delegated(delegation.attempts):
-            return chosen
-        return None  # the program has stored the method, and any caller may be using it
+        if delegation.chosen.state is _State.GRANTED:
+            return delegation.chosen
+        latest = self._choose_delegated(delegation.attempts)
+        # A claim that is newer than the look-up may be any caller's, as the program may have stored the method.
+        return None if latest.state is _State.GRANTED else latest
 
     def _choose_delegated(self, attempts: list[Acquisition[F]]) -> Acquisition[F]:
         granted = [each for each in attempts if each.state is _State.GRANTED]
@@ -274,6 +276,10 @@ class Ledger(Generic[F]):
                 attempt.is_delegated = True
                 kept = [each for each in delegation.attempts if each.state in _ACTIVE]
                 delegation.attempts[:] = [*kept, attempt]
+
+    def _is_handling_failure(self) -> bool:
+        error = sys.exc_info()[1]
+        return isinstance(error, RequestError) and error in self._errors
 
     def _has_acquire_failed(self) -> bool:
         return any(each.state is _State.FAILED and not each.is_for_block for each in self._read_context())

@@ -342,6 +342,44 @@ def test_task_whose_thread_failed_releases_nothing(db, in_thread, failure):
     assert not lock.locked()
 
 
+@pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor])
+def test_task_whose_function_raised_releases_nothing_on_a_thread(db, in_thread):
+    """Only the task sees the exception. Its next attempt is unaffected."""
+    lock = db.lock("a", ttl=TTL_S, wait=0)
+    held = Context().run(lock.acquire)
+
+    async def request():
+        try:
+            await in_thread(lambda: Context().run(lock.acquire))
+        finally:
+            await in_thread(lock.release)
+
+    async def main():
+        with releases_nothing(), pytest.raises(Held):
+            await request()
+        held.release()
+        await request()
+
+    asyncio.run(main())
+    assert not lock.locked()
+
+
+def test_release_queued_before_a_failing_attempt_releases_nothing(db):
+    """In a busy pool, the attempt may begin after its task has given up and handed over `release`."""
+    lock = db.lock("a", ttl=TTL_S)
+    held = Context().run(lock.acquire)
+
+    async def main():
+        attempt, release = asyncio.to_thread(lock.acquire, False), asyncio.to_thread(lock.release)
+        assert not await attempt
+        with releases_nothing():
+            await release
+
+    asyncio.run(main())
+    assert db.txn([held.fence]).succeeded
+    held.release()
+
+
 def test_task_releases_its_claim_on_any_pooled_thread(db):
     """What a thread did in earlier calls does not matter."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
