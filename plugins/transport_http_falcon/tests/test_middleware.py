@@ -105,9 +105,18 @@ def test_the_final_method_and_path_are_authorized(serve: Any) -> None:
     assert served.get("/livez", X_Path="/v1/kv/a").status == 401
     assert served.get("/v1/kv/a", X_Path="/v1/kv/b", **reader).status == 403
     assert served.get("/v1/kv/a", X_Path="/metrics", **reader).status == 403
-    assert served.get("/v1/kv/a", X_Method="DELETE", **reader).status == 403
+    assert served.request("POST", "/v1/kv/a", b"", {"X-Method": "DELETE", **reader}).status == 403
     served.get("/v1/kv/a", X_Method="DELETE", Origin="http://other", **writer).assert_problem(403, "cross_origin")
     assert served.get("/api/v1/kv/a", **reader).body == LARGE
+
+
+def test_a_rewrite_cannot_turn_a_read_into_a_write(serve: Any) -> None:
+    """It would bypass the connection's refusal of abandoned writes. A POST's method may be overridden."""
+    served = serve(Obedient())
+    for method in ("GET", "OPTIONS"):
+        served.request(method, "/v1/kv/a", b"1", {"X-Method": "PUT"}).assert_problem(400, "rewritten_read")
+    assert served.store.commands == []
+    assert served.request("POST", "/v1/kv/a", b"1", {"X-Method": "PUT"}).status == 204
 
 
 def test_a_rewrite_never_changes_a_key_or_loses_a_body(serve: Any) -> None:
@@ -170,7 +179,8 @@ def test_a_cached_response_is_authorized(serve: Any, hook: str) -> None:
     ):
         answer = served.request(method, path, None, user)
         assert (answer.status, "secret" in str(answer)) == (status, status == 200), (method, path)
-    assert served.request("OPTIONS", "/v1/kv/a", None, {"Access-Control-Request-Method": "GET"}).body == b""
+    preflight = served.request("OPTIONS", "/v1/kv/a", None, {"Access-Control-Request-Method": "GET"})
+    assert (preflight.body, "secret" in str(preflight)) == (b"", False)
 
 
 def test_middleware_can_authorize_its_own_response(serve: Any) -> None:

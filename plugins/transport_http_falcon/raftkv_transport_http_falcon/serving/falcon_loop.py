@@ -35,6 +35,8 @@ __all__ = ["FalconLoop"]
 
 _CALL: Final = "raftkv.call"
 """Scope key for the `_Call`."""
+_PREFLIGHT_HEADERS: Final = ("access-control-", "allow", "vary")
+"""Prefixes of the headers that a preflight's response keeps. Others may describe cached data."""
 
 
 class FalconLoop(falcon.asgi.App[Request, Response]):
@@ -51,7 +53,7 @@ class FalconLoop(falcon.asgi.App[Request, Response]):
         if scope["type"] != "http":
             await super().__call__(scope, receive, send)
             return
-        call = scope[_CALL] = _Call(self._routes, scope["path"], send)
+        call = scope[_CALL] = _Call(self._routes, scope, send)
         scope[WRITES] = 0
         token = CURRENT_SCOPE.set(scope)
         try:
@@ -95,14 +97,14 @@ class _Call:
     _req: Request
     _resp: Response
 
-    def __init__(self, router: Router, path: str, send: Callable[[Message], Awaitable[None]]) -> None:
+    def __init__(self, router: Router, scope: Scope, send: Callable[[Message], Awaitable[None]]) -> None:
         self.handler: Handler | None = None
         """Set once the request is authorized."""
         self.parameters: dict[str, Any] = {}
         self.own_problem: Problem | None = None
         """The failure of one of our own responders, whose outcome is exact."""
         self._router = router
-        self._original_path = path
+        self._original_method, self._original_path = scope["method"], scope["path"]
         self._send = send
         self._store: LimitedStore | None = None
         self._streams: list[object] = []
@@ -117,6 +119,9 @@ class _Call:
             resp.complete = True
             return
         handler, self.parameters = await self._find_route(req)
+        if handler.changes and self._original_method in SAFE:
+            # The connection serves a read even if its client gave up long ago, and proxies repeat reads.
+            raise Problem(400, "rewritten_read", "middleware cannot turn a read into a write; send it as POST")
         is_import = isinstance(handler.resource, ImportResource) and self._original_path == handler.template
         if STREAMED_BODY in scope and handler.right != "open" and not is_import:
             # The connection has not kept the body, so a write would store an empty value.
@@ -203,6 +208,8 @@ class _Call:
                 self._router.access_control.check_browser(req.fields, req.scope, changes=req.method not in SAFE)
             if is_success and _is_preflight(req):
                 resp.data = resp.text = resp.media = resp.stream = resp.sse = None
+                kept = {name: value for name, value in resp.fields.items() if name.startswith(_PREFLIGHT_HEADERS)}
+                _reset_headers(resp, kept)
             elif is_success and not resp.context.get("raftkv_authorized"):
                 _require_keys(req, *await self._find_route(req))
                 self._is_response_authorized = True
