@@ -410,9 +410,15 @@ def test_a_worker_that_cannot_boot_stops_the_master(gunicorn: Start, tmp_path: P
 
 @pytest.mark.long
 def test_a_replacement_that_cannot_boot_is_retried(gunicorn: Start, tmp_path: Path, eventually: Eventually) -> None:
-    """A hook or middleware that fails for a while does not stop a running node."""
+    """A hook or middleware that fails for a while does not stop a running node, even if it leaves a thread."""
     (needed := tmp_path / "needed").touch()
-    (file := tmp_path / "gunicorn.conf.py").write_text(f"def post_fork(server, worker): open('{needed}').close()")
+    (file := tmp_path / "gunicorn.conf.py").write_text(
+        "import os, threading\n"
+        "def post_fork(server, worker):\n"
+        f"    if not os.path.exists('{needed}'):\n"
+        "        threading.Thread(target=threading.Event().wait).start()\n"
+        "        raise FileNotFoundError\n"
+    )
     server = gunicorn(gunicorn_config_file=str(file))
     needed.unlink()
     workers(server)[0].kill()

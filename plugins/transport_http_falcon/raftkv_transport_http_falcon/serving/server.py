@@ -13,7 +13,7 @@ import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import msgspec
 from gunicorn.app.base import BaseApplication  # type: ignore[import-untyped]
@@ -208,16 +208,15 @@ def serve(config: Config, connect: Connect) -> int:
         master.run()
     except SystemExit as end:
         code = end.code if isinstance(end.code, int) else 1
-        if os.getpid() != master_pid:  # a worker exits here too
-            return _worker_exit_status(code, is_replacement=master.worker_age > settings.worker_count)
+        if code in _BOOT_FAILURES and os.getpid() != master_pid:  # a worker exits here too
+            _exit_failed_worker(code, is_replacement=master.worker_age > settings.worker_count)
         return 1 if code in _BOOT_FAILURES else code  # for the supervisor, 3 means a refused data directory
     return 0
 
 
-def _worker_exit_status(code: int, *, is_replacement: bool) -> int:
+def _exit_failed_worker(code: int, *, is_replacement: bool) -> NoReturn:
     """A boot failure stops gunicorn's master, and with it the node. That is right at the start. Later, a plugin's
     passing failure must not cost the cluster a member, so the master forks again after a backoff."""
-    if code in _BOOT_FAILURES and is_replacement:
+    if is_replacement:
         time.sleep(_BOOT_RETRY_S)
-        return 1
-    return code
+    os._exit(1 if is_replacement else code)  # a normal exit would wait for threads that plugins have started
