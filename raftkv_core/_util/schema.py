@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
@@ -36,6 +36,7 @@ __all__ = [
     "fields",
     "hint",
     "leaves",
+    "map_paths",
     "size_text",
     "to_plain",
     "to_typed",
@@ -163,23 +164,35 @@ def convert_value(field: Field, value: Any, *, text: bool = False, base: Path | 
 
 def with_absolute_paths(field: Field, value: Any, base: Path) -> Any:
     """Resolve the paths in a plain value, also within lists and tables."""
-    return _resolve_paths(inspect.CustomType(Path) if field.is_path else field.type, value, base)
+
+    def resolve(path: str) -> str:
+        return os.path.normpath(base.absolute() / Path(path).expanduser())
+
+    return map_paths(field, value, resolve, by_name=True)
 
 
-def _resolve_paths(kind: inspect.Type, value: Any, base: Path) -> Any:
-    kind = _plain(kind)
-    if not value:
+def map_paths(field: Field, value: Any, change: Callable[[str], object], *, by_name: bool) -> Any:
+    """Replace each `Path` in a plain value. `by_name`: also each str whose name makes it a path."""
+
+    def type_of(field: Field) -> inspect.Type:
+        return inspect.CustomType(Path) if by_name and field.is_path else field.type
+
+    def visit(kind: inspect.Type, value: Any) -> Any:
+        kind = _plain(kind)
+        if not value:
+            return value
+        if _is_path_type(kind):
+            return change(value)
+        if isinstance(kind, inspect.CollectionType):
+            return type(value)(visit(kind.item_type, item) for item in value)
+        if isinstance(kind, inspect.DictType):
+            return {key: visit(kind.value_type, item) for key, item in value.items()}
+        if isinstance(kind, inspect.StructType) and not kind.array_like:
+            present = [each for each in fields(kind.cls).values() if each.key in value]
+            return value | {each.key: visit(type_of(each), value[each.key]) for each in present}
         return value
-    if _is_path_type(kind):
-        return os.path.normpath(base.absolute() / Path(value).expanduser())
-    if isinstance(kind, inspect.CollectionType):
-        return type(value)(_resolve_paths(kind.item_type, item, base) for item in value)
-    if isinstance(kind, inspect.DictType):
-        return {key: _resolve_paths(kind.value_type, item, base) for key, item in value.items()}
-    if isinstance(kind, inspect.StructType) and not kind.array_like:
-        present = [field for field in fields(kind.cls).values() if field.key in value]
-        return value | {field.key: with_absolute_paths(field, value[field.key], base) for field in present}
-    return value
+
+    return visit(type_of(field), value)
 
 
 def expected(field: Field) -> str:

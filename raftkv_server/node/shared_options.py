@@ -11,8 +11,8 @@ from typing import Any, Final
 import msgspec
 
 from raftkv_core._util.masking import is_secret
-from raftkv_core._util.schema import fields
-from raftkv_core.config import Config
+from raftkv_core._util.schema import fields, map_paths
+from raftkv_core.config import Config, Selected
 from raftkv_core.hookspecs import Configurable, WriteCheckPlugin
 from raftkv_core.registry import Registry
 from raftkv_core.registry.loading import CORE
@@ -35,19 +35,21 @@ def shared_options(config: Config, registry: Registry) -> dict[str, dict[str, st
     }.items():
         for each in plugins:
             tables[f"{kind}.{each.name}"] = {
-                **each.settings,
-                **{key: bool(each.settings[key]) for key in _path_keys(registry, kind, each.name) & {*each.settings}},
+                **_without_paths(registry, kind, each),
                 "the version": _version(config, registry, kind, each.name),
             }
     return {name: dict(_checksums(table)) for name, table in tables.items()}
 
 
-def _path_keys(registry: Registry, kind: str, name: str) -> set[str]:
-    """Return the options of a plugin that are paths. Those of the type `Path` may have any name."""
-    row = registry.find(kind, name)
-    if row is None or not isinstance(row.descriptor, Configurable):
-        return set()
-    return {key for key, field in fields(row.descriptor.settings).items() if field.is_path}
+def _without_paths(registry: Registry, kind: str, selected: Selected) -> dict[str, Any]:
+    """Return a plugin's options, with True for each `Path`. Strings stay, so that checksums match release 0.1.7's."""
+    settings = dict(selected.settings)
+    row = registry.find(kind, selected.name)
+    if row is not None and isinstance(row.descriptor, Configurable):
+        for key, field in fields(row.descriptor.settings).items():
+            if key in settings:
+                settings[key] = map_paths(field, settings[key], bool, by_name=False)
+    return settings
 
 
 def _checksums(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
@@ -76,7 +78,8 @@ def write_checks(config: Config, registry: Registry) -> dict[str, str]:
     for selected in config.extensions.get("write_check", ()):
         row = registry.find("write_check", selected.name)
         version = row.version if row is not None and row.distribution != CORE else ""
-        found[selected.name] = _checksum([version, _without_secrets(selected.settings)])[:8]
+        settings = _without_paths(registry, "write_check", selected)
+        found[selected.name] = _checksum([version, _without_secrets(settings)])[:8]
     return found
 
 

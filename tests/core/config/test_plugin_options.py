@@ -84,11 +84,13 @@ def test_config_show_masks_secrets(tmp_path: Path, table: str) -> None:
 
 def test_members_may_have_different_paths(tmp_path: Path) -> None:
     """The doctor does not report `Path` options just because the members' files are in different directories."""
+    text = 'spare = "a"\ninputs = ["b"]\ntargets = [{folder = "c"}]'
     checksums = []
     for folder in (tmp_path / "node1", tmp_path / "node2"):
         folder.mkdir()
-        checksums.append(shared_options(resolve(folder, 'spare = "a"').config, REGISTRY))
+        checksums.append(shared_options(resolve(folder, text).config, REGISTRY))
     assert checksums[0] == checksums[1]
+    assert shared_options(resolve(tmp_path, text.replace('"b"', '"b", "d"')).config, REGISTRY) != checksums[0]
 
 
 @pytest.mark.parametrize(
