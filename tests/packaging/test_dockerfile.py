@@ -154,7 +154,9 @@ def test_the_image_stands_alone(image: Path) -> None:
     packages = {each["name"]: each for each in json.loads(listed.stdout)}
     ours = product(ROOT)
     assert packages[ours.name]["version"] == ours.version
-    assert {"pyjwt", "jsonschema_rs", "obstore"} <= {name.lower().replace("-", "_") for name in packages}
+    assert {"pyjwt", "jsonschema_rs", "obstore", "opentelemetry_sdk"} <= {
+        name.lower().replace("-", "_") for name in packages
+    }
     assert "editable_project_location" not in packages[ours.name]
     assert not (image / "opt/raftkv/pip.log").exists()
 
