@@ -18,6 +18,8 @@ A lease from a move belongs to `ANYONE`: to each user that may write all its key
 
 From format 10 on, a lease without an owner, or whose owner was deleted, passes to the first user that renews it or
 attaches a key, if it has keys and the user may write them all. Admins need no ownership, so they never take it.
+The program that granted it may still attach any key, so its row gets a label, which has no rights version, and
+every renewal checks the keys.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from typing import Final, NamedTuple
 
 from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
 from raftkv_core.commands.operations import Op, format_of
-from raftkv_core.commands.principal import encode_principal, user_of
+from raftkv_core.commands.principal import encode_principal, is_label, user_of
 from raftkv_core.commands.records import RECORD_HEAD, check_head, table_key
 from raftkv_core.commands.typed.base import TypedCompare
 from raftkv_core.errors import StorageDamaged
@@ -179,8 +181,8 @@ class Leases:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return 0
-        user = self.principal
-        if user is not None and row.principal_id != user.encoded and user_of(row.principal_id) == user.name:
+        user, owner = self.principal, row.principal_id
+        if user is not None and owner != user.encoded and user_of(owner) == user.name and not is_label(owner):
             row = row._replace(principal_id=user.encoded)
         self._move(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
         return row.ttl_ms
@@ -234,7 +236,7 @@ class Leases:
         assert row is not None
         self._count(row.principal_id, -1)
         self._count(user.encoded, 1)
-        self._move(lease, row._replace(principal_id=user.encoded), row.expiry_ms)
+        self._move(lease, row._replace(principal_id=encode_principal(user.name, 0)), row.expiry_ms)
 
     def _check_rights(self, lease: int) -> None:
         if self.principal is not None and self._has_lost(lease, self._row(lease)):

@@ -197,3 +197,12 @@ def test_takeover_respects_the_limit_on_leases(orphaned):
     alone, together = orphaned.do(RED + c.lease_keepalive([7]), RED + c.lease_keepalive([7, 1]))
     assert (alone.status, together.payload) == (Status.TOO_MANY_LEASES, [0, 900])
     assert statuses(orphaned, BLUE + c.lease_keepalive([7])) == [Status.OK]
+
+
+def test_taken_over_lease_does_not_keep_a_foreign_key_alive(orphaned):
+    """The program that granted the lease attaches a key that the new owner may not write."""
+    renew = RED + c.lease_keepalive([7])
+    orphaned.do(c.format_10())
+    assert statuses(orphaned, renew, renew, c.put(b"secret", b"", lease=7)) == [Status.OK] * 3
+    assert statuses(orphaned, renew, RED + c.lease_revoke(7)) == [Status.FORBIDDEN] * 2
+    assert statuses(orphaned, c.delete(b"secret"), renew) == [Status.OK] * 2
