@@ -10,7 +10,7 @@ A user has a name, rights and credentials. Routes, settings and released methods
 
 from raftkv_server.auth.access import Access, Authenticator, subject_of
 from raftkv_server.auth.administration import Administration
-from raftkv_server.auth.callers import Forbidden, SignInPending, SubjectNotSet, Unauthorized
+from raftkv_server.auth.callers import Forbidden, SignInPending, Unauthorized
 from raftkv_server.auth.limited import LimitedStore
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.auth.user_cache import VisibleRoles
@@ -26,7 +26,6 @@ __all__ = [
     "OpenWatch",
     "RateLimited",
     "SignInPending",
-    "SubjectNotSet",
     "TokenFile",
     "Unauthorized",
     "VisibleRoles",

@@ -15,7 +15,7 @@ from raftkv_core.commands.rules import Permission, Rules, rule_for
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_server.fsm.user_records import Role, Token, User
 
-__all__ = ["Caller", "Forbidden", "Right", "SignInPending", "SubjectNotSet", "Unauthorized", "Validity"]
+__all__ = ["Caller", "Forbidden", "Right", "SignInPending", "Unauthorized", "Validity"]
 
 Right = Literal["read", "write", "admin", "metrics", "backup"]
 
@@ -35,10 +35,6 @@ class SignInPending(Unavailable):
 
     async def wait(self) -> None:
         await asyncio.wait([self.answered])
-
-
-class SubjectNotSet(Unauthorized):
-    """A certificate's common name is the name of a user, but no admin has made it that user's subject."""
 
 
 class Forbidden(InvalidRequest):

@@ -19,7 +19,7 @@ from raftkv_core.interfaces.extensions import SignedIn
 from raftkv_core.interfaces.transport import NamesNews, Store
 from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server.auth.callers import Caller, SubjectNotSet, Unauthorized, Validity
+from raftkv_server.auth.callers import Caller, Unauthorized, Validity
 from raftkv_server.auth.tokens import digest_of, person_in, refusal_of
 from raftkv_server.fsm.user_records import Role, Token, User, decode_users
 
@@ -101,6 +101,7 @@ class UserCache:
         """Maps each token's digest, and each subject, to its user and the date of its end, or 0."""
         self._used: set[bytes | str] = set()
         """The credentials that clients have shown to this process."""
+        self._refused_subjects: set[str] = set()
         self._catching_up = asyncio.Lock()
         self._caught_up_at = -inf
         self.has_asked = asyncio.Event()
@@ -126,14 +127,22 @@ class UserCache:
         if token and not name:
             raise refusal_of(token, time())
         if not name and subject in self._users:
-            raise SubjectNotSet(
-                f"the user {subject} may not log in with this certificate; give its password or token, or ask an "
-                f"admin to run `raftkv token add {subject} --subject {subject} --no-token`"
-            )
+            raise self._refuse_certificate(subject)
         if not name:
             raise Unauthorized(f"no name has the certificate's subject {subject!r}")
         self._used.add(credential)
         return self._make_caller(name, expires_s, person=person_in(token))
+
+    def _refuse_certificate(self, name: str) -> Unauthorized:
+        """Also log the remedy, once for each user. etcd's clients must get etcd's text: they log in after it."""
+        message = (
+            f"the user {name} may not log in with its certificate alone; give its password or token, or ask an "
+            f"admin to run `raftkv token add {name} --subject {name} --no-token`"
+        )
+        if name not in self._refused_subjects:
+            self._refused_subjects.add(name)
+            _logger.warning("%s", message)
+        return Unauthorized(message)
 
     def signed_in(self, identity: SignedIn) -> Caller:
         """Look up the user that a sign-in has named. Raises like `caller`."""

@@ -84,7 +84,6 @@ _BY_CODE: Final = {
     "claim_lost": (GrpcStatus.UNKNOWN, "mutex: session is expired"),
     # etcd has nothing like these, so the text is ours.
     "too_large": (GrpcStatus.INVALID_ARGUMENT, ""),
-    "subject_not_set": (GrpcStatus.INVALID_ARGUMENT, ""),
     "quota_exceeded": (GrpcStatus.RESOURCE_EXHAUSTED, ""),
     "unimplemented": (GrpcStatus.UNIMPLEMENTED, ""),
     "no_such_route": (GrpcStatus.NOT_FOUND, ""),

@@ -55,8 +55,8 @@ def test_a_certificate_leads_to_its_name(serve):
         etcd("KV/Put", key=b"other")
 
 
-def test_certificate_of_a_user_with_a_password_is_refused_with_the_remedy(serve):
-    """The remedy admits the certificate. The gateway keeps etcd's text, after which Patroni logs in."""
+def test_certificate_of_a_user_with_a_password_is_refused_with_the_remedy(serve, caplog):
+    """Clients get etcd's text, after which they log in. The log has the remedy once, and the remedy works."""
     server = serve(**TLS, tls_client_ca_file=CLIENTS, access="names")
     server.apply(commands.user_create("app.example", "$2a$04$" + "x" * 53, 1))
     users = Administration(server.store)
@@ -64,12 +64,13 @@ def test_certificate_of_a_user_with_a_password_is_refused_with_the_remedy(serve)
     known = context("h2")
     known.load_cert_chain(CLIENTS)
     etcd = server.grpc(tls=known)
-    with pytest.raises(Failed, match=r"raftkv token add app\.example --subject app\.example --no-token"):
+    with pytest.raises(Failed, match="3: etcdserver: user name is empty$"):
         etcd("KV/Put", key=b"a")
     assert etcd("Cluster/MemberList").members
     stream = etcd.begin("/v3/kv/range", kind="application/json")
     etcd.send(stream, b'{"key":"YQ=="}', end=True)
     assert json.loads(etcd.whole(stream).body)["message"] == "etcdserver: user name is empty"
+    assert caplog.text.count("raftkv token add app.example --subject app.example --no-token") == 1
     server.host.loop.run(users.add("app.example", subject="app.example", token=False))
     assert etcd("KV/Put", key=b"a").header.revision == 1
 

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import LeaderMonitor
 from raftkv_core.values import LeaderState
-from raftkv_server.auth import Authenticator, LimitedStore, RateLimited, SignInPending, SubjectNotSet, Unauthorized
+from raftkv_server.auth import Authenticator, LimitedStore, RateLimited, SignInPending, Unauthorized
 from raftkv_server.frontend import to_request_error
 from raftkv_server.frontend.connections import slow_requests
 from raftkv_transport_etcd.calls.delays import delay
@@ -79,8 +79,6 @@ class BaseRoute:
         except Unauthorized as error:
             if head.token:
                 raise
-            if isinstance(error, SubjectNotSet) and head.is_grpc:  # the gateway's clients log in after etcd's text
-                raise Unauthorized(str(error), code="subject_not_set") from None
             raise Unauthorized(str(error), code="no_token") from None
         if not (self._authenticator.is_open or connection.is_closing):
             connection.worker.shares.assign(connection, store.share)
