@@ -64,7 +64,7 @@ def test_certificate_of_a_user_with_a_password_is_refused_with_the_remedy(serve,
     known = context("h2")
     known.load_cert_chain(CLIENTS)
     etcd = server.grpc(tls=known)
-    with pytest.raises(Failed, match="3: etcdserver: user name is empty$"):
+    with pytest.raises(Failed, match=r"3: etcdserver: user name is empty$"):
         etcd("KV/Put", key=b"a")
     assert etcd("Cluster/MemberList").members
     stream = etcd.begin("/v3/kv/range", kind="application/json")
