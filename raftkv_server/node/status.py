@@ -130,6 +130,7 @@ class NodeStatus:
     def __post_init__(self) -> None:
         self.recent_syncs = RecentSyncs(lambda: self.engine.status().figures)
         self._commit_durations = Durations("commits")
+        self._round_trips = Durations("peer_round_trips")
         self.warnings = self.restart_check.origin.warnings or self.warnings  # the supervisor also saw the file
         self.told: dict[str, dict[str, Mapping[str, float]]] = {"transports": {}}
         """The metrics that each transport, and each service, reported."""
@@ -149,6 +150,8 @@ class NodeStatus:
         self.recent_syncs.poll()
         storage = self.metrics["storage"]()
         self._commit_durations.note(storage["commits"], storage["commit_s_total"])
+        consensus = self.engine.status().figures
+        self._round_trips.note(consensus.get("peer_round_trips", 0), consensus.get("peer_round_trip_seconds", 0.0))
 
     def reasons(self) -> list[str]:
         """Return why the node cannot serve all requests now; empty if it is ready."""
@@ -342,7 +345,11 @@ class NodeStatus:
             "exposed_listeners": list(self.exposed_listeners),
             "tls": self.tls.status(),
             "uptime_s": round(time.monotonic() - self._began, 3),
-            "durations": [self.recent_syncs.durations.status(), self._commit_durations.status()],
+            "durations": [
+                self.recent_syncs.durations.status(),
+                self._commit_durations.status(),
+                self._round_trips.status(),
+            ],
             "figures": {
                 "consensus": status.figures,
                 "tls": self.tls.metrics(),

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from dataclasses import dataclass
 from ssl import SSLContext
 from typing import Any, Final
 
@@ -12,7 +13,16 @@ from raftkv_consensus_pysyncobj.tls import DecryptingProtocol, TlsError, TlsSess
 from raftkv_core.limits import ENTRY_BYTES_MAX
 from raftkv_server.ipc.frames import FrameProtocol
 
-__all__ = ["BROKEN", "CLEAR_TEXT_HINT", "FRAME_BYTES_MAX", "LENGTH_BYTES", "PeerConnection", "SpeaksTls", "WireError"]
+__all__ = [
+    "BROKEN",
+    "CLEAR_TEXT_HINT",
+    "FRAME_BYTES_MAX",
+    "LENGTH_BYTES",
+    "PeerConnection",
+    "SpeaksTls",
+    "Traffic",
+    "WireError",
+]
 
 LENGTH_BYTES: Final = 4
 READ_BYTES: Final = 1 << 20
@@ -53,10 +63,19 @@ def _take_frame(unread: bytearray, bytes_max: int) -> bytes | None:
     return frame
 
 
+@dataclass(slots=True)
+class Traffic:
+    """The bytes of all frames that a node has exchanged with its peers."""
+
+    sent_bytes: int = 0
+    received_bytes: int = 0
+
+
 class PeerConnection:
     """Reads and writes frames on a stream."""
 
-    def __init__(self, reader: Any, writer: Any) -> None:
+    def __init__(self, reader: Any, writer: Any, traffic: Traffic | None = None) -> None:
+        self._traffic = traffic or Traffic()
         self._reader = reader
         self._writer = writer
         self._unread = bytearray()
@@ -120,6 +139,7 @@ class PeerConnection:
         while (frame := _take_frame(self._unread, bytes_max)) is None:
             # Read whatever has arrived: waiting for the length and then for the rest took twice as long per frame.
             await self._read_more(min(READ_BYTES, bytes_max))
+        self._traffic.received_bytes += LENGTH_BYTES + len(frame)
         return frame
 
     async def give_to(self, protocol: FrameProtocol[Any, Any]) -> None:
@@ -150,6 +170,7 @@ class PeerConnection:
         if self.closing:
             raise ConnectionResetError("the connection is closed")
         self.write(len(data).to_bytes(LENGTH_BYTES, "big") + data)
+        self._traffic.sent_bytes += LENGTH_BYTES + len(data)
 
     async def drain(self) -> None:
         await self._writer.drain()

@@ -79,6 +79,9 @@ class Replicator(Votes):
         self.terms_led = 0
         self.rounds_begun = 0
         """Number of rounds begun since the start."""
+        self.round_trips = 0
+        self.round_trips_s = 0.0
+        """Total time from the start of rounds to each follower's first response."""
         self.unsent = False
         """Whether a round is due because there are unsent entries."""
         self.sent_commit = 0
@@ -382,6 +385,8 @@ class Replicator(Votes):
             return
         if follower.answered < ack.round <= raft.round:
             follower.answered = ack.round
+            self.round_trips += 1
+            self.round_trips_s += self._context.clock.boottime() - ack.round / ROUNDS_PER_SECOND
         follower.heard_at = self._context.clock.monotonic()
         if ack.matched:
             raft.synced[peer] = ack.term, ack.index

@@ -77,6 +77,10 @@ class Statuses:
             "committed_unapplied": max(0, engine.raft.commit - engine.machine.applied.index),
             "send_queue_bytes": sum(map(engine.wire.queued_bytes, engine.wire.links)),
             "streams_installed": engine.installs,
+            "peer_sent_bytes": engine.wire.traffic.sent_bytes,
+            "peer_received_bytes": engine.wire.traffic.received_bytes,
+            "peer_round_trips": engine.replicator.round_trips,
+            "peer_round_trip_seconds": engine.replicator.round_trips_s,
         }
 
     async def of_leader(self, timeout_s: float) -> Sequence[MemberStatus]:

@@ -22,6 +22,7 @@ from raftkv_consensus_pysyncobj.peer_connection import (
     LENGTH_BYTES,
     PeerConnection,
     SpeaksTls,
+    Traffic,
     WireError,
 )
 from raftkv_consensus_pysyncobj.tls import TlsError
@@ -168,6 +169,10 @@ class _Inbox(FrameProtocol[list[Message], Message]):
         """Why it ended; a result, because nobody awaits it if the connection breaks before its first message."""
         self._wire = wire
 
+    def data_received(self, data: bytes) -> None:
+        self._wire.traffic.received_bytes += len(data)
+        super().data_received(data)
+
     def frame_received(self, frame: list[Message]) -> None:
         if not self.ended.done():
             for message in frame:
@@ -215,6 +220,7 @@ class Wire:
         """Whether to keep trying to connect to a peer."""
         self.is_member: Callable[[str], bool] = lambda _node_id: False
         self.links: dict[str, Link] = {}
+        self.traffic = Traffic()
         self._linked = asyncio.Event()
         self.greeting = Greeting(context, secret, previous_secret=context.previous_secret)
         self._tls = Reloading(tls.tls_files, tls.tls_contexts) if tls.tls_certificate_file else None
@@ -277,6 +283,7 @@ class Wire:
             return False
         data = _encode([message])
         link.write(len(data).to_bytes(LENGTH_BYTES, "big") + data)
+        self.traffic.sent_bytes += LENGTH_BYTES + len(data)
         if transport.get_write_buffer_size() > self.queue_bytes_max:
             transport.abort()  # the peer reads nothing any more, or far too slowly
         return True
@@ -336,7 +343,7 @@ class Wire:
             reader, writer = await self.context.network.connect(address, CONNECT_TIMEOUT_S)
         except (ValueError, ConfigError) as error:  # the name cannot be looked up
             raise WireError(f"{address!r} is not a valid address ({error}); correct it") from error
-        connection = PeerConnection(reader, writer)
+        connection = PeerConnection(reader, writer, self.traffic)
         if kind == "messages":  # with a snapshot, both ends send keepalives themselves
             connection.end_when_silent(self._silence_s)
         try:
@@ -363,7 +370,7 @@ class Wire:
         return await self.greeting.receive(connection)
 
     async def _accept(self, reader: Any, writer: Any) -> None:
-        connection = PeerConnection(reader, writer)
+        connection = PeerConnection(reader, writer, self.traffic)
         self._accepted[connection] = asyncio.current_task()
         try:
             if len(self._accepted) > ACCEPTED_MAX:

@@ -29,8 +29,8 @@ def sync_totals(figures: Mapping[str, float]) -> tuple[float, float]:
 
 
 class Durations:
-    """A histogram from totals that are read once a second, as the sidecar reports nothing else. So each sync or
-    commit counts at the average of its second."""
+    """A histogram from totals that are read once a second, as the sidecar reports nothing else. So each
+    duration counts at the average of its second."""
 
     def __init__(self, of: str) -> None:
         self._of = of

@@ -28,6 +28,7 @@ __all__ = ["monitoring_routes"]
 _TEXT: Final = "text/plain; charset=utf-8"
 _CODES: Final = {0: "OK", 1: "Canceled"} | {int(each): each.name.title().replace("_", "") for each in GrpcStatus}
 _HISTOGRAMS: Final = {
+    "peer_round_trips": "etcd_network_peer_round_trip_time_seconds",
     "log_syncs": "etcd_disk_wal_fsync_duration_seconds",
     "commits": "etcd_disk_backend_commit_duration_seconds",
 }
@@ -106,7 +107,11 @@ class _Metrics(BaseRoute):
 
 def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
     """Yield those of etcd's metrics that mean the same here."""
-    from prometheus_client.metrics_core import GaugeMetricFamily, HistogramMetricFamily  # noqa: PLC0415 - see `_calls`
+    from prometheus_client.metrics_core import (  # noqa: PLC0415 - see `_calls`
+        CounterMetricFamily,
+        GaugeMetricFamily,
+        HistogramMetricFamily,
+    )
 
     proposer = status["figures"].get("proposer", {})
     failed = proposer.get("refused", 0) + proposer.get("unknown", 0)
@@ -132,6 +137,10 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
     with suppress(OSError):  # the node process has just exited
         memory_bytes = resident_bytes(status["pid"])
         yield GaugeMetricFamily("process_resident_memory_bytes", "Memory of all processes of the node", memory_bytes)
+    consensus = status["figures"].get("consensus", {})
+    for name in "peer_sent_bytes", "peer_received_bytes":
+        if name in consensus:
+            yield CounterMetricFamily(f"etcd_network_{name}", "Traffic with all peers together", consensus[name])
     for each in status["durations"]:
         name = _HISTOGRAMS[each["of"]]
         yield HistogramMetricFamily(name, "Each counts at the average of its second", each["buckets"], each["sum_s"])

@@ -143,8 +143,11 @@ func (e *Engine) probeAll(ctx context.Context, wait time.Duration) {
 			if err != nil {
 				said = nil
 			} else {
+				roundTrip := time.Since(began)
+				e.counters.roundTrips.Add(1)
+				e.counters.roundTripsNS.Add(roundTrip.Nanoseconds())
 				e.marks.merge(address.NodeID, said.GetMarks(), wasAway || e.port.IsAway(address.NodeID))
-				if time.Since(began) >= warmTrip {
+				if roundTrip >= warmTrip {
 					e.port.Warm(address)
 				}
 			}
@@ -333,6 +336,11 @@ func (e *Engine) figures() map[string]float64 {
 		"bulk_bytes_received":  float64(e.port.BulkBytes.Load()),
 		"memory_bytes":         float64(memory.Sys),
 		"goroutines":           float64(runtime.NumGoroutine()),
+
+		"peer_sent_bytes":         float64(e.port.SentBytes.Load()),
+		"peer_received_bytes":     float64(e.port.ReceivedBytes.Load()),
+		"peer_round_trips":        float64(e.counters.roundTrips.Load()),
+		"peer_round_trip_seconds": time.Duration(e.counters.roundTripsNS.Load()).Seconds(),
 	}
 	if left, has := e.port.CertificateLeft(); has {
 		figures["certificate_left_seconds"] = left.Truncate(time.Second).Seconds()

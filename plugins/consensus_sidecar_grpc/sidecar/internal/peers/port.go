@@ -44,6 +44,8 @@ type Port struct {
 
 	// BulkBytes grows while large entries or a snapshot arrive, but not with heartbeats.
 	BulkBytes atomic.Uint64
+	// SentBytes and ReceivedBytes count all traffic with peers.
+	SentBytes, ReceivedBytes atomic.Uint64
 
 	// displacedFrom is this node's listed address while nothing shows that it runs there; else nil.
 	displacedFrom atomic.Pointer[string]
@@ -423,6 +425,18 @@ type trackedConnection struct {
 	net.Conn
 	socket net.Conn
 	port   *Port
+}
+
+func (c *trackedConnection) Read(into []byte) (int, error) {
+	n, err := c.Conn.Read(into)
+	c.port.ReceivedBytes.Add(uint64(n))
+	return n, err
+}
+
+func (c *trackedConnection) Write(data []byte) (int, error) {
+	n, err := c.Conn.Write(data)
+	c.port.SentBytes.Add(uint64(n))
+	return n, err
 }
 
 func (c *trackedConnection) Close() error {
