@@ -420,7 +420,7 @@ class StateMachine(Applier):
         self._commits.append(self._taken)
         return layer
 
-    def write_commit(self, layer: Layer, *, sync: bool) -> None:
+    def write_commit(self, layer: Layer, *, sync: bool, trim_rows_max: int | None = None) -> None:
         """Write the layer, trim a limited amount of history, commit, and sync if requested. Runs in the writer
         thread.
 
@@ -437,7 +437,7 @@ class StateMachine(Applier):
                         rows = without_forgotten_preimages(rows, state.compacted)  # noqa: PLW2901 - the same rows
                     written += len(rows)
                     _write_rows(txn, table, rows)
-            more = trim_rows(txn, state.compacted, max(TRIM_ROWS_MIN, 2 * written))
+            more = trim_rows(txn, state.compacted, trim_rows_max or max(TRIM_ROWS_MIN, 2 * written))
             txn.commit()
         self.trim_pending = more
         if sync:

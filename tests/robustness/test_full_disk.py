@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import count
+from itertools import count, cycle
 from pathlib import Path
 
 import pytest
@@ -161,6 +162,30 @@ def test_large_delete_on_a_full_disk_is_refused_and_succeeds_in_parts(full: Full
     full.give_it_back()
     full.growth_returns()
     assert full.node.pids("node") == pid
+
+
+@full_disk
+@pytest.mark.parametrize("lease_count", [4, 90], ids=["large", "small"])
+def test_scattered_keys_expire_on_a_full_disk(tmp_path: Path, mounts: Mounts, lease_count: int) -> None:
+    """The node never restarts, although these removals free no page and their history exceeds the reserve."""
+    image = mounts.image(tmp_path / "disk", DISK_BYTES)
+    node = Deployment(
+        tmp_path, storage="lmdb", extra=SETTINGS + SMALL_RESERVE, data=image.path / "data", mounts=mounts
+    )
+    with node.started():
+        pid = node.pids("node")
+        leases = [node.served("POST", "/v1/leases?ttl_s=40").json()["lease"] for _ in range(lease_count)]
+        puts = [{"op": "put", "key": f"k{number:05d}", "value": "v" * 1_000} for number in range(18_000)]
+        for put, lease in zip(puts[::2], cycle(leases)):
+            put["lease"] = lease
+        for first in range(0, len(puts), 900):
+            body = json.dumps({"then": puts[first : first + 900]}).encode()
+            assert node.served("POST", "/v1/txn", body, {"Content-Type": "application/json"}).status == 200
+        assert len(rows(node)) == len(puts)
+        Full(node, image.seen).take_the_rest()
+        wait_for(lambda: node.status()["figures"]["state"]["keys"] == len(puts) // 2, "the expiries", PATIENCE_S)
+        assert sorted(rows(node)) == [put["key"].encode() for put in puts[1::2]]
+        assert node.pids("node") == pid
 
 
 @pytest.mark.parametrize("commit_delay_ms", [100, 10_000])

@@ -174,6 +174,7 @@ class SpaceMonitor:
         self._committer = committer
         self._measured_at_bytes = 0
         """`committer.logged_bytes` at the last measurement."""
+        self._measured_history_total = 0
         self._check_every_bytes = store_low_bytes // MEASUREMENTS_MIN or sys.maxsize  # 0: it is never low
         self._leads = False
         self._missed: dict[str, int] = {}
@@ -216,6 +217,22 @@ class SpaceMonitor:
         for node_id in self._low_members():
             return f"node {node_id} is low on space; {self._remedy()}"
         return None
+
+    def is_reclaiming(self) -> bool:
+        """Return whether further removals must wait until the history of earlier ones is compacted and trimmed."""
+        machine = self._machine
+        is_trimming = machine.trim_pending or machine.visible_compacted < machine.compacted
+        return self._is_history_in_reserve() or (is_trimming and self._is_exhausted())
+
+    def _is_exhausted(self) -> bool:
+        """Return whether a voter is far below its threshold, as when another program has filled its disk."""
+        budget = self.removal_budget
+        return budget is not None and budget <= self.store_low_bytes // 2 and self.growth_refused() is not None
+
+    def _is_history_in_reserve(self) -> bool:
+        """Return whether the history takes space that the next removals need. Removing scattered keys frees no page,
+        so their history adds up."""
+        return self._machine.history_bytes > (self.removal_budget or 0) // KEPT_SHARE and self._is_exhausted()
 
     def history_alarm(self) -> str | None:
         """Return an alarm once the history has taken half of its room, if its limit was raised beyond that room. Who
@@ -261,6 +278,7 @@ class SpaceMonitor:
     def measure(self) -> None:
         """Measure free space, and note when it crosses the threshold."""
         self._measured_at_bytes = self._committer.logged_bytes
+        self._measured_history_total = self._machine.state.history_total
         space = self._storage.space()
         self.used_bytes = space.used_bytes
         self.file_bytes = max(space.file_bytes, space.used_bytes)
@@ -310,7 +328,9 @@ class SpaceMonitor:
     def check(self) -> None:
         """Measure and report after applied entries. Between two polls, a fast writer could use up all remaining
         space, and deletes may need more than that. In a new epoch, requests wait for the first report."""
-        if self._committer.logged_bytes >= self._measured_at_bytes + self._check_every_bytes:
+        logged_bytes = self._committer.logged_bytes - self._measured_at_bytes
+        history_bytes = self._machine.state.history_total - self._measured_history_total
+        if max(logged_bytes, history_bytes) >= self._check_every_bytes:
             self.measure()
         self.report()
         self.compact()
@@ -364,7 +384,7 @@ class SpaceMonitor:
             return
         if not self.growth_refused():
             return
-        if self._has_history_outgrown():
+        if self._has_history_outgrown() or self._is_history_in_reserve():
             revision, self._sizes_before = machine.revision, (machine.state.history_total, machine.state.live_bytes)
         else:
             revision = min(self._polled[0], machine.revision) if len(self._polled) > KEPT_POLLS else 0

@@ -2,13 +2,13 @@
 
 Apply must give the same result on all members, so it cannot consider space. Instead, a removal is measured before it
 is proposed, and weighed so that the removals of one entry fit together. If it cannot fit, a client's removal is
-refused and an expiry is split. Large removals run one at a time, and small ones pass them.
+refused and an expiry is split. Large removals run one at a time, and small ones pass them in groups.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -33,6 +33,7 @@ __all__ = ["RemovalGate"]
 SMALL_KEYS_MAX: Final = 256
 """A small removal has at most this many keys, and fits into the lowest budget."""
 WAITING_BYTES_MAX: Final = 64 << 20
+_RECLAIM_POLL_S: Final = 0.01
 _TASK_BYTES: Final = 4 << 10
 """The memory of a waiting removal, besides its command."""
 
@@ -63,6 +64,15 @@ class _SignallingSink:
         self._sink.failed(batch, error)
 
 
+class _Group:
+    """The small removals since space was last measured. Their history adds up until a compaction follows them."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.size_bytes = 0
+        self.last: _SignallingSink | None = None
+
+
 class RemovalGate:
     def __init__(
         self,
@@ -80,6 +90,8 @@ class RemovalGate:
         self._barrier = barrier
         self._now = now
         self._large = asyncio.Lock()
+        self._small_expiries = _Group()
+        self._small_deletes = _Group()
         self._tasks: set[asyncio.Task[None]] = set()
         self._unsent: set[Batch] = set()
         self._waiting_bytes = 0
@@ -147,13 +159,14 @@ class RemovalGate:
             raise _too_late()
         fit = await self._measure(operation, ONE_KEY_BYTES_MAX, SMALL_KEYS_MAX)
         if fit.is_whole:
+            if isinstance(operation, Expire):
+                await self._join_group(self._small_expiries, batch, fit.size_bytes)
+            elif fit.keys > 1:  # a lock's release never waits
+                await self._before(batch.deadline, self._join_group(self._small_deletes, batch, fit.size_bytes))
             self._unsent.remove(batch)
             forward(self._weigh(batch, fit.size_bytes))
             return
-        try:
-            await asyncio.wait_for(self._large.acquire(), batch.deadline - self._now())
-        except asyncio.TimeoutError:
-            raise _too_late() from None
+        await self._before(batch.deadline, self._large.acquire())
         try:
             fitting = await self._fit_large(batch, operation, was_applied)
             fitting.sink = sink = _SignallingSink(batch.sink)
@@ -163,10 +176,25 @@ class RemovalGate:
         finally:
             self._large.release()
 
+    async def _before(self, deadline: float, waiting: Awaitable[object]) -> None:
+        try:
+            await asyncio.wait_for(waiting, deadline - self._now())
+        except asyncio.TimeoutError:
+            raise _too_late() from None
+
+    async def _join_group(self, group: _Group, batch: Batch, size_bytes: int) -> None:
+        """Add a small removal to the group. If that is full, wait for its result and start the next group."""
+        async with group.lock:
+            if group.last is not None and group.size_bytes + size_bytes > self._budget // 2:
+                await group.last.ended.wait()
+                await self._wait_for_space(batch.deadline)
+                group.size_bytes = 0
+            group.size_bytes += size_bytes
+            batch.sink = group.last = _SignallingSink(batch.sink)
+
     async def _fit_large(self, batch: Batch, operation: TypedOperation, was_applied: Callable[[], bool]) -> Batch:
         """Return the batch to propose, going by the space that earlier commands have left. Raises RequestError."""
-        await self._committer.visible(self._machine.applied.index)
-        self._space.measure()
+        await self._wait_for_space(batch.deadline)
         budget = self._budget
         fit = await self._measure(operation, budget, WIDE_KEYS_MAX)
         if fit.is_whole or was_applied():
@@ -177,6 +205,18 @@ class RemovalGate:
             part = commands.expire_part(operation.lease, operation.expiry_ms, fit.keys)
             batch = Batch(batch.sink, batch.token, [part], batch.deadline)
         return self._weigh(batch, budget)
+
+    async def _wait_for_space(self, deadline: float) -> None:
+        """Wait until earlier removals have returned the space that they can, and measure it. Raises Unavailable."""
+        while True:
+            await self._committer.visible(self._machine.applied.index)
+            self._space.measure()
+            if not self._space.is_reclaiming():
+                return
+            if self._now() >= deadline:
+                raise _too_late()
+            self._space.compact()
+            await asyncio.sleep(_RECLAIM_POLL_S)
 
     async def _measure(self, operation: TypedOperation, bytes_max: int, keys_max: int) -> _Fit:
         keys = size_bytes = 0
