@@ -227,7 +227,7 @@ class SpaceMonitor:
     def _is_exhausted(self) -> bool:
         """Return whether a voter is far below its threshold, as when another program has filled its disk."""
         budget = self.removal_budget
-        return budget is not None and budget <= self.store_low_bytes // 2 and self.growth_refused() is not None
+        return budget is not None and budget <= self.store_low_bytes // 2 and bool(self._low_members())
 
     def _is_history_in_reserve(self) -> bool:
         """Return whether the history takes space that the next removals need. Removing scattered keys frees no page,
