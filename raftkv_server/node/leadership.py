@@ -67,8 +67,9 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
         """Members that report no facts are not impaired, so they may complete a majority."""
         return better > 0 and better + len(responses) - len(known) >= majority
 
-    if reason == "hung_storage" and (eligible or len(known) < len(reports)):
-        return Move(_best(eligible))
+    if reason == "hung_storage":
+        successor = _best(eligible or {member: report for member, report in known.items() if _has_slow_disk(report)})
+        return Move(successor) if successor or len(known) < len(reports) else None
     if reason in ("cannot_commit", "unreachable"):
         # A follower that is still receiving, syncing or applying entries would delay the next leader too.
         waiting = sum(reason == "unreachable" or report.idle_s >= IDLE_S for report in known.values())
@@ -86,6 +87,10 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
     if own_s > SLOW_FSYNC_S and is_majority(len(faster)):
         return Move(_best(faster), steps_down=facts.fsyncs_s[-1] > TRANSFER_FSYNC_S_MAX)
     return None
+
+
+def _has_slow_disk(report: HealthReport) -> bool:
+    return report.impairment is not None and report.impairment.reason == "slow_disk"
 
 
 def _best(reports: Mapping[str, HealthReport]) -> str | None:

@@ -14,7 +14,7 @@ from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.values import Finding
 from raftkv_server.node.health.report import HealthReport
 
-__all__ = ["AskHealth", "Status", "ask_members", "ask_others", "describe", "member_ids"]
+__all__ = ["AskHealth", "Status", "ask_members", "ask_others", "describe", "member_ids", "report_health"]
 
 TIMEOUT_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.05
@@ -35,6 +35,15 @@ def describe(status: Callable[[], Status], logger: Any) -> bytes:
     except Exception:  # an engine would stop the node for it, so one look at the cluster could stop all members
         logger.exception("the status for another member could not be made")
         return b""
+
+
+def report_health(report: Callable[[], HealthReport], logger: Any) -> HealthReport:
+    """Return this member's report, or an empty one if that fails."""
+    try:
+        return report()
+    except Exception:  # as in `describe`
+        logger.exception("the health report for another member could not be made")
+        return HealthReport()
 
 
 async def ask_members(

@@ -38,7 +38,7 @@ from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.server import NodeServer, Services
 from raftkv_server.node.storage.space import queue_bytes_max
 from raftkv_server.node.store import LocalStore
-from raftkv_server.node.survey import describe
+from raftkv_server.node.survey import describe, report_health
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.slow_writes import SlowWrites, WaitTotals
 from raftkv_server.rates.waivers import Waivers
@@ -102,7 +102,7 @@ class Assembly:
             self.server: NodeServer = self._make_server()
 
             reads.health.on_change = self._on_impairment
-            damage.member_service.health = self.status.health_report
+            damage.member_service.health = lambda: report_health(self.status.health_report, env.logger)
             state.on_watches = self._on_watches
             state.committer.on_visible, state.committer.on_durable = self._on_visible, consensus.on_durable
             node_machine.on_applied += (

@@ -20,6 +20,8 @@ BYTES_MIN: Final = 256 << 10
 """So much may always be in flight. While less is waiting, the proposer does not use this window."""
 GROWTH_MAX: Final = 2.0
 RECENT_ENTRIES: Final = 4
+LATENCY_AGE_S_MAX: Final = 5.0
+"""Their latencies are forgotten once the window has been empty for this long."""
 LATENCY_MARGIN: Final = 2.0
 """A command is sent only if it has this many times the latency of recent entries left."""
 SMALL_BYTES: Final = 4 << 10
@@ -40,10 +42,13 @@ class ByteWindow:
         """Each entry, with the bytes that were in flight once it was sent."""
         self.passing: set[Proposal] = set()
         self._latencies_s = deque([0.0], maxlen=RECENT_ENTRIES)
+        self._ended_at = 0.0
 
     def take_hopeless(self, queue: deque[Batch], now: float) -> list[Batch]:
         """Take the large batches at the head of the queue that would expire in flight. Under lasting overload, every
         batch arrives there shortly before its deadline, so the link would carry only writes that time out."""
+        if not self.in_flight and now - self._ended_at > LATENCY_AGE_S_MAX:
+            self._latencies_s = deque([0.0], maxlen=RECENT_ENTRIES)
         hopeless = []  # never the last batch, whose latency keeps the estimate current
         earliest = now + LATENCY_MARGIN * median_low(self._latencies_s)
         while len(queue) > 1 and queue[0].deadline < earliest and not _may_pass(queue[0]):
@@ -73,12 +78,13 @@ class ByteWindow:
         self.passing.add(proposal)
         return proposal
 
-    def end(self, proposal: Proposal, applied_after_s: float | None) -> None:
+    def end(self, proposal: Proposal, applied_after_s: float | None, now: float) -> None:
         """Learn from an entry how much the members take."""
         self.passing.discard(proposal)
         if (sent_bytes := self.in_flight.pop(proposal, None)) is None:
             return
         self._used_bytes -= proposal.bytes
+        self._ended_at = now
         if applied_after_s is None:
             self._size_bytes = BYTES_MIN
             return

@@ -485,7 +485,7 @@ class Proposer:
             self._count(error, proposal.fail(error))
 
     def _take_out(self, proposal: Proposal, applied_after_s: float | None = None) -> None:
-        self._byte_window.end(proposal, applied_after_s)
+        self._byte_window.end(proposal, applied_after_s, self._now())
         del self._proposals[proposal.sequence]
         commands, size = len(proposal.commands), proposal.bytes
         if proposal.in_doubt:

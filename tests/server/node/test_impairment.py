@@ -127,3 +127,16 @@ def test_impairment_is_reported_when_the_status_is_too_large_to_arrive(run):
     (finding,) = statuses["a"]["findings"]
     assert finding["severity"] == "critical"
     assert finding["summary"].startswith("b is impaired, as writes cannot commit")
+
+
+def test_failing_status_gives_an_unknown_report(run, start_node, monkeypatch):
+    """An engine stops the node for an exception, so one run of `doctor` could stop all members."""
+
+    async def scenario():
+        async with start_node() as node:
+            peer = Mock(ask_member=lambda _id, request, _s: node.parts.damage.member_service.answer(request))
+            with monkeypatch.context() as patched:
+                patched.setattr(node.parts.status, "findings", Mock(side_effect=OSError("too many open files")))
+                assert await ask_health(peer, "node1", 1) == HealthReport()
+
+    run(scenario())

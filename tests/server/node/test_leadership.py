@@ -129,6 +129,7 @@ MOVES = {
     "firewalled port": (Facts(no_requests_s=5), [BUSY, BUSY], STEP_DOWN),
     "hung storage": (HUNG, [UNFIT, HELD], Move("c")),
     "hung storage among older members": (HUNG, [OLDER, OLDER], Move()),
+    "hung storage among slow disks": (HUNG, [UNFIT, replace(UNFIT, impairment=judge(SLOW))], Move("c")),
     "all storages hang": (HUNG, [UNFIT, UNFIT], None),
     "single node": (HUNG, [], None),
 }

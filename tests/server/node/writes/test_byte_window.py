@@ -15,9 +15,18 @@ def test_writes_that_would_expire_in_flight_are_refused():
         return deque(Batch(Mock(), 0, [bytes(50_000)], deadline) for deadline in deadlines)
 
     def refused_after_a_slow_entry(*deadlines):
-        window.end(window.take_next(queue_of(5), 0), 1.0)
+        window.end(window.take_next(queue_of(5), 0), 1.0, 0)
         return [batch.deadline for batch in window.take_hopeless(queue_of(*deadlines), 0)]
 
     assert refused_after_a_slow_entry(0.5, 1.5, 2.5, 5) == []
     assert refused_after_a_slow_entry(0.5, 1.5, 2.5, 5) == [0.5, 1.5]
     assert refused_after_a_slow_entry(0.5, 1.5) == [0.5]
+
+
+def test_past_stall_refuses_no_later_writes():
+    """Only large writes measure the latency, so the next burst may come hours after the last sample."""
+    window = ByteWindow(0)
+    queue = deque(Batch(Mock(), 0, [bytes(300_000)], deadline) for deadline in (5, 5, 65, 65, 65))
+    for _ in range(2):
+        window.end(window.take_next(queue, 0), 3.0, 3)
+    assert window.take_hopeless(queue, 60) == []
