@@ -28,13 +28,15 @@ async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
         def over(leader: str = leader, term: int = term) -> bool:
             return engine.raft.term != term or engine.raft.election.leader != leader
 
+        attempt_end = min(deadline, engine.deadline(attempt_s))
         try:
             if leader == engine.me:
                 return await _lead(engine, level, deadline)
             # The response travels on the leader's connection to this node, and is lost if that one breaks.
-            return await _ask(engine, leader, level, min(deadline, engine.deadline(attempt_s)), over)
+            return await _ask(engine, leader, level, attempt_end, over)
         except Unavailable:
-            attempt_s *= 2  # the link may only be slow
+            if engine.deadline(0) >= attempt_end:
+                attempt_s *= 2  # the link may only be slow
             await engine.until(over, min(deadline, engine.deadline(RETRY_INTERVAL_S)))
             if engine.deadline(0) >= deadline:
                 raise

@@ -43,6 +43,10 @@ CASES = {
     "slow disk after a fast past": (lambda t: fsyncs(10**6 + 2 * t, 100 + t), {3: "slow_disk"}),
     "rare writes to a slow disk": (lambda t: fsyncs(t // 5, t // 5), {15: "slow_disk"}),
     "one slow fsync": (lambda t: fsyncs(t, t / 100 + (t > 5)), {}),
+    "one fsync that three polls see": (
+        lambda t: fsyncs(1, 1.2) if t > 1 else sample(figures={"waiting_s": t + 0.15}),
+        {},
+    ),
     "fsync that still runs": (lambda t: sample(figures={"waiting_s": t}), {3: "slow_disk"}),
     "disk recovers": (lambda t: fsyncs(t, t / 100 + min(t, 5)), {3: "slow_disk", 8: ""}),
     "slow disk becomes idle": (lambda t: fsyncs(min(t, 3), min(t, 3)), {3: "slow_disk", 31: ""}),

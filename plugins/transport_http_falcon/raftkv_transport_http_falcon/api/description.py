@@ -151,7 +151,8 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
     (
         (400,),
         "`bad_parameter`, `unknown_parameter`, `repeated_parameter`, `empty_key`, `key_too_long`, "
-        "`empty_range`, `bad_precondition`, `whole_store`, `bad_content_type`, `bad_lease`, `bad_name`, `rewritten_read`, "
+        "`empty_range`, `bad_precondition`, `whole_store`, `bad_content_type`, `bad_lease`, `bad_name`, "
+        "`rewritten_read`, "
         "`malformed_body`, `partial_body`, `bad_last_event_id`, `bad_percent_encoding`, "
         "`future_revision`, …: the request itself is wrong; `malformed_request`, `bad_host`, "
         "`bad_target`: it is not valid HTTP; `check_refused`: a [write check](../extend/plugins.md#a-write-check) "
