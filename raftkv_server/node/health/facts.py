@@ -92,7 +92,7 @@ def _fsync_latency_s(before: ConsensusStatus, now: ConsensusStatus) -> float:
     """Return the mean of the fsyncs between two polls, or the age of a slower one that still runs; 0 without any."""
     (count_before, total_before_s), (count, total_s) = sync_totals(before.figures), sync_totals(now.figures)
     mean_s = (total_s - total_before_s) / (count - count_before) if count > count_before else 0.0
-    if count == count_before + 1 and before.figures.get("waiting_s", 0.0) > SLOW_FSYNC_S:
-        mean_s = 0.0  # the previous poll has counted this fsync while it ran
-    running_s = now.figures.get("waiting_s", 0.0)
-    return max(mean_s, running_s if running_s > SLOW_FSYNC_S else 0.0)
+    if (running_s := now.figures.get("waiting_s", 0.0)) > SLOW_FSYNC_S:
+        return max(mean_s, running_s)
+    was_counted_running = count == count_before + 1 and before.figures.get("waiting_s", 0.0) > SLOW_FSYNC_S
+    return 0.0 if was_counted_running else mean_s
