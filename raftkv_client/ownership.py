@@ -25,8 +25,9 @@ import sys
 import threading
 from contextvars import ContextVar
 from enum import Enum, auto
+from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
-from weakref import WeakKeyDictionary, WeakSet, ref
+from weakref import WeakKeyDictionary, ref
 
 from raftkv_client.delegation import DELEGATION, Delegation
 from raftkv_client.errors import Held, Lost, RequestError
@@ -41,6 +42,8 @@ __all__ = ["Acquisition", "Ledger", "NeverAcquired", "find_running_task"]
 
 F = TypeVar("F", bound=LostFlag[Any])
 _PRUNE_EVERY: Final = 64
+_SEQUENCE: Final = count()
+"""Orders the starts and failures of attempts."""
 
 
 class NeverAcquired(Exception):
@@ -87,6 +90,7 @@ class Acquisition(Generic[F]):
         self.lost = lost
         self.through = ref(through) if through else None
         self.state = _State.PENDING
+        self.started = next(_SEQUENCE)
         self.renewer: Renewer | None = None
         self.caller = _identify_caller()
         self.runner = self.caller
@@ -138,7 +142,7 @@ class Ledger(Generic[F]):
         """The blocks that were entered by a direct call of `__enter__`."""
         self._unassigned_exits = 0
         self._attempts: WeakKeyDictionary[_Key, list[Acquisition[F]]] = WeakKeyDictionary()
-        self._errors: WeakSet[RequestError] = WeakSet()
+        self._errors: WeakKeyDictionary[RequestError, int] = WeakKeyDictionary()
         """Those of failed attempts. A caller that is handling one has failed, even if a helper made the attempt."""
         self._delegated: WeakKeyDictionary[Task[Any], list[Acquisition[F]]] | None = None
         """Created on first use, as few programs use the blocking client's locks in tasks."""
@@ -151,7 +155,8 @@ class Ledger(Generic[F]):
             if self._delegated is None:
                 self._delegated = WeakKeyDictionary()
             attempts = self._delegated.setdefault(task, []) if to_acquire else self._delegated.get(task)
-            if attempts is None and self._is_handling_failure() and not self._read_context():
+            # A claim that was requested after the failure may be the task's own retry.
+            if attempts is None and self._is_handling_failure(since=self._last.started) and not self._read_context():
                 attempts = []  # the thread will not see the task's exception
             return None if attempts is None else Delegation(self, attempts, self._choose_delegated(attempts))
 
@@ -194,7 +199,7 @@ class Ledger(Generic[F]):
         with process_mutex():
             attempt.state = _State.FAILED
             if isinstance(error, RequestError):
-                self._errors.add(error)
+                self._errors[error] = next(_SEQUENCE)
             self._blocks.discard(attempt)
             self._unpaired.discard(attempt)
             if attempt in self._granted:
@@ -258,7 +263,8 @@ class Ledger(Generic[F]):
             return delegation.chosen
         latest = self._choose_delegated(delegation.attempts)
         # A claim that is newer than the look-up may be any caller's, as the program may have stored the method.
-        return None if latest.state is _State.GRANTED else latest
+        is_newer_claim = latest is not delegation.chosen and latest.state in (_State.GRANTED, _State.RELEASED)
+        return None if is_newer_claim else latest
 
     def _choose_delegated(self, attempts: list[Acquisition[F]]) -> Acquisition[F]:
         granted = [each for each in attempts if each.state is _State.GRANTED]
@@ -277,9 +283,9 @@ class Ledger(Generic[F]):
                 kept = [each for each in delegation.attempts if each.state in _ACTIVE]
                 delegation.attempts[:] = [*kept, attempt]
 
-    def _is_handling_failure(self) -> bool:
+    def _is_handling_failure(self, since: int = 0) -> bool:
         error = sys.exc_info()[1]
-        return isinstance(error, RequestError) and error in self._errors
+        return isinstance(error, RequestError) and self._errors.get(error, -1) >= since
 
     def _has_acquire_failed(self) -> bool:
         return any(each.state is _State.FAILED and not each.is_for_block for each in self._read_context())

@@ -364,6 +364,40 @@ def test_task_whose_function_raised_releases_nothing_on_a_thread(db, in_thread):
     assert not lock.locked()
 
 
+def test_retry_in_an_exception_handler_is_released_on_a_thread(db):
+    """The task is still handling the failure of its first attempt."""
+    lock = db.lock("a", ttl=TTL_S, wait=0)
+    held = Context().run(lock.acquire)
+
+    def take():
+        lock.acquire()
+
+    async def main():
+        try:
+            await asyncio.to_thread(take)
+        except Held:
+            held.release()
+            await asyncio.to_thread(take)
+            await asyncio.to_thread(lock.release)
+
+    asyncio.run(main())
+    assert not lock.locked()
+
+
+def test_stored_release_frees_a_claim_that_was_handed_over(db):
+    """An earlier claim of the stored `acquire` does not matter."""
+    lock = db.lock("a", ttl=TTL_S)
+
+    async def main():
+        acquire, release = lock.acquire, lock.release
+        for take in (acquire, lambda: lock.acquire(blocking=False)):
+            assert await asyncio.to_thread(take)
+            await asyncio.to_thread(release)
+
+    asyncio.run(main())
+    assert not lock.locked()
+
+
 def test_release_queued_before_a_failing_attempt_releases_nothing(db):
     """In a busy pool, the attempt may begin after its task has given up and handed over `release`."""
     lock = db.lock("a", ttl=TTL_S)
