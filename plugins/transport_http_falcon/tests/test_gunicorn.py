@@ -402,10 +402,13 @@ def test_user_signals_harm_no_process(tmp_path: Path, eventually: Eventually) ->
 @pytest.mark.long
 def test_a_worker_that_cannot_boot_stops_the_master(gunicorn: Start, tmp_path: Path, eventually: Eventually) -> None:
     """The master exits instead of forking new workers without end."""
-    (file := tmp_path / "gunicorn.conf.py").write_text("def post_fork(server, worker): 1 / 0")
+    (file := tmp_path / "gunicorn.conf.py").write_text(
+        "import atexit, os\ndef post_fork(server, worker):\n    atexit.register(os.write, 2, b'flushed')\n    1 / 0"
+    )
     server = gunicorn(gunicorn_config_file=str(file), wait=False)
     eventually(lambda: server.process.poll() == 1, "the master's exit")
     assert "ZeroDivisionError" in server.output()
+    assert "flushed" in server.output()  # a log on a pipe relies on an exit handler
 
 
 @pytest.mark.long

@@ -6,6 +6,7 @@ set here. Nothing is preloaded, because each worker opens the storage and connec
 
 from __future__ import annotations
 
+import atexit
 import logging
 import math
 import os
@@ -219,4 +220,5 @@ def _exit_failed_worker(code: int, *, is_replacement: bool) -> NoReturn:
     passing failure must not cost the cluster a member, so the master forks again after a backoff."""
     if is_replacement:
         time.sleep(_BOOT_RETRY_S)
+    atexit._run_exitfuncs()  # writes the queued log lines, which name the cause
     os._exit(1 if is_replacement else code)  # a normal exit would wait for threads that plugins have started
