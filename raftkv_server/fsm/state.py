@@ -93,6 +93,8 @@ class StateMachine(Applier):
         """History may be left to remove after the last commit."""
         self.buffer_bytes_max = sys.maxsize
         """An entry that fills the write buffer beyond this pauses at its end, so that the next can await a commit."""
+        self.trims_first = False
+        """Space is so short that entries must wait until compacted history is trimmed."""
         self._is_aborted = False
         """A fault interrupted an entry."""
         self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], Steps[None]] | None = None
@@ -187,6 +189,11 @@ class StateMachine(Applier):
         if self.steps is None:
             self.quotas.write_usage()
         return self._meta().digest_local
+
+    @property
+    def is_trimming(self) -> bool:
+        """Whether storage may still hold compacted history."""
+        return self.trim_pending or self.visible_compacted < self.state.compacted
 
     @property
     def history_bytes(self) -> int:
@@ -342,7 +349,7 @@ class StateMachine(Applier):
                 yield from self.on_executed(at.index, entry, outcomes, self._whole.revision)
         except Exception as error:  # noqa: BLE001 - raised again
             self._abort_entry(at, error)
-        if self.buffer.pending_bytes > self.buffer_bytes_max:
+        if self.buffer.pending_bytes > self.buffer_bytes_max or (self.trims_first and self.is_trimming):
             yield
         self._whole = self.state
         self._move(at)

@@ -220,19 +220,19 @@ class SpaceMonitor:
 
     def is_reclaiming(self) -> bool:
         """Return whether further removals must wait until the history of earlier ones is compacted and trimmed."""
-        machine = self._machine
-        is_trimming = machine.trim_pending or machine.visible_compacted < machine.compacted
-        return self._is_history_in_reserve() or (is_trimming and self._is_exhausted())
+        return self._is_history_in_reserve() or (self._machine.is_trimming and self.is_exhausted())
 
-    def _is_exhausted(self) -> bool:
+    def is_exhausted(self) -> bool:
         """Return whether a voter is far below its threshold, as when another program has filled its disk."""
-        budget = self.removal_budget
-        return budget is not None and budget <= self.store_low_bytes // 2 and bool(self._low_members())
+        return self._is_critical(self.removal_budget) and bool(self._low_members())
+
+    def _is_critical(self, budget: int | None) -> bool:
+        return budget is not None and budget <= self.store_low_bytes // 2
 
     def _is_history_in_reserve(self) -> bool:
         """Return whether the history takes space that the next removals need. Removing scattered keys frees no page,
         so their history adds up."""
-        return self._machine.history_bytes > (self.removal_budget or 0) // KEPT_SHARE and self._is_exhausted()
+        return self._machine.history_bytes > (self.removal_budget or 0) // KEPT_SHARE and self.is_exhausted()
 
     def history_alarm(self) -> str | None:
         """Return an alarm once the history has taken half of its room, if its limit was raised beyond that room. Who
@@ -295,6 +295,7 @@ class SpaceMonitor:
             self._committer.limit_buffer(max(BUFFER_BYTES_MIN, usable_bytes // COMMITS_IN_ROOM))
         was = self.low
         self.low = any(free < low * (_RECOVERED if was else 1) for free, low in places)
+        self._machine.trims_first = self.low and self._is_critical(self._own_budget)
         if self.low and not was:
             self._logger.warning(
                 "space is low: nothing that grows the store is admitted until there is more",

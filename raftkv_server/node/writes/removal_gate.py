@@ -33,6 +33,9 @@ __all__ = ["RemovalGate"]
 SMALL_KEYS_MAX: Final = 256
 """A small removal has at most this many keys, and fits into the lowest budget."""
 WAITING_BYTES_MAX: Final = 64 << 20
+_EXHAUSTED_SHARE: Final = 3
+"""On an exhausted disk, a part of an expiry takes this fraction of the budget. A follower's report may predate
+earlier parts, and the newest compacted revision still holds its pages."""
 _RECLAIM_POLL_S: Final = 0.01
 _TASK_BYTES: Final = 4 << 10
 """The memory of a waiting removal, besides its command."""
@@ -196,13 +199,15 @@ class RemovalGate:
         """Return the batch to propose, going by the space that earlier commands have left. Raises RequestError."""
         await self._wait_for_space(batch.deadline)
         budget = self._budget
-        fit = await self._measure(operation, budget, WIDE_KEYS_MAX)
+        can_split = isinstance(operation, Expire) and self._machine.state.form >= ExpirePart.form
+        bytes_max = budget // _EXHAUSTED_SHARE if can_split and self._space.is_exhausted() else budget
+        fit = await self._measure(operation, bytes_max, WIDE_KEYS_MAX)
         if fit.is_whole or was_applied():
             return self._weigh(batch, fit.size_bytes)
         if not isinstance(operation, Expire):
             raise _too_large(operation, fit, budget)
-        if self._machine.state.form >= ExpirePart.form:
-            part = commands.expire_part(operation.lease, operation.expiry_ms, fit.keys)
+        if can_split:
+            part = commands.expire_part(operation.lease, operation.expiry_ms, max(1, fit.keys))
             batch = Batch(batch.sink, batch.token, [part], batch.deadline)
         return self._weigh(batch, budget)
 

@@ -172,3 +172,21 @@ def test_fullest_member_limits_removals(run, start_node, monkeypatch):
             assert (await node.store.propose(c.delete(b"k", b"l"))).payload[0] == 12
 
     run(work())
+
+
+def test_exhausted_member_trims_before_it_applies_more(run, full_node, monkeypatch):
+    """These entries skip the gate, like those that a follower gets from a faster leader."""
+
+    async def work():
+        async with full_node() as node:
+            machine, propose = node.parts.machine, node.parts.proposer.propose
+            monkeypatch.setattr("raftkv_server.node.storage.space.SpaceMonitor.compact", lambda _self: None)
+            monkeypatch.setattr("raftkv_server.node.storage.space.budget_of", lambda _free_bytes: 2 << 20)
+            node.parts.writes.space.measure()
+            await propose(c.delete(b"k00"), 60)
+            revision = machine.revision
+            await propose(c.compact(revision), 60)
+            await propose(c.delete(b"k01"), 60)
+            assert (machine.visible_compacted, machine.trim_pending) == (revision, False)
+
+    run(work())
