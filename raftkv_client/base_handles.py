@@ -10,8 +10,7 @@ import warnings
 from typing import Any, Generic, TypeVar, cast
 
 from raftkv_client.blocks import Block
-from raftkv_client.delegation import DELEGATION
-from raftkv_client.ownership import Acquisition, Ledger, NeverAcquired
+from raftkv_client.ownership import TASK_RECORD, Acquisition, Ledger, NeverAcquired
 from raftkv_client.steps.leases import Claim, Hold, LostFlag
 from raftkv_client.transactions import Compare
 
@@ -78,8 +77,11 @@ class Handle(Generic[F]):
         try:
             return self._ledger.leave(block.acquisition, self._bound) if block else self._ledger.release(self._bound)
         except NeverAcquired:  # an error in a `finally` would hide why `acquire` failed
-            message = "nothing was released, as this caller did not acquire the lock; call `acquire()` before `try`"
-            warnings.warn(message, RuntimeWarning, stacklevel=5 if DELEGATION.get() else 4)
+            message = (
+                "nothing was released, as this caller did not acquire the lock; call `held = lock.acquire()` before "
+                "`try`, and `held.release()` in `finally`"
+            )
+            warnings.warn(message, RuntimeWarning, stacklevel=5 if TASK_RECORD.get() else 4)
             return []
 
 

@@ -15,21 +15,25 @@ row that matches applies:
 (2) Nothing, with a warning, if it is a block's claim and `acquire()` has failed inside that block.
 
 The end of a `with` block releases the claim of that block only. A caller is a thread or task in one `contextvars`
-context. Subtasks and `asyncio.to_thread` act for their parent until they make an attempt of their own. If a task
-hands `acquire` or `release` itself to a thread, the task is the caller: see `delegation.py`.
+context. Subtasks and `asyncio.to_thread` act for their parent until they make an attempt of their own. A caller
+that is handling the error of a failed attempt counts as failed, whoever made that attempt.
+
+In `await asyncio.to_thread(LOCK.acquire)`, nothing that the thread records returns to the task. But the task itself
+evaluates `LOCK.acquire`, so the attempt is recorded then. Likewise, the table is applied when a task evaluates
+`LOCK.release`.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Callable
 from contextvars import ContextVar
 from enum import Enum, auto
-from itertools import count
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
-from weakref import WeakKeyDictionary, ref
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
+from weakref import WeakKeyDictionary, WeakSet, ref
 
-from raftkv_client.delegation import DELEGATION, Delegation
 from raftkv_client.errors import Held, Lost, RequestError
 from raftkv_client.forks import process_mutex
 from raftkv_client.steps.keepalive import Renewer
@@ -38,12 +42,12 @@ from raftkv_client.steps.leases import Hold, LostFlag
 if TYPE_CHECKING:
     from asyncio import Task
 
-__all__ = ["Acquisition", "Ledger", "NeverAcquired", "find_running_task"]
+__all__ = ["TASK_RECORD", "Acquisition", "Ledger", "NeverAcquired", "find_running_task"]
 
 F = TypeVar("F", bound=LostFlag[Any])
+P = ParamSpec("P")
+R = TypeVar("R")
 _PRUNE_EVERY: Final = 64
-_SEQUENCE: Final = count()
-"""Orders the starts and failures of attempts."""
 
 
 class NeverAcquired(Exception):
@@ -66,6 +70,11 @@ class _Key:
 
 _KEYS: Final[ContextVar[dict[ref[Ledger[Any]], _Key]]] = ContextVar("raftkv_attempts")
 """Copied on each change, as subtasks share the value."""
+
+TASK_RECORD: Final[ContextVar[tuple[Ledger[Any], Acquisition[Any] | None] | None]] = ContextVar(
+    "raftkv_task_record", default=None
+)
+"""Set while a method runs that a task has looked up: the lock object's ledger, and the task's acquisition there."""
 
 
 def find_running_task() -> Task[Any] | None:
@@ -90,20 +99,18 @@ class Acquisition(Generic[F]):
         self.lost = lost
         self.through = ref(through) if through else None
         self.state = _State.PENDING
-        self.started = next(_SEQUENCE)
         self.renewer: Renewer | None = None
         self.caller = _identify_caller()
         self.runner = self.caller
-        """Differs from `caller` if a subtask awaits the call, as in `asyncio.gather`."""
+        """Differs from `caller` if a subtask or a thread runs the call, as in `asyncio.gather` and `to_thread`."""
         self.is_for_block = hold.block is not None
-        self.is_delegated = False
-        """Whether a thread made it for a task."""
-        self.resumed_by: Acquisition[F] | None = None
-        """Set if this acquisition's block has released the lock and taken it again."""
+        self.replaced_by: Acquisition[F] | None = None
+        """The claim that replaces this record: its block has released the lock and acquired it again, or this record
+        is a task's placeholder and the call has succeeded."""
 
     @property
     def current(self) -> Acquisition[F]:
-        return self.resumed_by or self
+        return self.replaced_by or self
 
     def end(self) -> bool:
         """Stop renewing, and return whether the hold was lost before. It remains to be released in the store."""
@@ -142,37 +149,55 @@ class Ledger(Generic[F]):
         """The blocks that were entered by a direct call of `__enter__`."""
         self._unassigned_exits = 0
         self._attempts: WeakKeyDictionary[_Key, list[Acquisition[F]]] = WeakKeyDictionary()
-        self._errors: WeakKeyDictionary[RequestError, int] = WeakKeyDictionary()
-        """Those of failed attempts. A caller that is handling one has failed, even if a helper made the attempt."""
-        self._delegated: WeakKeyDictionary[Task[Any], list[Acquisition[F]]] | None = None
-        """Created on first use, as few programs use the blocking client's locks in tasks."""
+        self._errors: WeakSet[RequestError] = WeakSet()
+        """The errors that failed attempts have raised."""
 
-    def delegate(self, *, to_acquire: bool) -> Delegation | None:
-        """Return the record of the running task, which is looking up `acquire` or `release`."""
-        if (task := find_running_task()) is None:
-            return None
-        with process_mutex():
-            if self._delegated is None:
-                self._delegated = WeakKeyDictionary()
-            attempts = self._delegated.setdefault(task, []) if to_acquire else self._delegated.get(task)
-            # A claim that was requested after the failure may be the task's own retry.
-            if attempts is None and self._is_handling_failure(since=self._last.started) and not self._read_context():
-                attempts = []  # the thread will not see the task's exception
-            return None if attempts is None else Delegation(self, attempts, self._choose_delegated(attempts))
+    def bind_acquire(self, acquire: Callable[P, R], bound: Acquisition[F] | None) -> Callable[P, R]:
+        """Record a placeholder for the running task. It counts as failed until the returned function succeeds."""
+        placeholder = Acquisition(self._unused.hold, self._unused.lost, bound)
+        self.register(placeholder)
+
+        @wraps(acquire)
+        def call(*arguments: P.args, **options: P.kwargs) -> R:
+            previous = TASK_RECORD.set((self, placeholder))
+            try:
+                return acquire(*arguments, **options)
+            finally:
+                placeholder.state = _State.FAILED  # after a success, `current` is the claim
+                TASK_RECORD.reset(previous)
+
+        return call
+
+    def bind_release(self, release: Callable[P, R], bound: Acquisition[F] | None) -> Callable[P, R]:
+        """Return a function that releases, on any thread, what the running task would release now."""
+        own = self._find_for_release(bound)
+        if own is None:
+            return release
+        was_granted = own.state is _State.GRANTED
+
+        @wraps(release)
+        def call(*arguments: P.args, **options: P.kwargs) -> R:
+            # A program may store the method and call it for later claims, so an outdated choice does not count.
+            is_outdated = own.replaced_by is not None or was_granted != (own.state is _State.GRANTED)
+            previous = TASK_RECORD.set((self, None if is_outdated else own))
+            try:
+                return release(*arguments, **options)
+            finally:
+                TASK_RECORD.reset(previous)
+
+        return call
 
     def register(self, attempt: Acquisition[F]) -> None:
         """Record an attempt in the caller's context, where it replaces those that are over."""
         known = self._read_context()
         if attempt not in known:
-            kept = [each for each in known if each.state in _ACTIVE or each in self._blocks]
+            kept = [each for each in known if each.current.state in _ACTIVE or each in self._blocks]
             self._write_context([*kept, attempt])
 
     def start(self, attempt: Acquisition[F], *, blocking: bool) -> None:
         """Run an attempt on this thread or task. For a re-entry, raises RuntimeError, or without `blocking`, Held."""
         attempt.runner = _identify_caller()
         self.register(attempt)
-        if self._delegated:
-            self._credit_task(attempt, self._delegated)
         if attempt.hold.places > 1 and not attempt.is_for_block:  # a producer takes places for its workers
             return
         for each in self._read_context():
@@ -191,6 +216,7 @@ class Ledger(Generic[F]):
                     self._unpaired.add(attempt)
             else:
                 self._resume_block(attempt, bound)
+                self._replace_placeholder(attempt)
             self._granted.append(attempt)
             attempt.state, self._last = _State.GRANTED, attempt
 
@@ -199,7 +225,7 @@ class Ledger(Generic[F]):
         with process_mutex():
             attempt.state = _State.FAILED
             if isinstance(error, RequestError):
-                self._errors[error] = next(_SEQUENCE)
+                self._errors.add(error)
             self._blocks.discard(attempt)
             self._unpaired.discard(attempt)
             if attempt in self._granted:
@@ -212,15 +238,11 @@ class Ledger(Generic[F]):
     def release(self, bound: Acquisition[F] | None) -> list[Acquisition[F]]:
         """Remove and return what `release()` ends. Raises NeverAcquired and RuntimeError."""
         with process_mutex():
-            own = self._find_own(bound)
+            own = self._find_for_release(bound)
             if (own or self._last).state in (_State.PENDING, _State.FAILED):
-                raise NeverAcquired
-            if own and own.is_for_block and not bound and self._has_acquire_failed():
                 raise NeverAcquired
             if own and (own.state is _State.GRANTED or own.is_for_block):
                 return self._remove(own)
-            if self._is_handling_failure():
-                raise NeverAcquired
             if own and not bound and own.hold.is_exclusive:
                 raise self._not_held_error()
             for each in self._list_granted():
@@ -245,52 +267,36 @@ class Ledger(Generic[F]):
                 ended, self._unassigned_exits = unpaired, 0
             return [removed for each in ended for removed in self._end_block(each)]
 
-    def _find_own(self, bound: Acquisition[F] | None) -> Acquisition[F] | None:
-        """Apply the first four rows of the table."""
-        own = self._find_in_context(bound)
-        if bound or self._delegated is None:
+    def _read_task_record(self) -> Acquisition[F] | None:
+        ledger, record = TASK_RECORD.get() or (None, None)
+        return record if ledger is self else None
+
+    def _replace_placeholder(self, claim: Acquisition[F]) -> None:
+        """Credit a claim to the task that looked up `acquire`, if there is one."""
+        record = self._read_task_record()
+        if record and record is not self._unused and record.hold is self._unused.hold:
+            record.replaced_by = claim
+            if find_running_task() is None:
+                claim.caller = record.caller
+
+    def _find_for_release(self, bound: Acquisition[F] | None) -> Acquisition[F] | None:
+        """Like `_find_own`, but return a record without a claim wherever the caller counts as failed."""
+        own = self._find_own(bound)
+        if not (own and own.state is _State.GRANTED and own.caller == _identify_caller()):
+            record = self._read_task_record()  # a pooled thread's own history may be that of other tasks
+            own = record.current if record else own
+        if own and own.is_for_block:
+            return self._unused if not bound and self._has_acquire_failed() else own
+        if own and own.state is _State.GRANTED:
             return own
-        if own and own.state is _State.GRANTED and not own.is_delegated and own.caller == _identify_caller():
-            return own
-        return self._find_delegated() or own
-
-    def _find_delegated(self) -> Acquisition[F] | None:
-        """Return what the task means that makes this call, or that has handed it to this thread."""
-        delegation = self.delegate(to_acquire=False) or DELEGATION.get()
-        if delegation is None or delegation.ledger is not self:
-            return None
-        if delegation.chosen.state is _State.GRANTED:
-            return delegation.chosen
-        latest = self._choose_delegated(delegation.attempts)
-        # A claim that is newer than the look-up may be any caller's, as the program may have stored the method.
-        is_newer_claim = latest is not delegation.chosen and latest.state in (_State.GRANTED, _State.RELEASED)
-        return None if is_newer_claim else latest
-
-    def _choose_delegated(self, attempts: list[Acquisition[F]]) -> Acquisition[F]:
-        granted = [each for each in attempts if each.state is _State.GRANTED]
-        return (granted or attempts or [self._unused])[-1]
-
-    def _credit_task(
-        self, attempt: Acquisition[F], delegated: WeakKeyDictionary[Task[Any], list[Acquisition[F]]]
-    ) -> None:
-        """Let an attempt replace those of its task that are over."""
-        with process_mutex():
-            if task := find_running_task():  # the task's context records this attempt
-                if not any(each.state in _ACTIVE for each in delegated.get(task, ())):
-                    delegated.pop(task, None)
-            elif (delegation := DELEGATION.get()) and delegation.ledger is self:
-                attempt.is_delegated = True
-                kept = [each for each in delegation.attempts if each.state in _ACTIVE]
-                delegation.attempts[:] = [*kept, attempt]
-
-    def _is_handling_failure(self, since: int = 0) -> bool:
         error = sys.exc_info()[1]
-        return isinstance(error, RequestError) and self._errors.get(error, -1) >= since
+        return self._unused if isinstance(error, RequestError) and error in self._errors else own
 
     def _has_acquire_failed(self) -> bool:
-        return any(each.state is _State.FAILED and not each.is_for_block for each in self._read_context())
+        return any(each.current.state is _State.FAILED and not each.is_for_block for each in self._read_context())
 
-    def _find_in_context(self, bound: Acquisition[F] | None) -> Acquisition[F] | None:
+    def _find_own(self, bound: Acquisition[F] | None) -> Acquisition[F] | None:
+        """Apply the first four rows of the table."""
         attempts = [each.current for each in self._read_context()]
         caller = _identify_caller()
         if bound:
@@ -316,7 +322,7 @@ class Ledger(Generic[F]):
             if block not in self._blocks or block.current.state is _State.GRANTED:
                 continue
             if block is bound or block.caller == attempt.caller:
-                block.resumed_by, attempt.is_for_block = attempt, True
+                block.replaced_by, attempt.is_for_block = attempt, True
                 return
 
     def _end_block(self, block: Acquisition[F]) -> list[Acquisition[F]]:
@@ -344,8 +350,10 @@ class Ledger(Generic[F]):
 
     def _forget(self, acquisition: Acquisition[F]) -> None:
         """Drop it from this context. Copies of the context keep it, so work that outlives a holder is fenced off."""
-        if acquisition in (known := self._read_context()):
-            self._write_context([each for each in known if each is not acquisition])
+        known = self._read_context()
+        kept = [each for each in known if each in self._blocks or acquisition not in (each, each.current)]
+        if kept != known:
+            self._write_context(kept)
 
     def _read_context(self) -> list[Acquisition[F]]:
         key = _KEYS.get({}).get(ref(self))

@@ -83,6 +83,26 @@ class Tasks:
         self._loop.close()
 
 
+class TasksWithThreads(Tasks):
+    """Callers that are tasks, and run the blocking client's `acquire` in `asyncio.to_thread`."""
+
+    open_block = Threads.open_block
+
+    def __init__(self, url):
+        super().__init__(url)
+        self._async_client, self.client = self.client, Client(url, timeout=DEADLINE_S)
+
+    def call(self, caller, function):
+        if getattr(function, "__name__", "") == "acquire":
+            return super().call(caller, lambda: asyncio.to_thread(function.__self__.acquire))
+        return super().call(caller, function)
+
+    def close(self):
+        self.client.close()
+        self.client = self._async_client
+        super().close()
+
+
 @dataclass(eq=False)
 class Claim:
     held: Any
@@ -187,7 +207,7 @@ class Ownership(RuleBasedStateMachine):
 
 @pytest.mark.parametrize("examples", [6, pytest.param(60, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", ["exclusive", "shared", "semaphore"])
-@pytest.mark.parametrize("callers", [Threads, Tasks])
+@pytest.mark.parametrize("callers", [Threads, Tasks, TasksWithThreads])
 def test_callers_follow_the_table(db, served, store_url, callers, kind, examples):
     """Any order of attempts, releases, ends of blocks and broken claims gives the results of the table."""
     run_state_machine_as_test(
@@ -364,20 +384,24 @@ def test_task_whose_function_raised_releases_nothing_on_a_thread(db, in_thread):
     assert not lock.locked()
 
 
-def test_retry_in_an_exception_handler_is_released_on_a_thread(db):
-    """The task is still handling the failure of its first attempt."""
+def test_caller_that_handles_a_failure_releases_only_its_own_retry(db):
+    """A claim made after the failure is kept, unless the task is known to have made it."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
     held = Context().run(lock.acquire)
 
     def take():
-        lock.acquire()
+        return lock.acquire()
 
     async def main():
         try:
             await asyncio.to_thread(take)
         except Held:
             held.release()
-            await asyncio.to_thread(take)
+            successor = await asyncio.to_thread(take)
+            with releases_nothing():
+                await asyncio.to_thread(lock.release)
+            await asyncio.to_thread(successor.release)
+            await asyncio.to_thread(lock.acquire)
             await asyncio.to_thread(lock.release)
 
     asyncio.run(main())
