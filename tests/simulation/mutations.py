@@ -48,6 +48,7 @@ from raftkv_server.node.quotas import QuotaMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.log_trimmer import LogTrimmer
+from raftkv_server.node.writes.in_flight import InFlight
 from raftkv_server.node.writes.leader_tasks import Ticker
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.reads.feed import Feed
@@ -439,9 +440,9 @@ def _() -> Patches:
 
     def judging(proposer: Any) -> None:
         changed(proposer)
-        for flight in list(proposer._proposals.values()):
+        for flight in list(proposer._in_flight.proposals.values()):
             if flight.position is not None:
-                proposer._lose(flight, NotApplied("another leads now"))
+                proposer._retry_or_fail(flight, NotApplied("another leads now"))
 
     return [(Proposer, "term_changed", judging)]
 
@@ -450,14 +451,7 @@ def _() -> Patches:
     "seen-through", "what a stream hides is taken for lost", seeds=5, **{**LOST_WRITES, "faults": ("hidden_writes",)}
 )
 def _() -> Patches:
-    judge = Proposer._detect_lost
-
-    def judging(proposer: Any) -> None:
-        restored, proposer._restored_index = proposer._restored_index, 0
-        judge(proposer)
-        proposer._restored_index = restored
-
-    return [(Proposer, "_detect_lost", judging)]
+    return [(InFlight, "may_be_in_snapshot", lambda _self, _proposal: False)]
 
 
 # -------------------------------------------------------------------- leases, locks and counters

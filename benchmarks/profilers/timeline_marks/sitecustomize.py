@@ -28,7 +28,7 @@ MARKS: Final[dict[str, list[tuple[str, str]]]] = {
         ("_Connection._propose", "command read"),
         ("_Connection.resolved", "outcome known"),
     ],
-    "raftkv_server.node.writes.proposer": [("Proposer._launch", "entry packed")],
+    "raftkv_server.node.writes.proposer": [("Proposer._send", "entry packed")],
     "raftkv_server.wal.log": [("DurableLog.append", "entry to the log"), ("DurableLog._on_report", "entry synced")],
     "raftkv_server.wal.disk": [("_RealFile.write", "write begins"), ("ThreadExecutor.call_soon", "write ended")],
     "raftkv_server.node.machine": [("NodeMachine.apply", "applied")],

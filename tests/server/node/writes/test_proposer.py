@@ -15,7 +15,7 @@ from raftkv_core.errors import NoSpace, NotApplied, OutcomeUnknown, Overloaded, 
 from raftkv_core.interfaces.consensus import Position
 from raftkv_server.fsm.state import AppliedEntry
 from raftkv_server.node.writes.batches import Batch
-from raftkv_server.node.writes.proposer import RECENT_ENTRIES
+from raftkv_server.node.writes.dispatcher import RECENT_ENTRIES
 from tests.server.node.writes.proposer_bench import HISTORY, Bench, Sink, ticks
 
 Virtual = Callable[[Any], Any]
@@ -109,7 +109,7 @@ def test_an_entry_stays_within_the_limits_of_the_format(virtual: Virtual) -> Non
         await ticks()
         assert [len(commands) for commands in bench.engine.commands] == [256, 44]
         bench = Bench()
-        bench.proposer._byte_window._size_bytes = 8 << 20
+        bench.proposer._dispatcher.byte_window._size_bytes = 8 << 20
         bench.add(*[b"x" * (1 << 20)] * 5)
         await ticks()
         assert [len(commands) for commands in bench.engine.commands] == [3, 2]

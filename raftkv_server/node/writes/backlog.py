@@ -1,0 +1,75 @@
+"""Counts the commands that a proposer has accepted and not yet completed, and holds those that are still queued."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from raftkv_server.node.writes.batches import Batch
+from raftkv_server.node.writes.costly import CostlyQueue
+
+__all__ = ["Backlog"]
+
+
+class Backlog:
+    """The proposer's two queues and their size limits. `commands` and `bytes` also count the entries in flight."""
+
+    def __init__(self, commands_max: int, bytes_max: int) -> None:
+        self.queue: deque[Batch] = deque()
+        self.costly = CostlyQueue()
+        self.commands = 0
+        self.bytes = 0
+        self._commands_max = commands_max
+        self._bytes_max = bytes_max
+        self._drained: asyncio.Future[None] | None = None
+
+    def count_fitting(self, batch: Batch) -> int:
+        """Return how many of the batch's commands fit within the limits."""
+        factor = 2 if batch.renews else 1  # capacity is reserved for lease renewals
+        free_commands = factor * self._commands_max - self.commands
+        free_bytes = factor * self._bytes_max - self.bytes
+        count = len(batch.commands)
+        if count <= free_commands and batch.bytes <= free_bytes:
+            return count
+        return batch.fitting(free_commands, free_bytes, count)
+
+    def count_in(self, batch: Batch) -> None:
+        """Add a batch to the counters without queuing it."""
+        self.commands += len(batch.commands)
+        self.bytes += batch.bytes
+
+    def count_out(self, commands: int, size_bytes: int) -> None:
+        """Subtract commands that have succeeded or failed from the counters."""
+        self.commands -= commands
+        self.bytes -= size_bytes
+        if self._drained is not None and not self.commands and not self._drained.done():
+            self._drained.set_result(None)
+
+    def append(self, batch: Batch) -> None:
+        """Add a batch to the end of its queue, regardless of the limits."""
+        self.count_in(batch)
+        if batch.cost:
+            self.costly.add(batch)
+        else:
+            self.queue.append(batch)
+
+    def requeue(self, batches: list[Batch]) -> None:
+        """Queue the batches of a lost entry again. Ordinary batches go to the head, in their original order."""
+        for batch in batches:
+            self.count_in(batch)
+            if batch.cost:
+                self.costly.add(batch)
+        self.queue.extendleft(reversed([batch for batch in batches if not batch.cost]))
+
+    def take_expired(self, now: float) -> list[Batch]:
+        """Remove and return the batches of the ordinary queue whose deadline has passed."""
+        expired = [batch for batch in self.queue if batch.deadline <= now]
+        if expired:
+            self.queue = deque([batch for batch in self.queue if batch.deadline > now])
+        return expired
+
+    async def wait_until_empty(self, timeout_s: float) -> None:
+        """Return when no command is queued or in flight, or after `timeout_s`."""
+        if self.commands:
+            self._drained = asyncio.get_running_loop().create_future()
+            await asyncio.wait([self._drained], timeout=timeout_s)

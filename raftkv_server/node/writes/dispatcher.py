@@ -1,0 +1,194 @@
+"""Decides when queued commands are grouped into a log entry and sent to the consensus engine.
+
+A lone command never waits. If no entry is in flight, all queued commands become one entry at once. Otherwise
+another entry is sent when it is worth its cost: when it has at least half as many commands as are in flight, or many
+commands or bytes. So groups grow with the load, which costs every member less, and a slow network still carries
+several entries at a time. There a command that just misses its group would wait a whole round trip, so a timer sends
+it after a fraction of the round trip.
+
+Commands that may take long to apply have a separate queue (`costly.py`) and separate entries. When many bytes are
+queued, lease renewals and small commands overtake large ones (`byte_window.py`). Commands share an entry only if their
+deadlines are close, or all far away (`batches.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raftkv_core.errors import Overloaded, RequestError
+from raftkv_server.node.writes.backlog import Backlog
+from raftkv_server.node.writes.batches import Batch, Proposal, take_entry
+from raftkv_server.node.writes.byte_window import BYTES_MIN, ByteWindow
+from raftkv_server.node.writes.deadline_timer import DeadlineTimer
+from raftkv_server.node.writes.in_flight import InFlight
+from raftkv_server.process.incidents import report
+
+__all__ = ["WINDOW_ENTRIES", "Dispatcher"]
+
+WINDOW_ENTRIES: Final = 8
+"""Limit on entries in flight."""
+
+GROUP_RATIO: Final = 2
+"""A further entry is sent once the queue has one command for this many in flight. A lower value makes larger groups,
+a higher value shorter waits."""
+
+GROUP_COMMANDS: Final = 32
+GROUP_BYTES: Final = 64 << 10
+"""An entry is also sent once the queue holds this much, as its overhead is then small compared with its commands."""
+
+DISTANT_S: Final = 0.008
+RECENT_ENTRIES: Final = 32
+"""If this many entries in a row take `DISTANT_S` while few commands wait, the network or a disk is slow."""
+
+SLOW_S: Final = 0.1
+COOLDOWN_FRACTION: Final = 0.5
+COOLDOWN_S_MAX: Final = 1.0
+"""After a costly entry that took more than `SLOW_S`, the next costly entry waits for a fraction of that time, so that
+slower members do not fall ever further behind."""
+
+
+class Dispatcher:
+    """Takes entries from the backlog and passes them to `send`. Batches that cannot be replicated in time go to
+    `refuse`."""
+
+    def __init__(
+        self,
+        backlog: Backlog,
+        in_flight: InFlight,
+        deadlines: DeadlineTimer,
+        *,
+        send: Callable[[bytes, Proposal], None],
+        refuse: Callable[[list[Batch], RequestError], None],
+        window: int,
+        header_bytes: int,
+    ) -> None:
+        self.history_id = b""
+        """The epoch of new entries. Nothing is sent while it is empty."""
+        self.byte_window = ByteWindow(header_bytes)
+        self._loop = asyncio.get_running_loop()
+        self._backlog = backlog
+        self._in_flight = in_flight
+        self._deadlines = deadlines
+        self._send = send
+        self._refuse = refuse
+        self._window = window
+        self._header_bytes = header_bytes
+        self._cooldown_timer: asyncio.TimerHandle | None = None
+        self._group_timer: asyncio.TimerHandle | None = None
+        """Sends a group that is still too small."""
+        self._latencies_s = deque([0.0], maxlen=RECENT_ENTRIES)
+        self._is_uncontended = False
+        """The last entry held one command, and nothing was waiting when it was applied. So the next command is sent
+        at once instead of waiting for others in the same loop iteration."""
+        self._is_scheduled = False
+        self._backoff_until = 0.0
+        """Loop time before which nothing is sent, or 0.0."""
+
+    def on_queued(self) -> None:
+        """Dispatch a new batch: at once if there is no other load, or else at the end of this loop iteration."""
+        if self._is_uncontended and not (self._in_flight.proposals or self._is_scheduled or self._backoff_until):
+            self._dispatch()
+        else:
+            self.schedule()
+
+    def on_removed(self, proposal: Proposal, latency_s: float | None) -> None:
+        """Adapt to an entry that is no longer in flight. `latency_s` is None if it was not applied."""
+        backlog = self._backlog
+        self.byte_window.end(proposal, latency_s, self._deadlines.now())
+        if backlog.queue or backlog.costly.lines:
+            self.schedule()
+        if latency_s is None:
+            return
+        self._is_uncontended = len(proposal.commands) == 1 and not backlog.commands
+        self._latencies_s.append(latency_s)
+        if latency_s > SLOW_S and proposal.batches[0].cost and self._cooldown_timer is None:
+            cooldown_s = min(COOLDOWN_S_MAX, latency_s * COOLDOWN_FRACTION)
+            self._cooldown_timer = self._loop.call_later(cooldown_s, self._end_cooldown)
+
+    def on_new_term(self) -> None:
+        """Forget the measured bandwidth, as the new leader's links may be slower."""
+        self.byte_window = ByteWindow(self._header_bytes)
+
+    def back_off(self, seconds: float) -> None:
+        """Send nothing for this long."""
+        self._backoff_until = self._loop.time() + seconds
+
+    def schedule(self) -> None:
+        """Build entries at the end of this loop iteration, because a batch was queued or may leave the queue."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._dispatch)
+
+    def cancel_timers(self) -> None:
+        for timer in (self._cooldown_timer, self._group_timer):
+            if timer is not None:
+                timer.cancel()
+
+    def _dispatch(self, *, is_overdue: bool = False) -> None:
+        if self._backoff_until:
+            if self._loop.time() < self._backoff_until:
+                self._loop.call_at(self._backoff_until, self._dispatch)
+                return
+            self._backoff_until = 0.0
+        self._is_scheduled = False
+        now = self._deadlines.now()
+        if now >= self._deadlines.due_at:  # the timer is late, for example because the process was suspended
+            self._deadlines.fire()
+        if not self.history_id:
+            return
+        backlog, in_flight = self._backlog, self._in_flight
+        queued = backlog.commands - in_flight.commands
+        if backlog.bytes > BYTES_MIN:
+            self._dispatch_by_bytes(now)
+        elif (
+            GROUP_RATIO * queued >= in_flight.active_commands
+            or is_overdue
+            or queued >= GROUP_COMMANDS
+            or backlog.bytes - in_flight.bytes >= GROUP_BYTES
+        ):  # otherwise the queue grows until an entry in flight completes
+            if self._group_timer is not None:
+                self._group_timer.cancel()
+                self._group_timer = None
+            while backlog.queue and in_flight.active_entries < self._window:
+                self._send(self.history_id, take_entry(backlog.queue, now, self._header_bytes))
+        elif backlog.queue and self._group_timer is None and backlog.commands < GROUP_COMMANDS:
+            self._start_group_timer()
+        if backlog.costly.lines and self._cooldown_timer is None:
+            self._dispatch_costly(now)
+
+    def _dispatch_by_bytes(self, now: float) -> None:
+        window, backlog = self.byte_window, self._backlog
+        if hopeless := window.take_hopeless(backlog.queue, now):
+            report("overload", "writes were refused, as they could not be replicated before their deadline")
+            self._refuse(hopeless, Overloaded("this write cannot be replicated in time; retry later"))
+        while self._in_flight.active_entries < self._window + len(window.passing) and (
+            proposal := window.take_next(backlog.queue, now)
+        ):
+            self._send(self.history_id, proposal)
+        while proposal := window.take_passing(backlog.queue, now):
+            self._send(self.history_id, proposal)
+
+    def _dispatch_costly(self, now: float) -> None:
+        """Send costly batches. Only their cost limits them, since a full window would starve them."""
+        sent = [batch for proposal in self._in_flight.proposals.values() for batch in proposal.batches]
+        taken = self._backlog.costly.take(sum(batch.cost for batch in sent))
+        while taken:
+            self._send(self.history_id, take_entry(taken, now, self._header_bytes))
+
+    def _start_group_timer(self) -> None:
+        """On a slow link, spread the window's entries over a round trip, unless each command can have its own."""
+        if (round_trip_s := min(self._latencies_s)) >= DISTANT_S:
+            delay_s = round_trip_s / self._window if self._backlog.commands > self._window else 0.0
+            self._group_timer = self._loop.call_later(delay_s, self._send_small_group)
+
+    def _send_small_group(self) -> None:
+        self._group_timer = None
+        if not self._backoff_until:
+            self._dispatch(is_overdue=True)
+
+    def _end_cooldown(self) -> None:
+        self._cooldown_timer = None
+        self.schedule()
