@@ -50,7 +50,7 @@ fuzz: $(TOX) ## fuzz the parsers, ten minutes each; make fuzz ARGS="etcd log --m
 bench: $(INSTALLED) ## compare speed with etcd, on one node and three, then measure the cost of a growing store
 	@$(VENV)/bin/python -m benchmarks.versus_etcd
 	@$(VENV)/bin/python -m benchmarks.versus_etcd --nodes 3
-	@$(VENV)/bin/python -m benchmarks.workloads
+	@$(VENV)/bin/python -m benchmarks.compare
 	@exec $(VENV)/bin/python -m benchmarks.growth
 
 sidecar: $(TOX) ## build the Go program of the consensus engine "sidecar", if its sources have changed

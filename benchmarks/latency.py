@@ -1,8 +1,8 @@
 """Compare latency with etcd's on realistic disks and networks: `python -m benchmarks.latency`.
 
 etcd's Go client offers a fixed rate of requests to all three members, half gets and half puts. A latency counts from
-the request's planned start. Every store uses the same three disks and the same delay between its members. The stores
-take turns, and each figure is the median of the rounds.
+the request's planned start. Every store uses the same three disks and the same delay between its members. Only one
+cluster runs at a time, since idle ones take CPU time too. Each figure is the median of the rounds of all starts.
 
 The disks are simulated, which needs root and Debian's nbdkit, libnbd-bin and fuse3. --directories uses real ones.
 """
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import tempfile
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -18,10 +19,10 @@ from pathlib import Path
 
 from benchmarks.distance import ENGINES, NAMES, start_members
 from benchmarks.rig.large_nodes import Etcd, Member, Raftkv
-from benchmarks.rig.peers import GRPC, etcd_grpc, median, need, python_path
+from benchmarks.rig.peers import GRPC, Measured, build_sidecar, etcd_grpc, median, need, python_path
 from benchmarks.rig.slow_disk import slow_disk
 from raftkv_server.process.python_build import this_python
-from tools.go.programs import run_program
+from tools.go.programs import ROOT, run_program
 
 
 def scratch(stack: ExitStack, parent: Path | None = None) -> Path:
@@ -39,7 +40,7 @@ def start(store: str, tree: Path | None, disks: Sequence[Path], round_trip_ms: f
             member.enter = ("env", f"--chdir={tree}", f"PYTHONPATH={python_path(tree, folder)}")
         members.append(member)
     urls = ",".join(f"http://{member.client}" for member in start_members(members, round_trip_ms, stack))
-    run_program(GRPC, ["-url", urls, "-operation", "fill"])
+    run_program(GRPC, ["-url", urls, "-operation", "fill", "-lists=false"])
     return urls
 
 
@@ -50,27 +51,35 @@ def main() -> None:
     parser.add_argument("--round-trip-ms", type=float, default=1, help="between members")
     parser.add_argument("--directories", type=Path, nargs=3, help="one on each member's real disk")
     parser.add_argument("--before", type=Path, help="also measure this older copy of the repository")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--starts", type=int, default=3, help="how often each cluster is created")
+    parser.add_argument("--rounds", type=int, default=2, help="measurements of each rate in each start")
     parser.add_argument("--seconds", type=float, default=3, help="duration of each measurement")
     arguments = parser.parse_args()
     sides = {store: (store, None) for store in ("etcd", *ENGINES)}
+    build_sidecar(ROOT)
     if arguments.before:
+        build_sidecar(arguments.before)
         sides |= {f"{engine} before": (engine, arguments.before.resolve()) for engine in ENGINES}
     measure = partial(etcd_grpc, operation="half-gets", seconds=arguments.seconds, workers=1, connections=1)
+    results: dict[tuple[str, float], list[Measured]] = defaultdict(list)
     with ExitStack() as stack:
         if (disks := arguments.directories) is None:
             need("nbdkit", "nbdfuse")
             disks = [stack.enter_context(slow_disk(scratch(stack), arguments.write_ms)) for _ in NAMES]
-        urls = [start(store, tree, disks, arguments.round_trip_ms, stack) for store, tree in sides.values()]
-        print(f"{this_python()}\n| median / p99 in ms | {' | '.join(sides)} |\n|---|{'---|' * len(sides)}")
-        for rate in arguments.rates:
-            rounds = [[measure(url, rate=rate) for url in urls] for _ in range(arguments.rounds)]
-            cells = []
-            for results in zip(*rounds, strict=True):
-                result = median(list(results))
-                failures = f", {result.errors} failed" if result.errors else ""
-                cells.append(f"{result.p50_ms:.1f} / {result.p99_ms:.1f}{failures}")
-            print(f"| {rate:,.0f}/s | {' | '.join(cells)} |", flush=True)
+        for title, (store, tree) in arguments.starts * list(sides.items()):
+            with ExitStack() as cluster:
+                urls = start(store, tree, disks, arguments.round_trip_ms, cluster)
+                measure(urls, rate=min(arguments.rates))  # warms up
+                for rate in arguments.rates:
+                    results[title, rate] += [measure(urls, rate=rate) for _ in range(arguments.rounds)]
+    print(f"{this_python()}\n| median / p99 in ms | {' | '.join(sides)} |\n|---|{'---|' * len(sides)}")
+    for rate in arguments.rates:
+        cells = []
+        for title in sides:
+            result = median(results[title, rate])
+            failures = f", {result.errors} failed" if result.errors else ""
+            cells.append(f"{result.p50_ms:.1f} / {result.p99_ms:.1f}{failures}")
+        print(f"| {rate:,.0f}/s | {' | '.join(cells)} |")
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"strings"
 	"time"
@@ -72,9 +73,13 @@ func unusedEnd() string {
 
 // fill writes the keys of the lists, and those of puts and gets.
 func fill(client *clientv3.Client, benchKeys int) {
-	putAll(client, listKeys, listKey, strings.Repeat("v", 1024))
+	if *withLists {
+		putAll(client, listKeys, listKey, strings.Repeat("v", 1024))
+	}
 	putAll(client, benchKeys, benchKey, value)
 }
+
+var withLists = flag.Bool("lists", true, "whether fill also writes the 50 MB that the list operations read")
 
 func putAll(client *clientv3.Client, keys int, key func(int) string, content string) {
 	for first := 0; first < keys; first += batchPuts {

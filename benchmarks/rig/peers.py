@@ -28,6 +28,7 @@ __all__ = [
     "GRPC",
     "VALUE",
     "Measured",
+    "build_sidecar",
     "etcd",
     "etcd_grpc",
     "etcd_urls",
@@ -153,6 +154,11 @@ def python_path(source: Path, folder: Path) -> str:
     return os.pathsep.join(map(str, filter(None, paths)))
 
 
+def build_sidecar(source: Path) -> None:
+    """Build the Go program of a copy of this repository, so that a stale binary is not measured."""
+    subprocess.run([sys.executable, "-m", "tools.sidecar"], cwd=source, stdout=subprocess.DEVNULL, check=True)
+
+
 def _metadata(source: Path, folder: Path) -> Path:
     """Write the entry points of a copy of this repository, and return a folder for PYTHONPATH. Without it, the copy
     would load the plugins that the installed `raftkv` names."""
@@ -226,6 +232,7 @@ def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int
         name: re.search(pattern, output)
         for name, pattern in (
             ("rate", r"Requests/sec:\s+([0-9.]+)"),
+            ("count", r"(\d+) requests in"),
             ("p50", r"(?m)^\s+50%\s+(\S+)"),
             ("p99", r"(?m)^\s+99%\s+(\S+)"),
         )
@@ -240,6 +247,7 @@ def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int
         milliseconds(text["p50"]),
         milliseconds(text["p99"]),
         sum(int(each) for match in (refused, broken) if match for each in match.groups()),
+        operations=int(text["count"]),
     )
 
 

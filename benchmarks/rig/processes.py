@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import os
+import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 from raftkv_server.process.launch import NODE_LABEL
 
 __all__ = [
     "command_line",
+    "count_wakeups",
     "cpu_seconds",
     "members",
     "own_memory_mib",
     "processes",
     "proportional_memory_mib",
-    "thread_counts",
 ]
-
-_TICKS_A_SECOND: Final = os.sysconf("SC_CLK_TCK")
 
 
 def processes(root: int) -> list[int]:
@@ -73,18 +70,18 @@ def proportional_memory_mib(pid: int, *, with_files: bool = True) -> float:
 
 
 def cpu_seconds(pid: int) -> float:
-    """Return the processor time of all threads since the start, in user space and in the kernel."""
-    fields = _stat(pid)
-    return (int(fields[11]) + int(fields[12])) / _TICKS_A_SECOND
+    """Return the CPU time of all threads since the start. Raises ProcessLookupError if the process has exited."""
+    clock = ~pid << 3 | 2  # what clock_getcpuclockid(3) returns on Linux; /proc counts in steps of 10 ms
+    try:
+        return time.clock_gettime(clock)
+    except OSError as error:
+        raise ProcessLookupError(pid) from error
 
 
-def thread_counts(pid: int) -> tuple[int, int]:
-    """Return the nanoseconds that the present threads have run, and how often they have waited."""
-    nanoseconds = waits = 0
-    for task in Path(f"/proc/{pid}/task").iterdir():
-        nanoseconds += int((task / "schedstat").read_text().split()[0])
-        waits += int((task / "status").read_text().partition("\nvoluntary_ctxt_switches:")[2].split()[0])
-    return nanoseconds, waits
+def count_wakeups(pid: int) -> int:
+    """Return the number of voluntary context switches of the process's current threads."""
+    statuses = ((task / "status").read_text() for task in Path(f"/proc/{pid}/task").iterdir())
+    return sum(int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0]) for status in statuses)
 
 
 def _parent(pid: int) -> int:

@@ -1,4 +1,4 @@
-"""The kinds of work that `benchmarks.workloads` gives to RaftKV and to etcd alike."""
+"""The load generators behind the rows of `benchmarks/workloads.py`."""
 
 from __future__ import annotations
 
@@ -6,16 +6,20 @@ import base64
 import http.client
 import json
 import math
+import os
+import subprocess
 import sys
 import time
 from contextlib import closing
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
 from benchmarks.rig.peers import Measured, etcd_grpc, wrk
+from tools.go.programs import ROOT
 
-__all__ = ["GrpcWork", "HttpList", "HttpWork", "Server", "Work"]
+__all__ = ["GrpcWork", "HttpList", "HttpWork", "Idle", "PythonWork", "Server", "Work", "title_of"]
 
 CONNECTIONS: Final = 4
 
@@ -31,7 +35,9 @@ class Server:
     member_urls: tuple[str, ...] = ()
     """The addresses of all members for gRPC."""
     node_urls: tuple[str, ...] = ()
-    """Those for RaftKV's own API."""
+    """The addresses of all members for RaftKV's own API. Empty for etcd."""
+    tree: Path = ROOT
+    """The copy of this repository that the cluster runs."""
 
 
 @dataclass(frozen=True)
@@ -59,7 +65,7 @@ class GrpcWork:
 
 @dataclass(frozen=True)
 class HttpWork:
-    """A put or a get from wrk, which runs for whole seconds."""
+    """An operation of the scripts in `wrk/`. wrk runs for whole seconds."""
 
     title: str
     operation: str
@@ -68,7 +74,10 @@ class HttpWork:
     def measure(self, server: Server, seconds: float) -> Measured:
         script = "etcd.lua" if server.name == "etcd" else "raftkv.lua"
         arguments = self.operation, "linearizable"
-        found = wrk(server.http_url, script, *arguments, seconds=math.ceil(seconds), connections=self.callers)
+        threads = self.callers if self.operation in ("plain", "turn") else 1  # a thread is one client's sequence
+        found = wrk(
+            server.http_url, script, *arguments, seconds=math.ceil(seconds), connections=self.callers, threads=threads
+        )
         return _checked(found, server, self.title)
 
 
@@ -109,10 +118,41 @@ class HttpList:
                 if len(content := fetch()) != len(first):
                     sys.exit(f"{server.name} changed its answer to '{self.title}': {content[-200:]!r}")
                 done += 1
-        return Measured(done / elapsed_s, p50_ms=0, p99_ms=0, errors=0)
+        return Measured(done / elapsed_s, p50_ms=0, p99_ms=0, errors=0, operations=1 + done)
 
 
-Work = GrpcWork | HttpWork | HttpList
+@dataclass(frozen=True)
+class PythonWork:
+    """An operation of `python_client.py`. The rate is the inverse of its mean duration."""
+
+    title: str
+    operation: str
+    callers: int = 1
+
+    def measure(self, server: Server, seconds: float) -> Measured:
+        script = Path(__file__).with_name("python_client.py")
+        argv = [sys.executable, str(script), self.operation, server.http_url, str(seconds)]
+        count, mean_s = json.loads(subprocess.check_output(argv, env={**os.environ, "PYTHONPATH": str(server.tree)}))
+        return Measured(1 / mean_s, p50_ms=0, p99_ms=0, errors=0, operations=count)
+
+
+@dataclass(frozen=True)
+class Idle:
+    """Sends no requests. Each second counts as one operation."""
+
+    title: str
+    callers: int = 1
+
+    def measure(self, _server: Server, seconds: float) -> Measured:
+        time.sleep(math.ceil(seconds))
+        return Measured(0, p50_ms=0, p99_ms=0, errors=0, operations=math.ceil(seconds))
+
+
+Work = GrpcWork | HttpWork | HttpList | PythonWork | Idle
+
+
+def title_of(work: Work) -> str:
+    return work.title if work.callers == 1 else f"{work.title}, {work.callers} callers"
 
 
 def _rows_and_count(content: bytes) -> tuple[int, int]:
@@ -125,5 +165,7 @@ def _rows_and_count(content: bytes) -> tuple[int, int]:
 
 def _checked(found: Measured, server: Server, title: str) -> Measured:
     if found.errors:
-        sys.exit(f"{server.name}: {found.errors} requests of '{title}' failed or got a wrong answer")
+        sys.exit(f"{server.name}: {found.errors} requests of '{title}' failed or got a wrong response")
+    if not found.operations:
+        sys.exit(f"{server.name}: no request of '{title}' completed; raise --seconds")
     return found

@@ -1,4 +1,4 @@
-"""`benchmarks.workloads` gives no rate for wrong answers."""
+"""`benchmarks.compare` gives no rate for wrong answers."""
 
 from __future__ import annotations
 

@@ -7,8 +7,8 @@ several entries at a time. There a command that just misses its group would wait
 it after a fraction of the round trip.
 
 Commands that may take long to apply have a separate queue (`costly.py`) and separate entries. When many bytes are
-queued, lease renewals and small commands overtake large ones (`byte_window.py`). Commands share an entry only if their
-deadlines are close, or all far away (`batches.py`).
+queued, lease renewals and small commands overtake large ones (`byte_window.py`). Commands share an entry only if
+their deadlines are close, or all far away (`batches.py`).
 """
 
 from __future__ import annotations
