@@ -29,9 +29,8 @@ func (blank) CheckPeer(string, string, uint64, *peerpb.Mark) error { return nil 
 func (blank) CheckOwn(peers.Process, *peerpb.Mark) error           { return nil }
 func (blank) AddressOf(string) (peers.Address, bool)               { return peers.Address{}, false }
 
-// candidate runs only the port of a node. The function asks a member for its vote, as after a transfer of leadership,
-// for a log whose last index and term are both `last`.
-func candidate(t *testing.T, m *member) func(voter *member, last uint64) bool {
+// openTransport runs only the peer port of a node, so that a test can play its part in Raft.
+func openTransport(t *testing.T, m *member) *peers.Transport {
 	t.Helper()
 	settings, logger := m.config, slog.New(slog.DiscardHandler)
 	greeter, err := peers.NewGreeter(&settings, blank{})
@@ -46,6 +45,14 @@ func candidate(t *testing.T, m *member) func(voter *member, last uint64) bool {
 	t.Cleanup(port.Close)
 	transport := peers.NewTransport(context.Background(), port.Raft(), patience, func() bool { return true }, report.Hclog(logger))
 	t.Cleanup(func() { _ = transport.Close() })
+	return transport
+}
+
+// candidate runs only the port of a node. The function asks a member for its vote, as after a transfer of leadership,
+// for a log whose last index and term are both `last`.
+func candidate(t *testing.T, m *member) func(voter *member, last uint64) bool {
+	t.Helper()
+	settings, transport := m.config, openTransport(t, m)
 	header := raft.RPCHeader{
 		ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(settings.NodeID), Addr: []byte(transport.LocalAddr()),
 	}

@@ -1,0 +1,66 @@
+package engine_test
+
+import (
+	"context"
+	"errors"
+	"testing"
+
+	"github.com/hashicorp/raft"
+
+	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/peerpb"
+	"raftkv/sidecar/internal/peers"
+	"raftkv/sidecar/internal/testnode"
+)
+
+// voteButStoreNothing plays a follower that grants votes and confirms heartbeats, but refuses all entries.
+func voteButStoreNothing(transport *peers.Transport) {
+	for message := range transport.Consumer() {
+		switch request := message.Command.(type) {
+		case *raft.RequestPreVoteRequest:
+			message.Respond(&raft.RequestPreVoteResponse{Term: request.Term, Granted: true}, nil)
+		case *raft.RequestVoteRequest:
+			message.Respond(&raft.RequestVoteResponse{Term: request.Term, Granted: true}, nil)
+		case *raft.AppendEntriesRequest:
+			if len(request.Entries) == 0 {
+				message.Respond(&raft.AppendEntriesResponse{Term: request.Term, Success: true}, nil)
+			} else {
+				message.Respond(&raft.AppendEntriesResponse{}, errors.New("it stores nothing"))
+			}
+		}
+	}
+}
+
+// A new leader's commit index may be too low until it has committed an entry of its term, so it serves no read.
+func TestLeaderServesNoReadBeforeItsFirstCommit(t *testing.T) {
+	t.Parallel()
+	leader, follower := newMember(t, "n1", nil), newMember(t, "n2", nil)
+	c := &cluster{t: t, members: []*member{leader, follower}}
+	go voteButStoreNothing(openTransport(t, follower))
+	leader.open()
+	c.bootstrap(leader)
+	leader.start()
+	waitFor(t, "the election", func() bool { return leader.engine.Status().GetRole() == pb.Role_ROLE_LEADER })
+	if response := leader.engine.ReadIndex(context.Background(), 300); response.GetReason() == "" {
+		t.Error("its own read got the index", response.GetIndex())
+	}
+	if leader.engine.IsConfirmedBy("n2", leader.engine.Standing().GetTerm()) {
+		t.Error("a follower's read got an index")
+	}
+}
+
+// A follower retries a write once its term is over, so a delayed copy must not be appended in a later term.
+func TestEntryForwardedForAnEarlierTermIsRefused(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, nil)
+	peer, err := c.others(leader)[0].engine.ConnectToLeader()
+	if err != nil {
+		t.Fatal(err)
+	}
+	response, err := peer.Forward(context.Background(), &peerpb.ForwardRequest{
+		Entries: [][]byte{testnode.Entry("late")}, Term: 1, TimeoutMs: timeoutMS, // the first election is for term 2
+	})
+	if err != nil || response.GetResults()[0].GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED {
+		t.Fatal(response, err)
+	}
+}
