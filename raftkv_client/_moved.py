@@ -18,24 +18,24 @@ _BY_PACKAGE = {
     "raftkv_client.cli.cluster": """
         compact doctor member_commands=members rules settings status surveying tokens upgrade""",
 }
-"""The modules that moved down into each package, as `name` or `old_name=new_name`."""
+"""The modules that moved into each subpackage, as `name` or `old_name=new_name`."""
 
 MOVED = {
     f"{package.rpartition('.')[0]}.{names.partition('=')[0]}": f"{package}.{names.rpartition('=')[2]}"
     for package, modules in _BY_PACKAGE.items()
     for names in modules.split()
 }
-"""The new path of each old one."""
+"""Maps each old module path to its current path."""
 
 
 class Finder:
-    """Finds and loads the old paths, from `sys.meta_path`."""
+    """An import hook on `sys.meta_path` that resolves old module paths to the moved modules."""
 
     def find_spec(self, name: str, _path: object = None, _target: object = None) -> ModuleSpec | None:
         return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]  # importing Loader is slow
 
     def create_module(self, _spec: ModuleSpec) -> None:
-        """Let Python make the module."""
+        """Return None, so that Python creates the module in the default way."""
 
     def exec_module(self, module: ModuleType) -> None:
         home = sys.modules[module.__name__] = import_module(MOVED[module.__name__])

@@ -20,7 +20,9 @@ V = TypeVar("V")
 
 
 class AsyncView(BaseView[V]):
-    """A read-only mapping that follows the store inside `async with`. Reads are not awaited; callbacks may be async.
+    """A read-only mapping that is kept up to date by a watch inside `async with`.
+
+    Reads are not awaited; callbacks may be async.
 
     If its event loop has ended, or belongs to the parent process, it continues in the next loop that uses it.
     """
@@ -35,8 +37,10 @@ class AsyncView(BaseView[V]):
         super().__init__(follower)
 
     async def begin(self) -> AsyncView[V]:
-        """Do what `async with` does on entry: read the keys and start following, also after `close`. Raises
-        RequestError."""
+        """Read the keys and start watching them, as `async with` does.
+
+        Also works after `close`. Raises RequestError.
+        """
         self._notice_fork()
         if self._is_beginning or (self._is_closed and self._is_following):
             raise RuntimeError("another task is starting or closing the view")
@@ -62,7 +66,7 @@ class AsyncView(BaseView[V]):
         await self.close()
 
     async def close(self) -> None:
-        """Stop following. The view can still be read, and its age grows."""
+        """Stop watching for changes. The view can still be read, and its `age` grows."""
         self._is_closed = True
         self._notice_fork()
         self._wake()
@@ -73,13 +77,13 @@ class AsyncView(BaseView[V]):
         await asyncio.sleep(0)  # the loop closes the connection in its next iteration
 
     def snapshot(self) -> Snapshot[V]:
-        """See `View.snapshot`. Raises RuntimeError before the view has begun, as every read does."""
+        """See `View.snapshot`. Raises RuntimeError before the view has been started, as every read does."""
         if not self._has_begun:
             raise RuntimeError("the view has not read its keys yet; use it in `async with`, or await `begin()`")
         return super().snapshot()
 
     async def wait_for(self, revision: int | None = None, timeout: float = 30.0) -> None:
-        """Wait until the view shows a revision, and its callbacks have run. See `View.wait_for`."""
+        """Wait until the view has reached `revision`, and its callbacks have run. See `View.wait_for`."""
         self.snapshot()
         is_reached = self._goal(revision, is_in_callback=asyncio.current_task() is self._callback)
         loop = asyncio.get_running_loop()

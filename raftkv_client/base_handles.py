@@ -1,4 +1,4 @@
-"""The part of lease and lock objects that both clients share.
+"""Base classes of the lease and lock objects of `Client` and `AsyncClient`.
 
 Many threads or tasks may use one object at once. Each acquisition has a claim of its own, so they queue in the store
 like any other clients. `ownership.py` has the rules for which claim a caller means.
@@ -21,13 +21,13 @@ H = TypeVar("H", bound="Handle[Any]")
 
 
 class Handle(Generic[F]):
-    """A lease object, or the result of one of its acquisitions."""
+    """Base class of lease and lock objects. `with` and `acquire()` return a copy that is bound to one acquisition."""
 
     def __init__(self, hold: Hold, lost: F) -> None:
         self._template = hold
         self._ledger = Ledger(Acquisition(hold, lost))
         self._bound: Acquisition[F] | None = None
-        """The acquisition whose result this object is."""
+        """The acquisition that this copy is bound to; None for the shared object."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.lease or 'not held'}>"
@@ -51,7 +51,7 @@ class Handle(Generic[F]):
 
     @lost.setter
     def lost(self, flag: F) -> None:
-        """Programs' tests may patch it, until it is taken again."""
+        """Override the flag until the next acquisition, so that users' tests can patch it."""
         vars(self)["lost"] = flag
 
     @lost.deleter
@@ -63,7 +63,7 @@ class Handle(Generic[F]):
         return self._ledger.read(self._bound).hold
 
     def _grant(self: H, attempt: Acquisition[Any], block: Block | None) -> H:
-        """Record a successful attempt, and return an object that stands for it on any thread."""
+        """Record a successful attempt, and return a copy of this object that is bound to the new acquisition."""
         self._ledger.grant(attempt, self._bound, is_paired=block is not None)
         if block:
             block.acquisition = attempt
@@ -86,14 +86,17 @@ class Handle(Generic[F]):
 
 
 class FencedHandle(Handle[F]):
-    """The part of a lock object that both clients share."""
+    """Adds the fencing token to the lock objects of `Client` and `AsyncClient`."""
 
     _template: Claim
 
     @property
     def token(self) -> int:
-        """The fencing token: the `create_revision` of the claim, higher than that of every earlier holder. The
-        protected resource should remember the highest token it has seen and refuse lower ones."""
+        """The fencing token: the `create_revision` of the holder's lock key, higher than that of every earlier
+        holder.
+
+        The protected resource should remember the highest token it has seen and refuse lower ones.
+        """
         return cast("Claim", self._hold).token
 
     @property

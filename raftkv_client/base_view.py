@@ -1,4 +1,4 @@
-"""The part of a view that both clients share: the mapping, its health and its callbacks."""
+"""Base class of `View` and `AsyncView`, the local caches of a prefix: mapping methods, staleness and callbacks."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ call_after_fork(_after_fork)
 
 
 class BaseView(Mapping[str, V]):
-    """A read-only mapping of the keys with a prefix, by the rest of their names. Any thread may read it.
+    """A read-only, thread-safe local cache of the keys with a prefix. Its keys do not include the prefix.
 
     Each read shows one revision, and so do iteration and `items()`. Two reads may show two revisions, and
     `dict(view)` and `**view` read key by key; take a `snapshot()` for values that belong together.
@@ -48,9 +48,9 @@ class BaseView(Mapping[str, V]):
         """The last state whose callbacks have all returned."""
         self._is_closed = False
         self._process = 0 if is_uwsgi_master() else os.getpid()
-        """The process in which the view follows the store; 0 while it waits for a worker."""
+        """The id of the process that keeps the view up to date; 0 in a uWSGI master, until a worker is forked."""
         self._fork_locks: dict[int, threading.Lock] = {}
-        """A lock for each child process: an inherited one might be taken for good."""
+        """A mutex for each child process, since an inherited mutex might stay locked forever."""
         VIEWS[id(self)] = self
 
     def __repr__(self) -> str:
@@ -92,26 +92,29 @@ class BaseView(Mapping[str, V]):
 
     @property
     def age(self) -> float:
-        """How many seconds old the view may be: it has every write that was acknowledged longer ago than that."""
+        """An upper bound on the view's staleness, in seconds: it contains every write acknowledged longer ago."""
         self._resume()
         return self._follower.age
 
     @property
     def connected(self) -> bool:
-        """Whether the view follows the store. False at the latest when its age is five seconds above `interval`."""
+        """Whether the view is receiving updates.
+
+        False at the latest when its age is five seconds above `interval`.
+        """
         self._resume()
         return not self._is_closed and self._follower.is_connected
 
     @property
     def last_error(self) -> RequestError | None:
-        """Why the view lost the store; None again once it has caught up."""
+        """The error that interrupted the view's updates; None again once the view has caught up."""
         self._resume()
         return self._follower.error
 
     def on_change(self, callback: F) -> F:
         """Call `callback(names)` after keys were set or removed. Returns the callback, so this works as a decorator.
 
-        One call may cover several revisions, but never a part of one. The view stands still until the callback has
+        One call may cover several revisions, but never a part of one. The view is not updated until the callback has
         returned. Its exceptions are logged.
         """
         if not callable(callback):
@@ -121,7 +124,7 @@ class BaseView(Mapping[str, V]):
         return callback
 
     def _notice_fork(self) -> None:
-        """Take the view over if this is a new child process."""
+        """Reinitialize the view if this is the first use after a fork."""
         if self._process == (process := os.getpid()) or is_uwsgi_master():
             return
         with self._fork_locks.setdefault(process, threading.Lock()):
@@ -133,11 +136,11 @@ class BaseView(Mapping[str, V]):
 
     @abstractmethod
     def _after_fork(self) -> None:
-        """Replace what belongs to the parent process, without touching its connections."""
+        """Replace the thread or task state inherited from the parent, without touching the parent's connections."""
 
     @abstractmethod
     def _resume(self) -> None:
-        """Follow the store again if that has stopped, and only a reader can restart it."""
+        """Restart the background updates if a fork or a closed event loop has stopped them. Called on each read."""
 
     def _due_callbacks(self, state: State) -> Iterator[Callable[[frozenset[str]], object]]:
         if state is not self._announced and state.changed:

@@ -1,4 +1,4 @@
-"""Tells the `__exit__` of a shared context manager which `__enter__` it belongs to.
+"""Pairs each `__exit__` call of a shared context manager with its `__enter__` call.
 
 The protocol passes nothing from one to the other, and a block may end on another thread and in another context, as
 FastAPI's dependencies do. But `with` and `ExitStack` both look up `__exit__` just before they call `__enter__`, from
@@ -22,7 +22,7 @@ R = TypeVar("R")
 
 
 class Block:
-    """One use of a context manager."""
+    """One execution of a `with` statement, and the lock acquisition that it made."""
 
     def __init__(self, frame: FrameType | None) -> None:
         self.frame = frame
@@ -31,7 +31,10 @@ class Block:
 
 
 _NOT_ENTERED: Final[WeakValueDictionary[int, Block]] = WeakValueDictionary()
-"""By the `id` of the frame, whose variables may refer to the block."""
+"""The blocks whose `__exit__` was looked up but that are not yet entered.
+
+Keyed by the frame's `id`, since the frame's variables may refer to the block.
+"""
 
 
 def take_block(frame: FrameType | None) -> Block | None:

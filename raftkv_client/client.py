@@ -55,7 +55,7 @@ class Client:
         timeout: seconds for each call, including its retries.
         """
         nodes = Nodes(urls, token, token_file, ca_file)
-        urls = [nodes.local.address] if nodes.local else urls  # a copy may have another current folder
+        urls = [nodes.local.address] if nodes.local else urls  # a pickled copy may run in another working directory
         self._recreate = partial(
             type(self), urls, token=token, token_file=token_file, ca_file=ca_file, timeout=timeout
         )
@@ -308,7 +308,7 @@ class Client:
         return self._pool.run(history.plan_revert(self._operations, prefix, to, timeout=timeout))
 
     def revert(self, plan: RevertPlan, *, in_parts: bool = False, timeout: float | None = None) -> int:
-        """Write the old state of a plan as a new change. Returns the revision.
+        """Apply a plan from `plan_revert`, writing the old values as a new change. Returns the revision.
 
         Raises PreconditionFailed if a key with the prefix was created, changed or deleted since the plan was made.
 
@@ -325,7 +325,7 @@ class Client:
         return self._pool.run(quotas.usage(self._operations, prefix, timeout=timeout))
 
     def quotas(self, *, timeout: float | None = None) -> list[Quota]:
-        """Return the quotas with their use. A name that is no admin gets those of its own keys."""
+        """Return the quotas with their usage. A non-admin user gets only the quotas on its own keys."""
         return self._pool.run(quotas.quotas(self._operations, timeout=timeout))
 
     def set_quota(
@@ -373,7 +373,7 @@ class Client:
         holder: str | None = None,
         shared: bool = False,
     ) -> Lock:
-        """A lock for a `with` block: only one program at a time is inside. Threads that share it take turns.
+        """Return a distributed lock for a `with` block. Threads that share the object also exclude each other.
 
         ttl: seconds after which others can take the lock if its holder stops renewing it.
         wait: seconds to wait for other holders, without limit by default; 0: not at all. When they are over, `with`
@@ -420,7 +420,7 @@ class Client:
     def semaphore(
         self, name: str, holders: int, *, ttl: Seconds = 10.0, wait: Seconds | None = None, holder: str | None = None
     ) -> Lease:
-        """Make a semaphore: up to `holders` programs at a time are inside. All must give the same number."""
+        """Return a semaphore that admits up to `holders` clients at a time. All clients must pass the same number."""
         hold = Claim(self._operations, "semaphores", name, ttl=ttl, wait=wait, holder=holder, holders=holders)
         return Lease(self._pool, self._renewers, hold)
 

@@ -47,7 +47,10 @@ class _LockName(Formatter):
 def lock_calls(
     lock: Callable[..., Any], template: str, *, wait: Seconds | None, skip: bool, is_async: bool
 ) -> Callable[[Function], Function]:
-    """Return the decorator. `lock` is that method of a client, and `is_async` says of which."""
+    """Return a decorator that runs each call under a lock.
+
+    `lock` is `Client.lock`, or `AsyncClient.lock` if `is_async`.
+    """
     if not isinstance(template, str):
         raise TypeError('give the lock a name, as in @db.locked("report-{day}")')
     lock = partial(lock, wait=0 if skip and wait is None else wait)
@@ -76,7 +79,10 @@ def lock_calls(
 
 
 def _check_kind(function: Function, *, is_async: bool) -> None:
-    """Another decorator may hide an `async def` in a plain function, which either runs it or only returns it."""
+    """Raise TypeError if the function is a generator, or its sync or async kind does not match the client.
+
+    Another decorator may wrap an `async def` in a plain function, which either runs or only returns the coroutine.
+    """
     layers = function, inspect.unwrap(function)
     if any(map(inspect.isgeneratorfunction, layers)) or any(map(inspect.isasyncgenfunction, layers)):
         raise TypeError("a generator runs after its call has returned; take the lock inside it, with `db.lock`")
@@ -87,7 +93,10 @@ def _check_kind(function: Function, *, is_async: bool) -> None:
 
 
 def _skip_if_held(*, skip: bool) -> ExitStack:
-    """Return a context that swallows Held until its `pop_all`. After that, Held would be the function's own."""
+    """Return a context that suppresses Held during acquisition.
+
+    After `pop_all`, the function's own Held propagates.
+    """
     stack = ExitStack()
     if skip:
         stack.enter_context(suppress(Held))

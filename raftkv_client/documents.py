@@ -24,7 +24,10 @@ __all__ = ["from_plain", "to_plain"]
 
 
 def to_plain(value: Any) -> Any:
-    """Replace all that `json` does not know, also in keys. Raises TypeError or ValueError."""
+    """Recursively convert a value, including dict keys, to types that `json` can dump.
+
+    Raises TypeError or ValueError.
+    """
     if isinstance(value, str | int | float | NoneType):
         return value
     if isinstance(value, dict):
@@ -79,7 +82,7 @@ def from_plain(plain: Any, kind: Any, place: str = "the value") -> Any:
 
 
 def _to_member(plain: Any, union: Any, place: str) -> Any:
-    """Take the member that keeps most of the JSON: a class with fewer fields would drop the others."""
+    """Convert JSON to the union member that preserves the most fields."""
     kinds, fitting = get_args(union), []
     for kind in kinds:
         try:
@@ -104,7 +107,7 @@ def _count_kept(plain: Any, again: Any) -> int:
 
 
 def _to_dataclass(plain: dict[str, Any], kind: Any, place: str) -> Any:
-    """Unknown fields are ignored, so that an older program can read what a newer one wrote."""
+    """Build a dataclass from a JSON object. Unknown fields are ignored, so older programs can read newer data."""
     hints = get_type_hints(kind)
     given: dict[str, Any] = {}
     later: dict[str, Any] = {}
@@ -121,7 +124,9 @@ def _to_dataclass(plain: dict[str, Any], kind: Any, place: str) -> Any:
 
 
 def _refuse_skipped_fields(value: Any, plain: Any) -> None:
-    """pydantic does not read a field that it wrote under a one-way alias, and gives it the default in silence."""
+    """Raise ValueError if pydantic silently used a default because a field's serialization alias cannot be read
+    back.
+    """
     if isinstance(value, list | tuple | dict) and isinstance(plain, list | dict):
         items = (each.values() if isinstance(each, dict) else each for each in (value, plain))
         for pair in zip(*items, strict=False):
@@ -155,7 +160,7 @@ def _to_container(plain: Any, origin: Any, arguments: Sequence[Any], place: str)
 
 
 def _to_key(name: str, kind: Any, place: str) -> Any:
-    """JSON's keys are text, also those that were numbers."""
+    """Convert a JSON object key, which is always a string, to the dict's key type."""
     with suppress(ValueError):
         return from_plain(name, kind, place)
     with suppress(ValueError):
@@ -185,6 +190,6 @@ def _expect(plain: Any, kind: type, place: str) -> Any:
 
 
 def _misfit(plain: Any, kind: Any, place: str) -> ValueError:
-    """Leave the value out, as it may be a secret."""
+    """Return the error for a type mismatch. It omits the value, which may be a secret."""
     wanted = kind.__name__ if isinstance(kind, type) else kind
     return ValueError(f"{place} is a {type(plain).__name__} that does not fit {wanted}")

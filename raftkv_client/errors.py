@@ -6,13 +6,13 @@ The tree:
     ├── RequestError            a call failed: `code`, `outcome`, `retryable`
     │   ├── InvalidRequest      the request itself is wrong
     │   │   ├── Unauthorized    the token is missing or unknown
-    │   │   └── Forbidden       the caller lacks a right: `name`, `right`, `key`
+    │   │   └── Forbidden       the caller lacks a permission: `name`, `right`, `key`
     │   ├── PreconditionFailed  the key is not at the expected revision
     │   ├── Held                the lock did not become free within the time to wait
     │   ├── Conflict            the stored data does not allow it: not a number, no such lease, a sealed store, …
     │   ├── QuotaExceeded       the write would take a prefix beyond its quota
     │   ├── Compacted           that revision is no longer kept
-    │   ├── Unavailable         no node answered, or none can serve the request now
+    │   ├── Unavailable         no node responded, or none can serve the request now
     │   │   ├── Overloaded      too many requests at once
     │   │   └── NoSpace         a member is low on disk space
     │   └── OutcomeUnknown      the change may have been applied, or may still be
@@ -53,16 +53,18 @@ class ClientError(Exception):
 
 
 class Lost(ClientError):
-    """The lock, leadership or lease ended while the `with` block ran: others may have held it since."""
+    """The lock, leadership or lease expired or was revoked while the `with` block ran: others may have held it
+    since.
+    """
 
 
 class RequestError(ClientError):
     """A call failed.
 
-    code: the server's error code, which is stable (`key_too_long`, `held`, …).
-    outcome: `not_applied`: the change was certainly not made; `unknown`: it may have been made, or may still be.
-    retryable: whether the same call may succeed later. The client has already retried until the timeout.
-    details: the server's whole problem document; empty if no node answered.
+    code: the server's error code, which is stable (`key_too_long`, `held`, …). outcome: `not_applied`: the change was
+    certainly not made; `unknown`: it may have been made, or may still be. retryable: whether the same call may
+    succeed later. The client has already retried until the timeout. details: the server's whole problem document;
+    empty if no node responded.
     """
 
     def __init__(
@@ -84,7 +86,7 @@ class Unauthorized(InvalidRequest):
 
 
 class Forbidden(InvalidRequest):
-    """The caller is authenticated, but lacks a right."""
+    """The caller is authenticated, but lacks a permission."""
 
     @property
     def name(self) -> str:
@@ -93,12 +95,14 @@ class Forbidden(InvalidRequest):
 
     @property
     def right(self) -> str:
-        """The missing right: `read`, `write`, `admin`, `metrics` or `backup`; `lease` for another user's lease."""
+        """The missing permission: `read`, `write`, `admin`, `metrics` or `backup`; `lease` for another user's
+        lease.
+        """
         return str(self.details.get("right", ""))
 
     @property
     def key(self) -> str:
-        """The key, or the prefix and a `*`, for which the right is missing. Empty if no single rule would give it."""
+        """The key or `prefix*` pattern that needs the permission. Empty if no single pattern would suffice."""
         return str(self.details.get("rule", ""))
 
 
@@ -123,7 +127,7 @@ class Compacted(RequestError):
 
 
 class Unavailable(RequestError):
-    """No node answered, or none can serve the request now."""
+    """No node responded, or none can serve the request now."""
 
 
 class Overloaded(Unavailable):
@@ -165,7 +169,7 @@ _BY_STATUS: Final[Mapping[int, type[RequestError]]] = {
 
 
 def error_of(status: int, body: bytes) -> RequestError:
-    """Return the error for an answer that is not a success, from its problem document."""
+    """Convert an HTTP error response, with its JSON problem details, to the matching exception."""
     try:
         problem: Any = json.loads(body)
         code, detail = str(problem["code"]), str(problem["detail"])
@@ -180,7 +184,7 @@ def error_of(status: int, body: bytes) -> RequestError:
 
 
 def _foreign(status: int) -> RequestError:
-    """Error for an answer from a proxy or another server, which cannot know whether the node got the request."""
+    """Return the exception for an error page from a proxy or another server. The node may have got the request."""
     is_passing = status in (408, 429, 502, 503, 504)
     what = f"this does not answer like a RaftKV node (HTTP {status}); check the URL and any proxy in between"
     kind = OutcomeUnknown if is_passing else InvalidRequest

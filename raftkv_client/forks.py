@@ -38,8 +38,10 @@ def call_after_fork(function: Callable[[], None]) -> None:
 
 
 def is_uwsgi_master() -> bool:
-    """Whether this process is going to fork uWSGI's workers. It does so without the GIL: if one of our threads has
-    that just then, the workers hang for good."""
+    """Return whether this process will fork uWSGI's workers, and so must start no threads.
+
+    uWSGI forks without the GIL: if one of our threads holds it at that moment, the workers hang forever.
+    """
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is None or not hasattr(uwsgi, "worker_id"):
         return False
@@ -62,7 +64,7 @@ def start_daemon(function: Callable[[], None], name: str | None = None) -> None:
 
 
 def shared_float(value: float) -> memoryview[float]:
-    """Return memory for one float, at index 0. Children that are forked later see what is written to it.
+    """Allocate one float in shared memory, at index 0. Children that are forked later see its updates.
 
     It is never reused, as a child may still read it. A page is freed with the last of its floats.
     """

@@ -14,7 +14,7 @@ __all__ = ["Latch"]
 
 
 class Latch:
-    """Any thread may set it. Threads, and tasks of any event loop, may wait for it."""
+    """A one-shot event that any thread may set, and that threads and tasks of any event loop may wait for."""
 
     def __init__(self) -> None:
         self._is_set = False

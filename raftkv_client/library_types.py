@@ -1,4 +1,4 @@
-"""Leaves the types that `documents.py` does not know to pydantic or msgspec, if the program has one of them.
+"""Converts JSON to the types that `documents.py` does not support, using pydantic or msgspec if installed.
 
 Neither reads all: msgspec lacks `Counter`, and before Python 3.12 pydantic refuses `typing.TypedDict`.
 """

@@ -51,7 +51,7 @@ _PRUNE_EVERY: Final = 64
 
 
 class NeverAcquired(Exception):
-    """The caller of `release` has not got the lock."""
+    """Raised internally if the caller of `release` did not acquire the lock."""
 
 
 class _State(Enum):
@@ -65,11 +65,11 @@ _ACTIVE: Final = _State.PENDING, _State.GRANTED
 
 
 class _Key:
-    """Stands in a context for its attempts, so that a long-lived context keeps no lock or client alive."""
+    """A weak dictionary key for one `contextvars` context's attempts, so that the context keeps no lock alive."""
 
 
 _KEYS: Final[ContextVar[dict[ref[Ledger[Any]], _Key]]] = ContextVar("raftkv_attempts")
-"""Copied on each change, as subtasks share the value."""
+"""The current context's key for each ledger. The dict is copied on each change, as subtasks share it."""
 
 TASK_RECORD: Final[ContextVar[tuple[Ledger[Any], Acquisition[Any] | None] | None]] = ContextVar(
     "raftkv_task_record", default=None
@@ -78,7 +78,7 @@ TASK_RECORD: Final[ContextVar[tuple[Ledger[Any], Acquisition[Any] | None] | None
 
 
 def find_running_task() -> Task[Any] | None:
-    """Return the task that calls this, or None. Importing asyncio would slow down every start."""
+    """Return the current asyncio task or None, without importing asyncio, which would slow down every start."""
     current_task = getattr(sys.modules.get("asyncio"), "current_task", None)
     try:
         return current_task() if current_task else None
@@ -94,7 +94,10 @@ class Acquisition(Generic[F]):
     """One attempt to take a lease or lock, and the claim that results from it."""
 
     def __init__(self, hold: Hold, lost: F, through: Acquisition[F] | None = None) -> None:
-        """`through`: the earlier acquisition whose result the program uses as its lock object."""
+        """Create a pending attempt.
+
+        `through` is set if `acquire` was called on the result of an earlier acquisition.
+        """
         self.hold = hold
         self.lost = lost
         self.through = ref(through) if through else None
@@ -113,7 +116,10 @@ class Acquisition(Generic[F]):
         return self.replaced_by or self
 
     def end(self) -> bool:
-        """Stop renewing, and return whether the hold was lost before. It remains to be released in the store."""
+        """Stop renewing the lease, and return whether it was already lost.
+
+        The caller must still release it on the server.
+        """
         was_lost = bool(self.lost)
         if self.renewer is not None:
             self.renewer.leave(self.hold)
@@ -142,7 +148,7 @@ class Ledger(Generic[F]):
     def __init__(self, unused: Acquisition[F]) -> None:
         self._last = self._unused = unused
         self._granted: list[Acquisition[F]] = []
-        """Not yet released, the oldest first."""
+        """The acquisitions that are not yet released, the oldest first."""
         self._blocks: set[Acquisition[F]] = set()
         """The first acquisition of each running block."""
         self._unpaired: set[Acquisition[F]] = set()
@@ -188,17 +194,20 @@ class Ledger(Generic[F]):
         return call
 
     def register(self, attempt: Acquisition[F]) -> None:
-        """Record an attempt in the caller's context, where it replaces those that are over."""
+        """Record an attempt in the caller's `contextvars` context, dropping failed and released attempts."""
         known = self._read_context()
         if attempt not in known:
             kept = [each for each in known if each.current.state in _ACTIVE or each in self._blocks]
             self._write_context([*kept, attempt])
 
     def start(self, attempt: Acquisition[F], *, blocking: bool) -> None:
-        """Run an attempt on this thread or task. For a re-entry, raises RuntimeError, or without `blocking`, Held."""
+        """Record that this thread or task runs the attempt.
+
+        Re-entry raises RuntimeError, or Held if not `blocking`.
+        """
         attempt.runner = _identify_caller()
         self.register(attempt)
-        if attempt.hold.places > 1 and not attempt.is_for_block:  # a producer takes places for its workers
+        if attempt.hold.places > 1 and not attempt.is_for_block:  # a producer takes semaphore slots for its workers
             return
         for each in self._read_context():
             if each.runner == attempt.runner and each.state is _State.GRANTED and not each.hold.is_inherited:
@@ -208,7 +217,7 @@ class Ledger(Generic[F]):
                 raise Held(message, code="held")
 
     def grant(self, attempt: Acquisition[F], bound: Acquisition[F] | None, *, is_paired: bool) -> None:
-        """Record a success. `is_paired`: the end of its block will name this acquisition."""
+        """Record a successful attempt. `is_paired` means that its block's `__exit__` will pass it to `leave`."""
         with process_mutex():
             if attempt.is_for_block:
                 self._blocks.add(attempt)
@@ -221,7 +230,7 @@ class Ledger(Generic[F]):
             attempt.state, self._last = _State.GRANTED, attempt
 
     def fail(self, attempt: Acquisition[F], error: BaseException) -> None:
-        """Record a failure. An interrupt can cause one during or after `grant`."""
+        """Record a failed attempt. This also undoes `grant`, which a KeyboardInterrupt may follow or interrupt."""
         with process_mutex():
             attempt.state = _State.FAILED
             if isinstance(error, RequestError):
@@ -236,7 +245,10 @@ class Ledger(Generic[F]):
         return self._find_own(bound) or next(iter(self._list_granted()), self._last)
 
     def release(self, bound: Acquisition[F] | None) -> list[Acquisition[F]]:
-        """Remove and return what `release()` ends. Raises NeverAcquired and RuntimeError."""
+        """Remove and return the acquisition that the caller's `release()` refers to.
+
+        Raises NeverAcquired or RuntimeError.
+        """
         with process_mutex():
             own = self._find_for_release(bound)
             if (own or self._last).state in (_State.PENDING, _State.FAILED):
@@ -252,7 +264,10 @@ class Ledger(Generic[F]):
             raise self._not_held_error()
 
     def leave(self, block: Acquisition[F] | None, bound: Acquisition[F] | None) -> list[Acquisition[F]]:
-        """Remove and return what the end of a block ends. `block` is None in a direct call of `__exit__`."""
+        """Remove and return the acquisitions to release when a `with` block exits.
+
+        `block` is None if `__exit__` was called directly.
+        """
         with process_mutex():
             if block in self._blocks:
                 return self._end_block(block)
@@ -280,7 +295,9 @@ class Ledger(Generic[F]):
                 claim.caller = record.caller
 
     def _find_for_release(self, bound: Acquisition[F] | None) -> Acquisition[F] | None:
-        """Like `_find_own`, but return a record without a claim wherever the caller counts as failed."""
+        """Return the caller's own acquisition for `release()`, or an unacquired record if the caller's attempt
+        failed.
+        """
         own = self._find_own(bound)
         if not (own and own.state is _State.GRANTED and own.caller == _identify_caller()):
             record = self._read_task_record()  # a pooled thread's own history may be that of other tasks
@@ -296,7 +313,9 @@ class Ledger(Generic[F]):
         return any(each.current.state is _State.FAILED and not each.is_for_block for each in self._read_context())
 
     def _find_own(self, bound: Acquisition[F] | None) -> Acquisition[F] | None:
-        """Apply the first four rows of the table."""
+        """Return the acquisition or failed attempt that belongs to the calling thread or task; None if it has
+        neither.
+        """
         attempts = [each.current for each in self._read_context()]
         caller = _identify_caller()
         if bound:
@@ -312,12 +331,14 @@ class Ledger(Generic[F]):
         return min(granted, key=lambda each: (each.hold.is_inherited, each.is_for_block), default=own[-1])
 
     def _list_granted(self) -> list[Acquisition[F]]:
-        """Return the claims of this process, then those of its parent. If an exclusive lock has several, the first is
-        lost, so choosing it does no harm."""
+        """Return the unreleased acquisitions of this process, oldest first, then those inherited through a fork.
+
+        If an exclusive lock has several, the first is already lost, so choosing it does no harm.
+        """
         return sorted(self._granted, key=lambda each: each.hold.is_inherited)
 
     def _resume_block(self, attempt: Acquisition[F], bound: Acquisition[F] | None) -> None:
-        """Give the claim to the caller's running block, if that block has released its own."""
+        """Attach a new acquisition to the caller's open `with` block, if that block released the lock earlier."""
         for block in (bound, *reversed(self._read_context())):
             if block not in self._blocks or block.current.state is _State.GRANTED:
                 continue
@@ -349,7 +370,10 @@ class Ledger(Generic[F]):
         )
 
     def _forget(self, acquisition: Acquisition[F]) -> None:
-        """Drop it from this context. Copies of the context keep it, so work that outlives a holder is fenced off."""
+        """Remove a released acquisition from the current `contextvars` context.
+
+        Copies of the context keep it, so work that outlives a holder is fenced off.
+        """
         known = self._read_context()
         kept = [each for each in known if each in self._blocks or acquisition not in (each, each.current)]
         if kept != known:

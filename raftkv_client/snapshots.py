@@ -41,10 +41,10 @@ class Snapshot(Mapping[str, V]):
 
 
 class Draft(Generic[V]):
-    """A copy of a snapshot that takes changes. Readers see none of them before `finish`."""
+    """A mutable copy of a snapshot. Readers see none of its changes before `finish`."""
 
     def __init__(self, base: Snapshot[V], decode: Callable[[bytes], V], *, in_place: bool = False) -> None:
-        """`in_place` changes the values of `base` instead of copying them."""
+        """Copy `base`. With `in_place`, modify its values directly instead."""
         self._decode = decode
         self._values = cast("dict[str, V]", base._values) if in_place else dict(base._values)
         self._errors = dict(base.errors)
@@ -78,7 +78,7 @@ class Draft(Generic[V]):
 
 
 def _drop_tracebacks(error: BaseException) -> None:
-    """A traceback keeps the previous snapshot alive, and through its errors all earlier ones."""
+    """Clear the tracebacks of an exception chain, which would keep all earlier snapshots in memory."""
     if error.__traceback__ is not None:
         error.__traceback__ = None
         for other in (error.__cause__, error.__context__):

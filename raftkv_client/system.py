@@ -85,7 +85,7 @@ def shut_down(sock: socket.socket) -> None:
 
 
 def use_utf8() -> None:
-    """Print any key unchanged. For pipes and files, Windows would use a code page and other line ends."""
+    """Switch standard output and error to UTF-8 and LF on Windows, so that any key is printed unchanged."""
     if sys.platform == "win32":
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):

@@ -90,7 +90,7 @@ def only_reads(transaction: Any) -> bool:
 
 
 def decode(answer: Response) -> Transacted:
-    """Read the answer. Raises OutcomeUnknown if the store no longer has the results."""
+    """Parse a transaction's response. Raises OutcomeUnknown for a retry whose results the store has not kept."""
     done = document(answer)
     if "succeeded" not in done:
         raise OutcomeUnknown(

@@ -70,7 +70,7 @@ class Entry(NamedTuple):
     lease: str | None = None
     """The id of the lease that it ends with. A key with a `ttl` has one too."""
     writer: str = ""
-    """The user who wrote it last; empty if the writer was no user."""
+    """The user who wrote it last; empty if the request was not authenticated as a user."""
 
     @property
     def text(self) -> str:
@@ -149,7 +149,7 @@ class Transacted(NamedTuple):
 
 
 def warn_of_truth(message: str) -> None:
-    """Warn from a `__bool__` whose True misleads. False would send existing programs down another branch."""
+    """Warn that a result is truthy although it is empty or failed. Returning False instead would break programs."""
     warnings.warn(message, RuntimeWarning, stacklevel=3)
 
 
@@ -218,13 +218,13 @@ def put_octets(row: dict[str, Any], name: str, data: Data) -> None:
 
 
 def field_of(row: Mapping[str, Any], name: str) -> bytes:
-    """Read what `put_octets` writes; empty if the field is missing."""
+    """Read a JSON field as bytes, from `name` or `name_base64`; empty if both are missing."""
     text = row.get(name)
     return b64decode(row.get(f"{name}_base64", b"")) if text is None else text.encode()
 
 
 def entry_of(row: Mapping[str, Any]) -> Entry:
-    """Convert a row of a JSON answer."""
+    """Convert a row of a JSON response to an `Entry`."""
     return Entry(
         field_of(row, "key").decode("utf-8", "surrogateescape"),
         field_of(row, "value"),

@@ -21,7 +21,9 @@ __all__ = ["View"]
 
 V = TypeVar("V")
 CATCH_UP_S: Final = 1.0
-"""How long reads in a new child process wait for a view that is behind: it may have stood still since the fork."""
+"""How long reads in a new child process wait for a view that is behind: it may not have been updated since the
+fork.
+"""
 
 
 class _ThreadRole(threading.local):
@@ -31,10 +33,10 @@ class _ThreadRole(threading.local):
 
 
 class View(BaseView[V]):
-    """A read-only mapping that follows the store until it is closed. A forked child follows it too."""
+    """A read-only mapping that a thread keeps in sync with the store until it is closed, also in forked children."""
 
     def __init__(self, follower: Follower[V]) -> None:
-        """Read the keys and start following. Raises RequestError."""
+        """Read the keys and start watching them. Raises RequestError."""
         pool = BlockingPool()
         try:
             pool.run(follower.begin())
@@ -54,7 +56,7 @@ class View(BaseView[V]):
         self.close()
 
     def close(self) -> None:
-        """Stop following. The view can still be read, and its age grows."""
+        """Stop watching for changes. The view can still be read, and its `age` grows."""
         self._is_closed = True
         self._notice_fork()
         self._pool.stop()
@@ -67,7 +69,9 @@ class View(BaseView[V]):
         return super().on_change(callback)
 
     def wait_for(self, revision: int | None = None, timeout: float = 30.0) -> None:
-        """Wait until the view shows a revision, and its callbacks have run. Raises Unavailable at the timeout.
+        """Wait until the view has reached `revision`, and its callbacks have run.
+
+        Raises Unavailable at the timeout.
 
         revision: what a write returned. Without it, wait for every write that was acknowledged before this call. That
             takes up to the view's `interval`, and so does a revision that changed no key of the view.
@@ -90,7 +94,9 @@ class View(BaseView[V]):
             start_daemon(partial(self._follow, pool), f"view of {self._follower.prefix!r}")
 
     def _after_fork(self) -> None:
-        """Start at once, not at the next read: a worker may be idle for hours before its first request."""
+        """Restart the update thread right after a fork, since a worker may be idle for hours before its first
+        read.
+        """
         self._catch_up_until = clock() + CATCH_UP_S
         self._pool.stop()  # under gevent, the parent's thread is a greenlet, which survives the fork
         self._start(BlockingPool())
@@ -118,7 +124,7 @@ class View(BaseView[V]):
             pool.close()
 
     def _follow_here(self, is_reached: Callable[[], bool], timeout: float) -> None:
-        """Follow the store on the calling thread, in a process that must not have another."""
+        """Update the view on the calling thread until `is_reached`, since a uWSGI master must not start threads."""
         until, self._role.is_follower = clock() + timeout, True
         try:
             while not is_reached():

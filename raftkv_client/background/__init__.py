@@ -1,1 +1,1 @@
-"""Work on leases and locks that no caller waits for: their renewal, and the release of abandoned claims."""
+"""Background work on leases and locks: renewing them, and retrying releases that failed or were cancelled."""

@@ -1,4 +1,5 @@
-"""Releases the claims that a cancellation, an interrupt or an outage left behind, as soon as the store responds.
+"""Releases the locks and leases that a cancellation, an interrupt or an outage left behind, as soon as the store
+responds.
 
 Threads do that for both clients, because a cancelled task often takes its event loop with it.
 """
@@ -23,7 +24,7 @@ from raftkv_client.steps.operations import Operations
 __all__ = ["limit_releases", "pending_releases", "release_later", "wait_for_releases"]
 
 THREADS_MAX: Final = 8
-"""For each client, as thousands of tasks may be cancelled at once."""
+"""Limit on release threads per client, as thousands of tasks may be cancelled at once."""
 OUTAGE_MAX_S: Final = 3_600.0
 """How long a release is retried beyond its time to live, as leases do not age while the store is down."""
 _BACKOFF_S: Final = 0.2
@@ -38,23 +39,23 @@ class _Release:
 
     @property
     def left_s(self) -> float:
-        """How much longer it is retried."""
+        """The seconds for which this release will still be retried."""
         return self.abandoned_at + self.hold.ttl + self.extra_s - clock()
 
     @property
     def grace_s(self) -> float:
-        """How much longer the end of a client or program waits for this release."""
+        """The seconds for which `close()` or interpreter exit will still wait for this release."""
         return self.abandoned_at + GIVE_UP_S - clock()
 
 
 _Lane = tuple[int, Operations, int]
-"""A process, a client, and the number of one of its threads."""
+"""Identifies a release thread: process id, client and thread number."""
 _QUEUES: Final[dict[_Lane, deque[_Release]]] = {}
-"""Each has a thread, which works on the first release."""
+"""The pending releases of each thread, which works on the first in its queue."""
 
 
 def release_later(hold: Hold) -> Latch:
-    """Release a hold that has ended. The result is set when that is done or given up."""
+    """Release a lease or lock on a background thread. The returned latch is set on success or when retries stop."""
     release = _Release(hold)
     lanes = [(os.getpid(), hold.operations, number) for number in range(THREADS_MAX)]
     with process_mutex():
@@ -76,7 +77,7 @@ def limit_releases(operations: Operations) -> None:
 
 
 def pending_releases(operations: Operations | None = None) -> list[_Release]:
-    """Return the releases of a client, or of all, that are still worth waiting for."""
+    """Return the background releases whose grace period has not expired, for one client or by default for all."""
     return [release for release in _list_releases(operations) if release.grace_s > 0]
 
 
@@ -90,7 +91,7 @@ def _list_releases(operations: Operations | None) -> list[_Release]:
 
 @atexit.register
 def wait_for_releases(operations: Operations | None = None) -> None:
-    """Wait up to `GIVE_UP_S` for the releases of a client, or of all."""
+    """Wait up to `GIVE_UP_S` for the background releases of one client, or by default of all clients."""
     for release in pending_releases(operations):
         release.done.wait(release.grace_s)
 

@@ -1,7 +1,7 @@
 """Renews the leases of an event loop, and notices when that loop is blocked.
 
-A lock says "I am still inside", which stays true during a blocking call, so a thread renews it. An election or a
-plain lease says "this program works", so a task renews it, and it ends if the loop hangs.
+A lock holder is still in its critical section during a blocking call, so a thread renews locks. An election or a
+plain lease signals that the program is responsive, so a task renews it, and it expires if the loop hangs.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def renew_on_loop(pool: AsyncPool, renewer: Renewer) -> Callable[[], object]:
 
 
 def renew_beside_loop(pool: BlockingPool, loop_pool: AsyncPool, renewer: Renewer) -> Callable[[], object]:
-    """Like `renew_on_loop`, with a thread if one can start."""
+    """Start renewing leases on a thread, or on the event loop if no thread can start. Return the stop function."""
     try:
         stop = renew_on_thread(pool, renewer)
     except RuntimeError:  # as in a handler of `atexit` on Python 3.12
@@ -47,7 +47,7 @@ def renew_beside_loop(pool: BlockingPool, loop_pool: AsyncPool, renewer: Renewer
 
 
 class _Heartbeat:
-    """A timer on the running loop, which repeats until the renewer has ended."""
+    """Detects a blocked event loop with a repeating timer, which runs until the renewer stops."""
 
     def __init__(self, renewer: Renewer) -> None:
         self._renewer = renewer
@@ -65,8 +65,10 @@ class _Heartbeat:
             self._schedule()
 
     def check(self) -> None:
-        """Note a stall of the loop in the holds, and warn once if it outlasts their time to live. Any thread may call
-        this."""
+        """Record on each lease how long the loop has been blocked, and warn once if that exceeds the TTL.
+
+        Thread-safe.
+        """
         stall_s, ttl = clock() - self._beat_at, self._renewer.ttl
         if stall_s < ttl / 2 or self._loop.is_closed():
             return

@@ -14,7 +14,10 @@ from raftkv_client.steps.keepalive import Renewer
 __all__ = ["THREAD_LIFE_MIN_S", "renew_on_thread"]
 
 THREAD_LIFE_MIN_S: Final = 0.05
-"""Brief locks in a row share a renewing thread: one for each would take two fifths of the client's time."""
+"""Minimum lifetime of a renewal thread, so that consecutive short locks share it.
+
+A thread for each lock would take 40 % of the client's time.
+"""
 
 
 def renew_on_thread(pool: BlockingPool, renewer: Renewer) -> Callable[[], object]:

@@ -1,7 +1,7 @@
 """The program `raftkv` of the client's distribution, also `python -m raftkv_client.cli`.
 
-The server's distribution installs a program of the same name. If the server is there, this one hands over to it, so
-the order of installation does not matter.
+The server's distribution installs a program of the same name. If the server is installed, this program delegates to
+it, so the order of installation does not matter.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Shared by all commands that talk to a node: their options, the client, and remedies for its errors.
+"""Shared code of all commands that send requests to a node: connection options, the client, and error hints.
 
 @client_command
 def get(connect: Connect, key: Key) -> None:
@@ -56,9 +56,11 @@ P = ParamSpec("P")
 
 MANAGEMENT_URL: Final = "http://127.0.0.1:6000"
 MOVED_URL: Final = "http://127.0.0.1:6100"
-"""The management address after `raftkv up --http-port 8180`: an example for when the default one does not answer."""
+"""The management address after `raftkv up --http-port 8180`: suggested when the default address does not respond."""
 _OPEN_TIMEOUT_S: Final = 60.0
-"""For a `file:` store, unless the user gives a timeout: its server may have to start, on a busy machine."""
+"""The timeout for opening a `file:` store, unless the user gives a timeout: its server may have to start, on a
+busy machine.
+"""
 TIMEOUT_S: Final = 10.0
 SETTLE_S: Final = 1.0
 
@@ -115,8 +117,10 @@ _TIMEOUT: Final = Parameter("timeout", Parameter.KEYWORD_ONLY, default=TIMEOUT_S
 def _with_options(
     command: Callable[Concatenate[Connect, P], None], options: Sequence[Parameter]
 ) -> Callable[P, None]:
-    """Replace a command's first parameter by options: they become the `Connect` that it is called with. If the node
-    refuses the request, the error names the key, if there is one."""
+    """Wrap a command so that its `connect` parameter is built from command-line options such as `--url`.
+
+    Conflict errors are prefixed with the command's key, if it has one.
+    """
     signature = inspect.signature(command, eval_str=True)
 
     @wraps(command)
@@ -137,7 +141,7 @@ def _with_options(
 
 
 def client_command(command: Callable[Concatenate[Connect, P], None]) -> Callable[P, None]:
-    """Decorator for commands that use the clients' listener."""
+    """Decorator that gives a command `--url`, `--token-file`, `--ca-file` and `--timeout` for the client API."""
     return _with_options(command, (_URL, _TOKEN, _CA, _TIMEOUT))
 
 
@@ -147,7 +151,7 @@ def management_command(command: Callable[Concatenate[Connect, P], None]) -> Call
 
 
 class CliClient(Client):
-    """The client for commands. It fails at once if no node is reachable, and its errors name options."""
+    """A `Client` for the command line. It fails fast if no node is reachable, and its errors suggest flags."""
 
     def __init__(
         self,
@@ -159,7 +163,10 @@ class CliClient(Client):
         *,
         if_missing: IfMissing = IfMissing.CREATE_AND_WARN,
     ) -> None:
-        """`example`: a command with --url, for the error if no node is reachable. Raises InvalidRequest."""
+        """Create the client.
+
+        `example` is a command with --url to suggest if no node is reachable. Raises InvalidRequest.
+        """
         tokens, authorities = (str(file) if file else None for file in (token_file, ca_file))
         timeout = min(ATTEMPT_MAX_S, timeout)
         try:
@@ -214,7 +221,7 @@ class CliClient(Client):
         return self
 
     def __exit__(self, *raised: object) -> None:
-        """Add a remedy to an error, after trying to settle abandoned writes so that none is applied later."""
+        """Fence off timed-out writes so that none is applied later, close the client, and add a hint to any error."""
         nodes = self._operations.nodes
         if nodes.sequence_numbers.abandoned:
             with suppress(client.RequestError):
@@ -227,7 +234,9 @@ class CliClient(Client):
             raise better from error
 
     def exchange_token(self) -> None:
-        """Go on with a token that outlives a sign-in's, where that is allowed."""
+        """Exchange a short-lived external token, such as a JWT, for a longer-lived RaftKV token, if the node
+        allows it.
+        """
         nodes = self._operations.nodes
         if not self._token_file or "Bearer rkv_" in nodes.current.head:
             return
@@ -260,8 +269,10 @@ class CliClient(Client):
         read: Callable[[Response], T],
         only_reads: bool = False,
     ) -> T:
-        """Send a write that is applied once, by the idempotency key in `headers`, or else by one of the client's. A
-        transaction that `only_reads` needs none."""
+        """Send a write with retries, deduplicated by the idempotency key in `headers` or by a generated key.
+
+        A transaction that `only_reads` gets no key.
+        """
         headers = headers or {}
         is_sequenced = not only_reads and "idempotency-key" not in headers
         call = Call(
@@ -284,8 +295,11 @@ class CliClient(Client):
     def transfer(
         self, transfer: Transfer, target: str, headers: Mapping[str, str], read: Callable[[Response], T]
     ) -> T:
-        """Send or receive a body of any length. The command's timeout applies to each silence of the node,
-        unless the caller has limits: the node is silent while it waits for them."""
+        """Stream a request or response body of any length.
+
+        The command's timeout is an idle timeout here. It is disabled for a rate-limited user, as the node sends
+        nothing while it throttles.
+        """
         if self._token_file or os.environ.get(CERTIFICATE_FILE):
             with suppress(client.RequestError, ValueError):
                 if "limits" in document(self.ask_once("GET", "/v1/whoami")):
@@ -295,15 +309,17 @@ class CliClient(Client):
             return transfer.run(attempts(self._operations.nodes, call, self._operations.timeout))
 
     def ask_once(self, method: str, target: str, body: bytes = b"") -> Response:
-        """Send a request to the current node, and again only with a renewed token. `body`: JSON. Raises the error
-        that it answers."""
+        """Send a request with a JSON `body` to the current node, and raise an error response as an exception.
+
+        The request is retried only after a 401, if the token file has changed.
+        """
         answer = self.exchange_once(method, target, body)
         if answer.status >= 300:
             raise client.error_of(answer.status, bytes(answer.body))
         return answer
 
     def exchange_once(self, method: str, target: str, body: bytes = b"") -> Response:
-        """Like `ask_once`, but return any answer."""
+        """Like `ask_once`, but return error responses instead of raising them."""
         node = self._operations.nodes.current
         headers = {"content-type": "application/json"} if body else {}
         call = Call(Request(method, target, headers, body), read=lambda _answer: None, timeout=None)
@@ -322,7 +338,7 @@ Connect = Callable[..., CliClient]
 
 
 def _with_remedy(error: client.RequestError, url: str, token_file: str | None) -> client.ClientError | None:
-    """Return the error as a command reports it, or None if it needs no change. Its class sets the exit code."""
+    """Return a new error with a command-line hint, or None if there is no hint. Its class sets the exit code."""
     if error.code == "wrong_address":
         return client.InvalidRequest(str(error), code=error.code)
     if error.code == "foreign_answer" and not error.retryable:

@@ -1,4 +1,6 @@
-"""Finds the reader of backups. It comes with the server's distribution, which the client must not import."""
+"""Loads the backup reader through an entry point, since it ships with the server, which the client must not
+import.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +17,10 @@ __all__ = ["find_backups"]
 
 class Backups(Protocol):
     def findings(self, survey: Survey, key_file: Path) -> Iterator[Finding]:
-        """Report the members whose backups the key cannot read."""
+        """Yield a doctor finding for each member whose backups cannot be decrypted with `key_file`."""
 
     def read_entries(self, db: CliClient, prefix: bytes, at: str, epoch: str | None) -> Iterator[Entry]:
-        """Yield the keys with a prefix in order, as the backups have them for a time."""
+        """Yield the backed-up keys with a prefix, in order, as of the time `at`."""
 
 
 def find_backups() -> Backups | None:

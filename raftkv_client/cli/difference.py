@@ -1,4 +1,4 @@
-"""Shows what a command is about to change, and asks whether to go on.
+"""Prints a diff of the keys that a command is about to change, and prompts for confirmation.
 
 differences = [Difference(b"db/port", b"5432", b"6432")]
 print_differences(differences, err=True)       # ~ db/port: 5432 -> 6432
@@ -42,7 +42,7 @@ def count_differences(differences: Sequence[Difference]) -> dict[str, int]:
 
 
 def difference_row(difference: Difference) -> dict[str, Any]:
-    """Return a difference for --json."""
+    """Convert the change of one key to an object for --json output."""
     row: dict[str, Any] = {}
     for name, data in difference._asdict().items():
         if data is not None:
@@ -61,7 +61,7 @@ def print_differences(differences: Iterable[Difference], *, err: bool = False) -
 
 
 def _excerpts(values: list[str]) -> list[str]:
-    """Shorten long values to the place where they begin to differ."""
+    """Truncate long values to an excerpt around their first difference."""
     start = 0
     if len(values) == 2 and max(map(len, values)) > _VALUE_LETTERS_MAX:
         start = max(0, len(os.path.commonprefix(values)) - _CONTEXT_LETTERS)  # noqa: RUF071 - texts, not paths

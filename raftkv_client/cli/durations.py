@@ -1,4 +1,4 @@
-"""Reads durations as people type them, such as `10m` or `1h 30min`."""
+"""Parses human-readable durations, such as `10m` or `1h 30min`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _SPAN: Final = r"([0-9]+(?:\.[0-9]+)?) ?([a-z]+) ?"
 
 
 def seconds_in(text: str) -> float:
-    """Return the seconds of numbers with units. Raises ValueError for any other text."""
+    """Parse a duration with units, such as `1h 30min`, into seconds. Raises ValueError for any other text."""
     words = " ".join(text.lower().split())
     spans = re.findall(_SPAN, words)
     if not re.fullmatch(f"(?:{_SPAN})+", words) or any(unit not in _UNITS_S for _number, unit in spans):

@@ -1,4 +1,4 @@
-"""Ends a command that failed, with one line on standard error and the exit code for its error."""
+"""Turns a command's exception into one line on standard error and the matching exit code."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _EXIT_CODES: Final = ((InvalidRequest, 2), (Unavailable, 4), (OutcomeUnknown, 5)
 
 @contextmanager
 def reported() -> Iterator[None]:
-    """Print an error of the client or the system, and raise Exit in its place."""
+    """Catch a ClientError or OSError from the block, print it, and exit with the matching code."""
     try:
         yield
     except (ClientError, OSError) as error:
@@ -63,7 +63,7 @@ def exit_code_of(error: BaseException) -> int:
 
 
 def _grant_command(error: Forbidden) -> str:
-    """Return the command that gives the caller the missing right; empty if there is none."""
+    """Return the command that grants the user the missing permission; empty if there is none."""
     if error.right in ("read", "write") and error.key:
         right = [f"--{error.right}", error.key]
     elif error.right in ("admin", "metrics", "backup"):

@@ -1,4 +1,4 @@
-"""What a command does if its `file:` folder has no store. The path may be mistyped, or relative under cron."""
+"""Handles a `file:` URL whose directory has no store. The path may be mistyped, or relative under cron."""
 
 from __future__ import annotations
 
@@ -17,15 +17,18 @@ __all__ = ["IfMissing", "choose_store"]
 
 class IfMissing(Enum):
     CREATE = auto()
-    """For the writes that a store usually begins with."""
+    """Create the store silently, for the commands that usually write to a new store first."""
     CREATE_AND_WARN = auto()
     READ_EMPTY = auto()
-    """Warn, and answer as an empty store would. A new store would let the next backup of that folder succeed."""
+    """Warn, and behave as an empty store would. A new store would let the next backup of that folder succeed."""
     REFUSE = auto()
 
 
 def choose_store(url: str, if_missing: IfMissing) -> str:
-    """Return the URL that the command should use. Raises InvalidRequest, or ValueError for an invalid URL."""
+    """Apply `if_missing` to a `file:` URL without a store, and return the URL to connect to.
+
+    Raises InvalidRequest, or ValueError for an invalid URL.
+    """
     address = url.strip().rstrip("/")
     if if_missing is IfMissing.CREATE or not (address.startswith("file:") and is_local(address)) or "," in url:
         return url

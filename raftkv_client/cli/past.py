@@ -31,7 +31,7 @@ _DATE: Final = (
 
 
 def resolve_revision(client: Client, revision: int | None, at: str | None) -> int | None:
-    """Return the revision that the options name, None for the newest. That of a time is printed on standard error."""
+    """Resolve --revision or --at to a revision; None means the newest. For --at, also print it on standard error."""
     if at is None:
         return revision
     if revision is not None:
@@ -48,7 +48,7 @@ def format_time(time: datetime) -> str:
 
 
 def parse_time(text: str, now: datetime) -> datetime:
-    """Read a time, which is local unless it names a zone. Raises InvalidRequest."""
+    """Parse a time such as "10 min ago" or "14:05", which is local unless it has a zone. Raises InvalidRequest."""
     words = " ".join(text.lower().split())
     try:
         if words == "now":
@@ -69,8 +69,11 @@ def parse_time(text: str, now: datetime) -> datetime:
 
 
 def _parse_date(words: str, now: datetime) -> datetime:
-    """Read a date, a time of today, or both. Whole seconds mean the end of that second, so that a time copied from
-    `raftkv history` includes its version. Raises ValueError."""
+    """Parse a date, a time of today, or both.
+
+    Whole seconds mean the end of that second, so that a time copied from `raftkv history` includes its version.
+    Raises ValueError.
+    """
     found = re.fullmatch(_DATE, words)
     if found is None or not (found["date"] or found["clock"]):
         raise ValueError(words)

@@ -1,4 +1,5 @@
-"""What a plugin's command needs to behave like `raftkv get`: the same options, variables, messages and exit codes.
+"""Helpers that let a plugin's CLI command behave like `raftkv get`: the same options, variables, messages and exit
+codes.
 
     @client_command
     def count(connect: Connect, prefix: str) -> None:

@@ -40,7 +40,10 @@ def print_result(found: Any, text: str, *, as_json: bool) -> None:
 
 @contextmanager
 def progress(text: str, *, is_shown: bool = True) -> Iterator[Callable[[str], None]]:
-    """Show a line on standard error that the caller can change. Does nothing without a terminal or `is_shown`."""
+    """Show a status line on standard error, and yield a function that updates it.
+
+    Does nothing without a terminal or `is_shown`.
+    """
     if not (is_shown and sys.stderr.isatty()):
         yield lambda _text: None
         return
@@ -82,8 +85,10 @@ def shell_line(words: Sequence[str]) -> str:
 
 
 def shown(data: bytes, otherwise: str) -> str:
-    """Decode bytes for a terminal, or return `otherwise` if they are not text. Letters that cannot be seen, such as
-    a no-break space, are escaped."""
+    """Decode bytes for a terminal, or return `otherwise` if they are not text.
+
+    Invisible characters, such as a no-break space, are escaped.
+    """
     try:
         text = data.decode()
     except UnicodeDecodeError:
@@ -94,7 +99,7 @@ def shown(data: bytes, otherwise: str) -> str:
 
 
 def one_line(data: bytes, otherwise: str) -> str:
-    """Like `shown`, with line feeds and tabs escaped."""
+    """Decode bytes for a single terminal line, escaping line feeds and tabs. Returns `otherwise` for binary data."""
     return printable(shown(data, otherwise))
 
 
@@ -104,7 +109,10 @@ def escaped(data: bytes) -> bytes:
 
 
 def write(data: bytes) -> None:
-    """Write to standard output and flush it. Raises ClientError, which no caller takes for a broken connection."""
+    """Write to standard output and flush it.
+
+    Raises ClientError, since callers would mistake an OSError for a network failure.
+    """
     try:
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()

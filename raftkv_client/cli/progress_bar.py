@@ -19,7 +19,10 @@ __all__ = ["ShowProgress", "copy_text", "duration", "progress_bar"]
 
 class ShowProgress(Protocol):
     def __call__(self, done: int, total: int, title: str = ..., /) -> None:
-        """Move the bar. With a `total` of 0 it pulses, without figures. `title` replaces the title this time."""
+        """Update the progress bar.
+
+        A `total` of 0 makes it indeterminate. `title` overrides the title for this update.
+        """
 
 
 @contextmanager
@@ -57,7 +60,7 @@ def progress_bar(title: str, *, unit: str = "bytes", is_shown: bool = True) -> I
 
 
 def copy_text(copy: Mapping[str, Any]) -> str:
-    """Return the figures of a copy that a member receives, from `copy_to`."""
+    """Format the progress of a snapshot transfer to a member, as returned by `copy_to`."""
     if copy["lacking_bytes"]:
         return f"its disk lacks {size(copy['lacking_bytes'])} for a copy of the store; give it more space"
     text = f"copying the store: {size(copy['done_bytes'])} of {size(copy['total_bytes'])}"

@@ -1,4 +1,4 @@
-"""Reads sizes as people type them."""
+"""Parses human-readable sizes, such as `100KiB`."""
 
 from __future__ import annotations
 

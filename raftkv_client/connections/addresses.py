@@ -1,6 +1,6 @@
-"""Connects to a host with several addresses, some of which may be silent, as RFC 8305 describes.
+"""Connects to a host with several addresses, some of which may not respond (Happy Eyeballs, RFC 8305).
 
-The next address is tried when the previous one has failed or has not answered for a moment. Earlier attempts stay
+The next address is tried when the previous one has failed or has not responded for a moment. Earlier attempts stay
 open, and the first connection wins. The standard library gives each address the whole timeout, and uvloop cannot race
 them. If the whole host is silent, other nodes join the race.
 """
@@ -26,7 +26,7 @@ Addresses = Sequence[tuple[Any, Any, int, str, Any]]
 
 
 class Race:
-    """Connection attempts to one node, and later to its rivals.
+    """Races connection attempts to a node's addresses, and after a delay also to the other nodes (`rivals`).
 
     The caller waits until one of `pending` is writable, for as long as `advance` says, and then asks for the
     `winner`. Without one, it looks up the `due_rivals` and lets them `join`. Leaving the `with` block closes all
@@ -51,8 +51,10 @@ class Race:
             sock.close()
 
     def advance(self) -> float:
-        """Begin the node's attempts that are due, and return the seconds to wait. Raises OSError if all have failed,
-        or the time is over."""
+        """Start the connection attempts that are due, and return the seconds to wait.
+
+        Raises OSError if all have failed or on timeout.
+        """
         now = time.monotonic()
         while self._untried and (now >= self._next or not self.pending):
             self._next = now + NEXT_S
@@ -64,14 +66,14 @@ class Race:
         return max(0.0, min(self._until, self._rivals_at, self._next if self._untried else math.inf) - now)
 
     def due_rivals(self) -> Sequence[Node]:
-        """Return the rivals, once, when the node has been silent for long enough."""
+        """Return the other nodes to try once the first node has not connected in time. Later calls return none."""
         if time.monotonic() < self._rivals_at:
             return ()
         self._rivals_at = math.inf
         return self._rivals
 
     def join(self, node: Node, addresses: Addresses) -> None:
-        """Begin an attempt at each of these addresses."""
+        """Start a non-blocking connect to each of these addresses."""
         for family, kind, protocol, _name, address in addresses:
             try:
                 sock = socket.socket(family, kind, protocol)
@@ -84,8 +86,10 @@ class Race:
                 self._fail(sock.fileno(), code)
 
     def winner(self, wait: float = 0.0) -> socket.socket | None:
-        """Return a socket that is connected to the node, which now belongs to the caller, or None. Blocks for up to
-        `wait` seconds. Raises Overtaken if a rival wins."""
+        """Return a socket that is connected to the node, which now belongs to the caller, or None.
+
+        Blocks for up to `wait` seconds. Raises Overtaken if another node connects first.
+        """
         for number in system.connected(self.pending, wait):
             node, sock = self.pending[number]
             if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):

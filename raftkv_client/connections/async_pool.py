@@ -1,4 +1,4 @@
-"""Executes steps on an event loop, with a pool of connections."""
+"""The asyncio I/O driver and connection pool for the client's sans-I/O request generators (`Steps`)."""
 
 from __future__ import annotations
 
@@ -32,13 +32,16 @@ T = TypeVar("T")
 _POLL_INTERVAL_S: Final = 0.02
 """Above the resolution of Windows' clock, below which a timer is due at once."""
 _LOCAL_GRACE_S: Final = 0.5
-"""A `file:` store ends its own wait, with an error that names the process that it waited for."""
+"""Extra time for a `file:` store to raise its own timeout, which identifies the process that it waited for."""
 THREADS_MAX: Final = 8
-"""For each event loop and node, as thousands of tasks may connect at once."""
+"""Limit on helper threads per event loop and node, as thousands of tasks may connect at once."""
 _THREADS: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, Node], FifoSemaphore]] = WeakValueDictionary()
 _LOOK_UPS: Final[WeakValueDictionary[tuple[int, Node, int], Future[Addresses]]] = WeakValueDictionary()
-"""By process, node and the second of their start. Tasks share them, so that no renewal queues behind the look-ups of
-a lock's waiters, and a lost answer delays only the tasks of that second."""
+"""Running DNS look-ups by process, node and the second of their start.
+
+Tasks share them, so that no renewal queues behind the look-ups of a lock's waiters, and a lost DNS response delays
+only the tasks of that second.
+"""
 
 
 class AsyncConnection(asyncio.Protocol):
@@ -54,7 +57,10 @@ class AsyncConnection(asyncio.Protocol):
         self._over: asyncio.Future[Response] | None = None
 
     def ask(self, data: bytes) -> asyncio.Future[Response]:
-        """Send a request, or without `data` resume the last one. The future returns the answer, or raises OSError."""
+        """Send a request, or with empty `data` keep waiting for the previous one.
+
+        The future gives the response or an OSError.
+        """
         if data:
             self.answer, self._is_complete = Response(self.route), False
         self._over = over = asyncio.get_running_loop().create_future()
@@ -107,7 +113,7 @@ class AsyncConnection(asyncio.Protocol):
             self.fail(Silent(self))
 
     def poll(self) -> Response | None:
-        """Return the response to an overdue request, if all of it has arrived. Raises OSError."""
+        """Return the pending request's response if it is complete, without blocking. Raises OSError."""
         if self._is_complete:
             return self.answer
         if self.transport is None:
@@ -129,7 +135,10 @@ class AsyncPool:
     """A connection pool that any number of tasks may use, on any event loop."""
 
     def __init__(self, maximum: float = math.inf) -> None:
-        """`maximum`: connections per node. Further requests wait for one, and that counts towards their timeout."""
+        """Create a pool with at most `maximum` connections per node.
+
+        Further requests wait for one, and that counts towards their timeout.
+        """
         self._maximum = maximum
         self._homes: dict[_Home, defaultdict[Node, _Pool]] = {}
 
@@ -140,7 +149,7 @@ class AsyncPool:
         self._homes[home] = defaultdict(lambda: (FifoSemaphore(self._maximum), []))
 
     async def run(self, steps: Steps[T]) -> T:
-        """Execute steps and return their result. Passes on their exceptions."""
+        """Drive a request generator: perform the requests and sleeps that it yields, and return its result."""
         try:
             step = next(steps)
             while True:
@@ -163,7 +172,7 @@ class AsyncPool:
             raise
 
     async def _race(self, exchange: Exchange, overdue: Overdue) -> Response:
-        """Like `_exchange`, but return the result of an overdue attempt if that arrives first."""
+        """Send a retry while an earlier, slow attempt is still open, and return whichever result arrives first."""
         retry = asyncio.ensure_future(self._exchange(*exchange))
         try:
             while (result := overdue.poll()) is None:
@@ -176,7 +185,7 @@ class AsyncPool:
                 retry.exception()  # or asyncio would log the failure of a retry that is no longer needed
 
     async def _exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals) -> Response:
-        """Send a request and return the answer. Raises OSError."""
+        """Send a request and return the response. Raises OSError."""
         home = (os.getpid(), asyncio.get_running_loop())
         if home not in self._homes:
             self._add_loop(home)
@@ -230,8 +239,11 @@ class AsyncPool:
 
 
 async def in_own_thread(node: Node, function: Callable[..., T], *arguments: object) -> T:
-    """Call a function that may wait for a node. The loop's executor would not do: the program may keep it busy until
-    a lock has expired, and it refuses work once the main thread has ended."""
+    """Run a blocking function on a new thread.
+
+    The loop's executor is unsuitable: the program may keep it busy until a lock has expired, and it refuses work once
+    the main thread has ended.
+    """
     threads = _THREADS.setdefault((asyncio.get_running_loop(), node), FifoSemaphore(THREADS_MAX))
     if not await threads.acquire(ATTEMPT_MAX_S):
         raise TimeoutError("timed out")
@@ -304,7 +316,7 @@ async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals:
     with Race(node, await _look_up(node), timeout, rivals) as race:
         while (sock := race.winner()) is None:
             for rival in race.due_rivals():
-                with suppress(OSError, UnicodeError):  # reported when it is that node's turn
+                with suppress(OSError, UnicodeError):  # reported when that node is tried first
                     race.join(rival, await _look_up(rival))
             wait = race.advance()
             await _writable(list(race.pending), wait)

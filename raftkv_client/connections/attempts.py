@@ -1,17 +1,17 @@
-"""Executes a call: asks one node after another, for as long as `retry_rules.py` allows.
+"""The client's retry loop: sends a request to one node after another, for as long as `retry_rules.py` allows.
 
-A call is a generator of steps (`Exchange`, `Pause`). A driver executes them, and sends the answer back or throws
-an OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So both clients follow the same rules:
+A call is a generator of steps (`Exchange`, `Pause`). A driver executes them, and sends the response back or throws an
+OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So both clients follow the same rules:
 
-- After a failure, the next node is asked. Once all have failed, there is a pause, longer each time and partly random.
+- After a failure, the next node is tried. Once all have failed, the client backs off exponentially, with jitter.
 - If a node is slow to accept a connection, the others are tried too, and the first to accept gets the request.
 - One address may lead to several nodes, so a silent request is repeated on a new connection (`overdue.py`).
 - A request for a lock may be silent for an hour, so the client checks meanwhile that its claim is in the queue.
 - A request that was certainly not applied is sent again if the server says that it may succeed.
 - So is one that may have been applied: it is idempotent, by nature or by its sequence number (`idempotency.py`).
-- A caller over its rate stays with its node, and waits as long as that says.
+- A rate-limited caller stays with its node, and waits for the `retry_after_s` of the response.
 - The call's timeout ends all of that, and the last failure is raised.
-- A refused write is not sent again if the time left is too short to hear the answer (`deadlines.py`).
+- A refused write is not sent again if the time left is too short to receive the response (`deadlines.py`).
 
 An abandoned write may still arrive, from the buffers of a hung node, and would undo the next write. So the next write
 first *settles* the abandoned ones: see `settle`.
@@ -44,7 +44,7 @@ __all__ = ["ATTEMPT_MAX_S", "Call", "Exchange", "Pause", "Steps", "attempts", "c
 
 T = TypeVar("T")
 Exchange = tuple[Node, bytes, float, Rivals]
-"""A node, the request to send to it, the seconds to wait for the answer, a `Response`, and the node's rivals."""
+"""A step that sends one request: the node, the encoded request, the timeout, and the fallback options."""
 Steps = Generator["Exchange | Pause", Any, T]
 
 ATTEMPT_S: Final = NODE_TIMEOUT_S
@@ -52,11 +52,14 @@ ATTEMPT_S: Final = NODE_TIMEOUT_S
 ATTEMPT_MAX_S: Final = 1_000_000.0
 """Sockets accept timeouts of at most some weeks, but callers may pass more."""
 PROBE_INTERVAL_S: Final = REFUSAL_S
-"""The least silence before each `Call.probe`. By then, a working node has queued or refused the request."""
+"""The minimum time without a response before each `Call.probe`.
+
+By then, a working node has queued or refused the request.
+"""
 PAUSE_S: Final = 0.05
 PAUSE_MAX_S: Final = 1.0
 RATE_PAUSE_MAX_S: Final = 5.0
-"""An admin may raise the limit meanwhile."""
+"""The longest backoff after a rate limit error, since an admin may raise the limit meanwhile."""
 SETTLE_ALONE_S: Final = 1.0
 """How long other callers leave an abandoned write to the caller that is settling it, whose loop may be blocked."""
 _SETTLE_POLL_S: Final = 0.02
@@ -70,7 +73,7 @@ class Pause(NamedTuple):
 
 
 class Call(Generic[T]):
-    """A request and a function that reads its answer."""
+    """An HTTP request with its retry options, and a function that parses its response."""
 
     __slots__ = (
         "absent",
@@ -105,13 +108,11 @@ class Call(Generic[T]):
     ) -> None:
         """Describe how the request is sent and repeated.
 
-        timeout: seconds; None for the client's own.
-        is_sequenced: give the request an idempotency key, because applying it twice would do harm.
-        absent: the error codes that are results here, with the value to return for each.
-        waits: seconds that the request asks the node to wait for an event.
-        with_wait: makes the request for a retry, which waits only for the rest of that time.
-        only_reads: the request changes nothing, although it is no GET.
-        is_patient: waiting for the caller's rate does not count towards the timeout. That suits a part of something
+        timeout: seconds; None for the client's own. is_sequenced: give the request an idempotency key, because
+        applying it twice would do harm. absent: the error codes that are results here, with the value to return for
+        each. waits: seconds that the request asks the node to wait for an event. with_wait: makes the request for a
+        retry, which waits only for the rest of that time. only_reads: the request changes nothing, although it is no
+        GET. is_patient: time spent rate-limited does not count towards the timeout. That suits a part of something
             larger, whose earlier parts may have left a debt of any length.
         needs_outcome: False if a last chance of success is worth more than knowing that a write was not applied.
         """
@@ -128,14 +129,17 @@ class Call(Generic[T]):
         self.may_overlap = True
         """Whether an attempt may stay open during the next."""
         self.probe: Callable[[], Steps[bool]] | None = None
-        """During a long wait, asks over another connection whether the node may still be working on the request."""
+        """During a long wait, checks over another connection whether the node may still be working on the request."""
         self.tried = 0
         self.sent = 0.0
         """When the last attempt began, or the one that succeeded, by the clock passed to `attempts`."""
 
 
 def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], float] = clock) -> Steps[T]:
-    """Execute a call within `timeout` seconds, unless it has its own. Raises RequestError."""
+    """Send a request with retries and failover.
+
+    `timeout` applies unless the call has its own. Raises RequestError.
+    """
     if nodes.local and sys.is_finalizing():
         raise Unavailable(f"{nodes} has ended with the program; use `atexit` for last calls", code="cannot_open")
     began = clock()
@@ -177,7 +181,7 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
 
 
 class _Progress:
-    """The state of one call between its attempts."""
+    """The retry state of one request: its deadline, idempotency key, and the outcome of earlier attempts."""
 
     error: RequestError
     """The error of the last attempt, until `prepare_retry` has judged it."""
@@ -191,7 +195,7 @@ class _Progress:
         self._rivals = nodes.rivals
         self.sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
         self.refusals = 0
-        """The attempts that were over the caller's rate."""
+        """The number of attempts that were rate-limited."""
         self.overdue: Overdue | None = None
         self._has_unknown_attempt = False
         """Whether an attempt other than `overdue` may have been applied."""
@@ -223,7 +227,7 @@ class _Progress:
         return node, self.request.encode(head), timeout_s, rivals
 
     def _allot_time(self, left_s: float) -> tuple[float, Rivals]:
-        """Return the timeout and the rivals of an attempt, so that time remains for another node."""
+        """Return the timeout and the fallback options for the next attempt, leaving time to try another node."""
         call, nodes = self._call, self._nodes
         if nodes.local:
             return left_s, self._rivals
@@ -245,7 +249,10 @@ class _Progress:
         return left_s, _limit_silence(share_s if share_s < left_s else math.inf)
 
     def check_origin(self, answer: Response) -> None:
-        """Note which attempt a response belongs to. Raises ConnectionError if its cluster was superseded since."""
+        """Record which attempt a response belongs to.
+
+        Raises ConnectionError if a recovered cluster has replaced its sender.
+        """
         if self.overdue and answer is self.overdue.result:
             self._call.sent, self._refused_epochs = self.overdue.sent, self.overdue.refused_epochs
             if self._call.only_reads:  # the later attempts had no effect, so a view need not list its keys again
@@ -268,8 +275,9 @@ class _Progress:
             self.overdue = None
 
     def follow_rival(self, winner: Node) -> None:
-        """Go to the node that has accepted a connection first. Rivals then begin later, because a distant node may be
-        the only one that can serve."""
+        """Switch to the node that connected first, and double the delay before racing other nodes again, because a
+        distant node may be the only one that can serve.
+        """
         self._nodes.leave(self._node, winner, "slow to connect")
         self._rivals = Rivals(self._rivals.nodes, self._rivals.after_s * 2)
 
@@ -287,7 +295,9 @@ class _Progress:
             self._nodes.sequence_numbers.release(self.sequence)
 
     def abandon(self) -> None:
-        """Leave the write to `settle`, if it may still arrive."""
+        """Record a cancelled write that may still be applied, so that `settle` fences it off before the next
+        write.
+        """
         if self.sequence and (self._is_in_flight or self._may_be_applied):
             self._nodes.sequence_numbers.abandoned.add(self.sequence)
 
@@ -332,7 +342,7 @@ class _Progress:
         self._is_in_flight = False
 
     def _stay_for_rate(self) -> float:
-        """Return the pause until the caller is within its rate."""
+        """Return the backoff after a rate limit error. The retry goes to the same node."""
         call = self._call
         call.tried -= 1  # nothing has failed
         self.refusals += 1
@@ -343,14 +353,14 @@ class _Progress:
         return pause_s
 
     def _leave_node(self) -> float:
-        """Go to the next node, and return the pause before asking it."""
+        """Switch to the next node, and return the backoff before the next attempt."""
         if self._call.tried >= len(self._nodes.all):
             self._nodes.outage_log.note_failure("requests to %s fail: %s", str(self._nodes), self.error.code)
         self._nodes.leave(self._node, reason=self.error.code)
         return _pause(*divmod(self._call.tried, len(self._nodes.all)), self.error)
 
     def _wait(self, pause_s: float) -> Steps[None]:
-        """Pause before the next attempt, or give up if that would begin too late."""
+        """Sleep before the next attempt, or raise the last error if too little time would remain."""
         call, nodes = self._call, self._nodes
         has_tried_all = self.error.code == "unreachable" and call.tried >= len(nodes.all)
         if self._timeouts and len(nodes.all) == 1:  # the address may lead to other members than the hung one
@@ -400,7 +410,7 @@ def _observe_exchange(exchange: Exchange, call: Call[Any], request: Request, att
 
 
 def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
-    """Wait for the response while the call's probe, if it has one, succeeds. Raises OSError."""
+    """Wait for a long-polling response, running `call.probe` periodically to detect a hung node. Raises OSError."""
     node, data, timeout_s, rivals = exchange
     if call.probe is None or call.waits <= PROBE_INTERVAL_S:
         answer: Response = yield exchange
@@ -438,7 +448,9 @@ def _log_exchange(steps: Steps[Response], node: Node, request: Request, attempt:
 
 
 def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> Steps[None]:
-    """Make sure that no abandoned write is applied later. If this raises RequestError, the new write was not sent.
+    """Fence off earlier writes that timed out or were cancelled, so that none can be applied after the next write.
+
+    If this raises RequestError, the next write was not sent.
 
     An empty transaction takes each one's sequence number. Then the store either refuses the abandoned write, or
     reports that it has already applied it. Concurrent callers share the work, and each waits for all of it.
@@ -484,7 +496,9 @@ def _unsettled_error(cause: str) -> Unavailable:
 
 
 def _drop_superseded(nodes: Nodes, answer: Response, sent: tuple[str, ...]) -> None:
-    """Raise ConnectionError if the answer may come from an epoch that was refused after the request was `sent`.
+    """Raise ConnectionError if the response may be from a cluster that disaster recovery has replaced.
+
+    `sent` holds the epochs that the client refused when it sent the request.
 
     A cluster that was given up may have a predecessor too, so only the retry shows which of two is the newer.
     """
@@ -495,12 +509,12 @@ def _drop_superseded(nodes: Nodes, answer: Response, sent: tuple[str, ...]) -> N
 
 
 def _dedupe_s(answer: Response) -> float:
-    """How long the store remembers client ids, less a tenth for clocks that run differently; 0 if it does not say."""
+    """Return the server's deduplication window in seconds, less 10 % for clock drift; 0 if the response lacks it."""
     return 0.9 * float(document(answer).get("remembered_s", 0))
 
 
 def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestError:
-    """Return the error for a request without an answer."""
+    """Convert a network error to the `RequestError` that states whether the request may have been applied."""
     if isinstance(raised, CannotOpen):
         return Unavailable(str(raised), code="cannot_open", retryable=raised.is_timeout)
     if why := diagnose(node, raised):
@@ -525,8 +539,9 @@ def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestErro
 
 
 def _pause(rounds: int, others: int, error: RequestError) -> float:
-    """Seconds before the next attempt; 0 until all nodes were asked. Half of it is random, so that clients that
-    failed together do not retry together."""
+    """Return the backoff in seconds, with jitter so that clients do not retry together; 0 until all nodes were
+    tried.
+    """
     if others:
         return 0.0
     longest = PAUSE_MAX_S if error.code in _FULL else PAUSE_S * 2.0 ** min(rounds, 10)

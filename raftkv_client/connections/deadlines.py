@@ -1,7 +1,7 @@
-"""Times the attempts of a write so that the client hears a refusal.
+"""Sets server-side deadlines on writes, so that a rejection arrives before the client times out.
 
-A node without a leader keeps a write until the request's deadline, and only then says that it was not applied. A
-client that stops listening before that must report an unknown outcome.
+A node without a leader holds a write until the request's deadline, and only then responds that it was not applied. A
+client that times out earlier must report an unknown outcome.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["NODE_TIMEOUT_S", "PATIENCE", "REFUSAL_S", "retry_needs_s", "with_dea
 NODE_TIMEOUT_S: Final = 5.0
 """The default of the nodes' `limits.request_timeout_s`."""
 PATIENCE: Final = 1.1
-"""The client listens so many times as long as the node waits."""
+"""The ratio of the client's timeout to the node's."""
 REFUSAL_S: Final = NODE_TIMEOUT_S * PATIENCE
 """An attempt of this length needs no deadline of its own, whose parsing would slow down every write."""
 _DEADLINE_MIN_S: Final = 0.4
@@ -26,7 +26,7 @@ _TAKES_DEADLINE: Final = r"/v1/(kv|counters|txn|revert|leases|quotas|settings|co
 
 
 def with_deadline(request: Request, attempt_s: float) -> Request:
-    """Ask the node to answer before an attempt of that length ends, if the route allows it."""
+    """Add a server-side `timeout_s` slightly below the client's `attempt_s`, if the route supports it."""
     if not re.match(_TAKES_DEADLINE, request.target):
         return request
     margin_s = min(REFUSAL_S - NODE_TIMEOUT_S, attempt_s / 4)
@@ -36,6 +36,8 @@ def with_deadline(request: Request, attempt_s: float) -> Request:
 
 
 def retry_needs_s(request: Request, refused_after_s: float) -> float:
-    """Return the least time in which a retry would hear the same refusal."""
+    """Return the minimum time that a retry needs to receive a definite rejection, given how long the last one
+    took.
+    """
     longest_s = _DEADLINE_MIN_S if re.match(_TAKES_DEADLINE, request.target) else NODE_TIMEOUT_S
     return min(refused_after_s, longest_s) * PATIENCE + _ROUND_TRIP_S

@@ -20,7 +20,7 @@ _BY_DATE: Final = {
 
 
 def speaks_tls(node: Node, timeout: float) -> bool:
-    """Whether the server expects TLS. Called after a plain request got no answer."""
+    """Probe whether the server expects TLS. Called after a plain HTTP request got no response."""
     import ssl  # noqa: PLC0415 - takes a third as long as all other imports here
 
     context = ssl.create_default_context()
@@ -36,8 +36,7 @@ def speaks_tls(node: Node, timeout: float) -> bool:
 
 
 def diagnose(node: Node, raised: BaseException) -> str:
-    """Explain why the server cannot have read the request, and what to do. Empty if it may have, or if none
-    answers."""
+    """Return an explanation and remedy if the error indicates a wrong protocol or TLS set-up; otherwise ""."""
     error = raised.__cause__ if isinstance(raised, NotSent) else raised
     if isinstance(error, SpeaksTls):
         return (

@@ -1,8 +1,8 @@
 """Idempotency keys for any number of writes. The store remembers only one key per concurrent write.
 
-A write takes a client id that no other write is using, and its next sequence number. Once the store has answered, the
-next write reuses the id, and the store forgets the previous number. So a write can be retried without limit, and is
-applied once.
+A write takes a client id that no other write is using, and its next sequence number. Once the store has responded,
+the next write reuses the id, and the store forgets the previous number. So a write can be retried without limit, and
+is applied once.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["SequenceNumber", "SequenceNumbers"]
 
 
 class SequenceNumber:
-    """A client id, and the number of the write that is using it."""
+    """The two parts of an idempotency key: a random client id, and the sequence number of its current write."""
 
     __slots__ = ("client_id", "number", "settling_since")
 
@@ -24,7 +24,7 @@ class SequenceNumber:
         self.client_id = os.urandom(12).hex()
         self.number = 1
         self.settling_since = -math.inf
-        """When a caller began to settle its abandoned write, while that caller is still at it."""
+        """When a caller started to fence off this key's abandoned write; -inf if no caller is doing that."""
 
     @property
     def key(self) -> str:
@@ -44,8 +44,11 @@ class SequenceNumbers:
         self._process = os.getpid()
         self._free: list[SequenceNumber] = []
         self.abandoned: set[SequenceNumber] = set()
-        """Those of abandoned writes that may still be applied. Their ids are not reused. A child process inherits
-        them, because its writes too must wait until they are settled."""
+        """The sequence numbers of abandoned writes that may still be applied.
+
+        Their ids are not reused. A child process inherits them, because its writes too must wait until they are
+        settled.
+        """
 
     def acquire(self) -> SequenceNumber:
         if self._process != os.getpid():
@@ -57,7 +60,9 @@ class SequenceNumbers:
             return SequenceNumber()
 
     def release(self, sequence: SequenceNumber, error: RequestError | None = None) -> None:
-        """End a write. The next one reuses the id, if the store knows it."""
+        """Return a finished write's client id to the pool, unless the outcome is unknown or the store does not
+        know the id.
+        """
         if error is not None:
             if error.outcome == "unknown":
                 self.abandoned.add(sequence)

@@ -1,4 +1,4 @@
-"""The addresses `file:FOLDER` and `memory:NAME`: stores that need no server to be set up.
+"""Client-side support for embedded stores, which have the URLs `file:FOLDER` and `memory:NAME`.
 
 The distribution `raftkv` provides them. They speak HTTP over local sockets, so all calls work as with any node.
 """
@@ -37,12 +37,15 @@ __all__ = [
 ENTRY_POINTS: Final = "raftkv_client.schemes"
 SERVE_IT: Final = "run `raftkv up`, and use the URL that it prints"
 PROGRAM_ID: Final = os.urandom(16)
-"""The same in all processes that are forked from this one."""
+"""A random id that all processes forked from this one share."""
 _IS_BACKGROUND: Final = ContextVar("raftkv_is_background", default=False)
 
 
 class Store(Protocol):
-    """What an entry point makes from an absolute path or a name. One thread at a time connects or releases."""
+    """The interface of an embedded store, loaded through an entry point.
+
+    `connect` and `release` are never concurrent.
+    """
 
     def connect(self, timeout_s: float) -> socket.socket:
         """Open the store unless it is open, and return a new connection. Raises OSError with the remedy; after a
@@ -55,20 +58,26 @@ class Store(Protocol):
         """Return whether the open store's files are gone. `connect` then reports that, once."""
 
     def get(self, key: bytes) -> tuple[Entry | None] | None:
-        """Read a key on this thread, and return the result in a tuple; None if that takes a request."""
+        """Read a key directly, without HTTP.
+
+        Returns the result in a 1-tuple, or None if a normal request is needed.
+        """
 
     def release(self) -> None:
         """End this process's use of the store. Called when its last client has closed."""
 
     def leave_to_parent(self) -> None:
-        """Leave the open store to the parent process. Called in a forked child, before it uses the store."""
+        """Drop the state inherited through a fork without closing the parent's store.
+
+        Called in the child before any use.
+        """
 
     def at_exit(self) -> None:
         """Clean up when the program ends."""
 
 
 class CannotOpen(NotSent):
-    """This process cannot have the store. The message has the remedy."""
+    """Raised if an embedded store cannot be opened. The message includes the remedy."""
 
     @property
     def is_timeout(self) -> bool:
@@ -76,7 +85,7 @@ class CannotOpen(NotSent):
 
 
 class _Shared:
-    """A store, and the clients that use it now."""
+    """An embedded store, and the set of this process's clients that have it open."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -90,7 +99,10 @@ class _Shared:
         return self._locks.setdefault(os.getpid(), threading.RLock())
 
     def leave_to_parent(self) -> None:
-        """Begin anew if this process was forked. Servers written in C fork without calling Python's hooks."""
+        """Reset the inherited state if this process was forked.
+
+        Servers written in C fork without calling Python's hooks.
+        """
         if self.process != os.getpid():
             self.store.leave_to_parent()
             self.users = set()
@@ -117,7 +129,7 @@ _STORES: Final[dict[str, _Shared]] = {}
 
 
 def is_local(url: str) -> bool:
-    """Return whether a URL names such a store. `file:8080` is a host and a port."""
+    """Return whether a URL is that of an embedded store (`file:` or `memory:`). `file:8080` is a host and a port."""
     return url.startswith(("file:", "memory:")) and not url.partition(":")[2].isdigit()
 
 
@@ -159,7 +171,9 @@ def lacks_store(folder: str) -> bool:
 
 
 class LocalStore:
-    """One client's use of a store, from its first connection until `release` or its end."""
+    """One client's reference to an embedded store, held from its first connection until `release` or garbage
+    collection.
+    """
 
     def __init__(self, url: str) -> None:
         """Look up the store. Raises ValueError for an invalid address, or if `raftkv` is not installed."""
@@ -167,7 +181,7 @@ class LocalStore:
         self.is_memory = scheme == "memory"
         name = name if self.is_memory else folder_of(url)
         self.address = f"{scheme}:{name}"
-        """The same for all spellings of a path."""
+        """The normalized URL, which is the same for all spellings of a path."""
         self._shared = _STORES.get(self.address) or _STORES.setdefault(self.address, _Shared(_load(scheme, name)))
         self._user = object()
         weakref.finalize(self, self._shared.release_soon, self._user).atexit = False

@@ -23,7 +23,9 @@ __all__ = ["CERTIFICATE_FILE", "DEFAULT_URL", "NO_RIVALS", "Node", "Nodes", "Ove
 DEFAULT_URL: Final = "http://127.0.0.1:8080"
 _REFUSED_EPOCHS_MAX: Final = 8
 _RECONNECTS: Final = 4
-"""Tries to get away from an impaired member behind one address, where a load balancer may choose it again."""
+"""How often to reconnect to leave an impaired member behind one address, where a load balancer may choose it
+again.
+"""
 
 
 class Node:
@@ -44,7 +46,7 @@ class Node:
         self.routes = Routes()
 
     def is_removed(self) -> bool:
-        """Whether its idle connections lead to a `file:` store that somebody has removed."""
+        """Return whether this is a `file:` store whose files were deleted while it was open."""
         return self.local is not None and self.local.is_removed()
 
     def may_want_tls(self, answer: Response) -> bool:
@@ -53,7 +55,9 @@ class Node:
 
 
 class Rivals(NamedTuple):
-    """What competes with an attempt."""
+    """The fallback options of one attempt: other nodes to connect to, and an earlier attempt that may still
+    respond.
+    """
 
     nodes: Sequence[Node]
     """The nodes to try too if one does not accept a connection for `after_s`, like a machine without power."""
@@ -63,7 +67,7 @@ class Rivals(NamedTuple):
     overdue: Overdue | None = None
     """An earlier attempt. If its result arrives first, the driver returns that."""
     resumed: OpenConnection | None = None
-    """The connection of a `Silent`. The driver then sends nothing, and continues to wait there."""
+    """The open connection from a `Silent` error. The driver then sends nothing, and continues to wait on it."""
 
     def without(self, node: Node) -> Rivals:
         return Rivals([each for each in self.nodes if each is not node], self.after_s)
@@ -73,7 +77,7 @@ NO_RIVALS: Final = Rivals(())
 
 
 class Overtaken(NotSent):
-    """One of the `Rivals` accepted a connection first. Nothing was sent to either node."""
+    """Raised if another node accepted a connection before the intended node. Nothing was sent to either."""
 
     def __init__(self, winner: Node) -> None:
         super().__init__(f"{winner.url} accepted a connection sooner")
@@ -81,7 +85,7 @@ class Overtaken(NotSent):
 
 
 class Nodes:
-    """The nodes of one cluster. All requests go to the same one as long as it answers."""
+    """The endpoints and credentials of one cluster. All requests go to the same node until it fails."""
 
     def __init__(
         self, urls: str | Sequence[str] | None, token: str | None, token_file: str | None, ca_file: str | None
@@ -111,7 +115,7 @@ class Nodes:
         self._moves = MoveBudget(len(self.all) - 1 or _RECONNECTS)
         self.sequence_numbers = SequenceNumbers()
         self.is_patient = False
-        """Whether every call is, as in `Call`."""
+        """Whether time spent rate-limited is excluded from the timeout of every call."""
         self.refused_epochs: tuple[str, ...] = ()
         self._read_token()
 
@@ -120,7 +124,7 @@ class Nodes:
 
     @property
     def have_answered(self) -> bool:
-        """Whether any node has ever answered. Until then the URL may be wrong, so calls limit their retries."""
+        """Whether any node has ever responded. Until then the URL may be wrong, so calls limit their retries."""
         return any(node.has_answered for node in self.all)
 
     def leave(self, node: Node, to: Node | None = None, reason: str = "unreachable") -> None:
@@ -133,14 +137,18 @@ class Nodes:
                 log_change_of_node(node.url, self.current.url, reason)
 
     def leave_impaired(self, node: Node, route: Route, now: float) -> None:
-        """Prefer another URL or connection, unless the client has already moved on, or moving has not helped."""
+        """Switch away from a node that reports itself impaired, unless the client has already switched, or too
+        often.
+        """
         if node is self.current and not node.local and node.routes.is_current(route) and self._moves.take(now):
             node.routes.retire(route)
             self.leave(node, reason="impaired")
 
     def has_new_token(self, node: Node, refused_head: str) -> bool:
-        """Read the token file again, and return whether the token is now another than a refused request had. Another
-        call may have read the new one while that request was under way."""
+        """Reload the token file, and return whether the token differs from that in the rejected request's headers.
+
+        Another call may have loaded the new token while that request was in flight.
+        """
         with suppress(OSError, ValueError):  # the file is being replaced, or gone: the last token stays
             self._read_token()
         return node.head != refused_head
@@ -162,13 +170,15 @@ class Nodes:
         self.send_token(self._token or "")
 
     def send_token(self, token: str) -> None:
-        """Send this token until a node refuses it."""
+        """Use this bearer token for all further requests, until a node rejects it."""
         self.has_token = bool(token)
         self._authorization = f"authorization: Bearer {token}\r\n" if token else ""
         self._write_heads()
 
     def refuse_epoch(self, epoch: str) -> None:
-        """Have the nodes of an epoch refuse all later requests, as a recovered cluster has succeeded it."""
+        """Add a header to later requests that makes nodes of `epoch` reject them, as a recovered cluster has
+        replaced theirs.
+        """
         if epoch not in self.refused_epochs and epoch.isalnum():
             self.refused_epochs = (*self.refused_epochs[-_REFUSED_EPOCHS_MAX + 1 :], epoch)
             self._write_heads()

@@ -1,4 +1,4 @@
-"""Keeps a silent attempt open while a client with one URL retries on a new connection.
+"""Request hedging for a client with one URL: a slow attempt stays open while a retry uses a new connection.
 
 Silence may mean a hung member behind a load balancer, or a single node that is slow. A retry helps in the first case,
 and only waiting helps in the second. The client cannot tell them apart, so it does both and takes the first result.
@@ -16,11 +16,11 @@ __all__ = ["POLL_INTERVAL_S", "OpenConnection", "Overdue", "Silent"]
 
 POLL_INTERVAL_S: Final = 0.05
 _CONCLUSIVE: Final = (404, 412)
-"""Errors that are the result of the whole call. Others say nothing about the retry that is in flight."""
+"""The error statuses that complete the whole call. After any other error, the retry in flight may still succeed."""
 
 
 class OpenConnection(Protocol):
-    """A connection of either driver, whose request has no response yet."""
+    """A blocking or asyncio connection whose request has no response yet."""
 
     route: Route
 
@@ -30,7 +30,10 @@ class OpenConnection(Protocol):
 
 
 class Silent(TimeoutError):
-    """No response has begun in time. The connection is still open, and now belongs to the call."""
+    """Raised if no response has started in time.
+
+    It carries the still open connection, which the catcher must close.
+    """
 
     def __init__(self, connection: OpenConnection) -> None:
         super().__init__("timed out")
@@ -51,7 +54,7 @@ class Overdue:
         self.result: Response | None = None
 
     def poll(self) -> Response | None:
-        """Return the response if it has arrived and ends the call. Does not wait."""
+        """Return the response if it has arrived and is final, such as a success or a 404. Does not block."""
         if not self.is_open:
             return self.result
         try:

@@ -1,4 +1,4 @@
-"""Logs requests, changes of node and outages. Bodies, headers and queries stay out: they may hold secrets.
+"""Logs requests, failovers and outages. Bodies, headers and queries are omitted: they may hold secrets.
 
 Importing `logging` would slow down every start. A program that has not imported it gets only the warnings.
 """
@@ -52,7 +52,7 @@ class OutageLog:
     successes cause no more than two lines in that time."""
 
     def __init__(self, grace_s: float = 0.0) -> None:
-        """`grace_s`: how long failures must last, without a success, before the first line."""
+        """Create a log that stays quiet until failures have lasted for `grace_s` without a success."""
         self.grace_s = grace_s
         self._began_at = self._logged_at = -math.inf
         self.is_failing = False

@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 __all__ = ["Failure", "Verdict", "decide_retry", "retry_window_s"]
 
 REFUSED_S: Final = 2.0
-"""A call without its own `timeout` fails after this long if it has tried all nodes, and none has ever answered.
+"""A call without its own `timeout` fails after this long if it has tried all nodes, and none has ever responded.
+
 Most often the address is wrong, or no node runs.
 """
 FIRST_WRITE_RETRY_S: Final = 300.0
@@ -29,7 +30,7 @@ class Failure(NamedTuple):
     age_s: float = 0.0
     """The time since the call began."""
     remembered_s: float = 0.0
-    """How long the store remembers a client's id, if its answer says so."""
+    """The server's deduplication window for idempotency keys, if its response includes it."""
     has_new_token: bool = False
 
 
@@ -37,17 +38,20 @@ class Verdict(Enum):
     HELD = auto()
     """Another client holds the lock. The node has already waited as long as requested, so this is the result."""
     NEW_TOKEN = auto()
-    """Send it again at once, as the token has changed."""
+    """Retry at once, as the token has changed."""
     NEW_CLIENT_ID = auto()
-    """Send it again at once, under a new id. The store has applied no attempt, and refuses any still under way."""
+    """Retry at once with a new client id.
+
+    The store has applied no attempt, and rejects any that are still in flight.
+    """
     SAME_NODE = auto()
-    """Wait until the caller is within its rate."""
+    """Back off until the rate limit allows the request, then retry at the same node."""
     NEXT_NODE = auto()
     GIVE_UP = auto()
 
 
 def decide_retry(failure: Failure) -> Verdict:
-    """Decide how a call goes on. SAME_NODE and NEXT_NODE hold only within `retry_window_s`."""
+    """Decide whether and where to retry. SAME_NODE and NEXT_NODE apply only within `retry_window_s`."""
     if failure.code == "held":
         return Verdict.HELD
     if failure.code == "unauthorized" and failure.has_new_token:
@@ -74,4 +78,4 @@ def retry_window_s(
         return min(timeout_s, REFUSED_S)
     if may_be_applied:
         return timeout_s
-    return timeout_s - answer_s  # an attempt without an answer would turn "not applied" into "unknown"
+    return timeout_s - answer_s  # an attempt without a response would turn "not applied" into "unknown"

@@ -18,7 +18,7 @@ _FAILED_MAX: Final = 32
 
 
 class Route(NamedTuple):
-    """Where a connection leads, and how often its URL's connections had been retired when it was opened."""
+    """A connection's peer address, and the generation of its URL's pool when it was opened."""
 
     address: object
     generation: int
@@ -29,7 +29,7 @@ NO_ROUTE: Final = Route(None, -1)
 
 
 class Routes:
-    """The failures at one URL. Any thread may use it."""
+    """Tracks the failed addresses behind one URL, and invalidates pooled connections after a failure. Thread-safe."""
 
     def __init__(self) -> None:
         self._generation = 0
@@ -37,7 +37,7 @@ class Routes:
         """Addresses, by the time of their last failure."""
 
     def identify(self, sock: socket.socket) -> Route:
-        """Return the route of a new connection."""
+        """Return the peer address and the current pool generation for a new connection."""
         try:
             return Route(sock.getpeername(), self._generation)
         except OSError:  # it was reset already, which its first use reports
@@ -48,8 +48,9 @@ class Routes:
         return route.generation == self._generation or route is NO_ROUTE
 
     def retire(self, route: Route) -> None:
-        """Avoid a connection's address. Connections that were opened since an earlier `retire` of its generation
-        stay in use."""
+        """Record a connection's address as failed, and invalidate all pooled connections of its generation or
+        older.
+        """
         if route is not NO_ROUTE:
             others = [address for address in self._failed if address != route.address]
             self._failed = [*others, route.address][-_FAILED_MAX:]
@@ -62,7 +63,7 @@ class Routes:
 
 
 class MoveBudget:
-    """Limits the moves away from impaired members, as all may be impaired: a few at once, then with a backoff."""
+    """Rate-limits switches away from impaired members, as all may be impaired: a short burst, then with backoff."""
 
     def __init__(self, burst: int) -> None:
         self._burst = self._left = burst
@@ -70,7 +71,7 @@ class MoveBudget:
         self._moved_at = self._asked_at = -math.inf
 
     def take(self, now: float) -> bool:
-        """Return whether the client may move now, and count the move."""
+        """Return whether the client may switch to another member now, and count the switch."""
         if now - self._asked_at > BACKOFF_MAX_S:  # the last impairment is over
             self._left, self._backoff_s = self._burst, BACKOFF_S
         self._asked_at = now

@@ -12,10 +12,10 @@ __all__ = ["FifoSemaphore"]
 
 
 class FifoSemaphore:
-    """`await semaphore.acquire(timeout)`, and `semaphore.release()` for each that was taken."""
+    """An asyncio semaphore that wakes its waiters in FIFO order, and whose `acquire` takes a timeout."""
 
     def __init__(self, number: float) -> None:
-        """`number`: how many may hold it at a time; `math.inf` for no limit."""
+        """Create a semaphore for `number` concurrent holders; `math.inf` means no limit."""
         self._free = number
         self._waiting: deque[asyncio.Future[bool]] = deque()
 

@@ -1,4 +1,4 @@
-"""Executes steps on the calling thread, with a pool of connections."""
+"""The blocking I/O driver and connection pool for the client's sans-I/O request generators (`Steps`)."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ T = TypeVar("T")
 IDLE_S: Final = 10.0
 """Connections that were idle for longer are not reused: the node closes them after 15 s, perhaps just then."""
 PART_BYTES: Final = 64 << 10
-"""Bytes to receive at a time: larger buffers cost a system call each, which takes longer than a small answer."""
+"""Bytes to receive at a time: larger buffers cost a system call each, which takes longer than a small response."""
 
 
 def set_socket_options(sock: socket.socket) -> None:
-    """Make a dead peer break the connection within half a minute, even during a long wait for an answer."""
+    """Enable TCP_NODELAY, and TCP keepalive that detects a dead peer within 30 seconds even during a long poll."""
     if sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -51,7 +51,7 @@ def connect(node: Node, timeout: float, rivals: Rivals) -> BlockingConnection:
         with Race(node, _look_up(node), timeout, rivals) as race:
             while (sock := race.winner(race.advance())) is None:
                 for rival in race.due_rivals():
-                    with suppress(OSError, UnicodeError):  # reported when it is that node's turn
+                    with suppress(OSError, UnicodeError):  # reported when that node is tried first
                         race.join(rival, _look_up(rival))
         route = node.routes.identify(sock)
         sock.settimeout(timeout)
@@ -96,8 +96,11 @@ class BlockingConnection:
             self.timeout = timeout
 
     def send(self, data: bytes) -> bool:
-        """Send data. Returns False if the node has closed the connection: it may have refused the request before
-        reading the whole body, and its answer can still be read."""
+        """Send data.
+
+        Returns False if the node has closed the connection: it may have refused the request before reading the whole
+        body, and its response can still be read.
+        """
         self.is_new = False
         try:
             self.sock.sendall(data)
@@ -110,7 +113,7 @@ class BlockingConnection:
         return True
 
     def poll(self) -> Response | None:
-        """Return the response to an overdue request, if all of it has arrived. Raises OSError."""
+        """Return the pending request's response if it is complete, without blocking. Raises OSError."""
         answer = self.answer = self.answer or Response(self.route)
         self.limit(0.001)
         with suppress(TimeoutError):
@@ -120,8 +123,10 @@ class BlockingConnection:
         return None
 
     def end(self) -> None:
-        """Shut the connection down. That wakes a thread waiting for an answer, and reaches the node even if a child
-        process still has the socket."""
+        """Shut the connection down.
+
+        That wakes a thread waiting for a response, and reaches the node even if a child process still has the socket.
+        """
         if self._process == os.getpid():  # under gevent, a child continues the calls of its parent
             with suppress(OSError):
                 system.shut_down(self.sock)
@@ -154,7 +159,10 @@ class BlockingPool:
         self._is_stopped = False
 
     def run(self, steps: Steps[T], sleep: Callable[[float], object] = time.sleep) -> T:
-        """Execute steps and return their result. Passes on their exceptions, and raises Stopped."""
+        """Drive a request generator: perform the requests and sleeps that it yields, and return its result.
+
+        Raises Stopped after `stop`.
+        """
         try:
             step = next(steps)
             while True:
@@ -191,7 +199,7 @@ class BlockingPool:
                 nodes.leave(node, error.winner if isinstance(error, Overtaken) else untried.nodes[0])
 
     def exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals = NO_RIVALS) -> Response:
-        """Send a request and return the answer. Raises OSError."""
+        """Send a request and return the response. Raises OSError."""
         until = time.monotonic() + timeout
         overdue = rivals.overdue
         if overdue and (result := overdue.poll()):
@@ -238,7 +246,10 @@ class BlockingPool:
         *,
         rivals: Rivals = NO_RIVALS,
     ) -> None:
-        """Send a request and read until its response, or the overdue one, is complete. Raises OSError."""
+        """Send a request and read until its response, or that of an earlier hedged attempt, is complete.
+
+        Raises OSError.
+        """
         wait_s = POLL_INTERVAL_S if rivals.overdue else rivals.silence_s
         if wait_s > timeout:  # noqa: PLR1730 - `min` would slow down every request
             wait_s = timeout
@@ -269,7 +280,9 @@ class BlockingPool:
             wait_s = min(left_s, POLL_INTERVAL_S) if rivals.overdue else left_s
 
     def _drop_inherited(self) -> None:
-        """Leave the connections to the parent process."""
+        """After a fork, forget the inherited connections without shutting them down, as the parent still uses
+        them.
+        """
         for connection in list(self._used):  # a greenlet survives a fork, and would read the parent's response
             connection.close_if_inherited()
         self._idle, self._used = defaultdict(deque), set()
@@ -308,7 +321,7 @@ class BlockingPool:
                 connection.close()
 
     def stop(self) -> None:
-        """End the calls of all threads, now and in the future, with Stopped, and close the connections."""
+        """Close all connections, and make current and future calls of all threads raise Stopped."""
         self._is_stopped = True
         if self._process != os.getpid():
             self._drop_inherited()

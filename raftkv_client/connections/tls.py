@@ -17,11 +17,10 @@ CERTIFICATE_FILE: Final = "RAFTKV_CERT_FILE"
 
 
 class TlsFiles:
-    """The authorities to trust, by default the system's, and an optional certificate with its key. Any thread may use
-    it."""
+    """The client's CA file and optional certificate file, reloaded when they change. Thread-safe."""
 
     def __init__(self, ca_file: str | None, certificate_file: str | None) -> None:
-        """Raises OSError if a file is unusable."""
+        """Load the files; without `ca_file`, trust the system's CAs. Raises OSError if a file is unusable."""
         from pathlib import Path  # noqa: PLC0415 - slow to import, and only needed with TLS
 
         # A daemon changes its working directory.
@@ -30,7 +29,10 @@ class TlsFiles:
         self._context = _load(ca_file, certificate_file)
 
     def context(self) -> ssl.SSLContext:
-        """Return the context for a new connection. While the files are unusable, it is that of the previous ones."""
+        """Return the SSL context for a new connection.
+
+        If changed files fail to load, the previous context is kept.
+        """
         if (stamps := self._read_stamps()) != self._stamps:
             try:
                 self._context = _load(*self._files)

@@ -1,4 +1,4 @@
-"""Streams request and answer bodies of any length, without holding them in memory.
+"""Streams request and response bodies of any length, without holding them in memory.
 
     transfer = Transfer(parts=iter(lambda: file.read1(65536), b""))
     answer = transfer.run(attempts(nodes, Call(transfer.request("/v1/import", {}), read, timeout=None), 30.0))
@@ -33,7 +33,7 @@ class Streamed(Request):
 
 
 class Transfer(BlockingPool):
-    """The connections of one call. `sink` receives the body of a successful answer, part by part."""
+    """Runs one streaming request: uploads `parts` in chunks, or passes a successful response's chunks to `sink`."""
 
     def __init__(self, parts: Iterable[bytes] | None = None, sink: Callable[[bytes], object] | None = None) -> None:
         super().__init__()
@@ -48,7 +48,10 @@ class Transfer(BlockingPool):
         return Request("GET", target, headers) if self._parts is None else Streamed("POST", target, headers)
 
     def exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals = NO_RIVALS) -> Response:
-        """Send the request and return the answer. Raises OSError before the first part, and RequestError after it."""
+        """Send the request and return the response.
+
+        Raises OSError before the first chunk, and RequestError after it.
+        """
         try:
             answer = super().exchange(node, data, timeout, rivals)
         except OSError as error:
@@ -77,7 +80,7 @@ class Transfer(BlockingPool):
         *,
         rivals: Rivals = NO_RIVALS,  # noqa: ARG002
     ) -> None:
-        """Send all parts and read the answer. `timeout` applies to each part."""
+        """Send all chunks and read the response. `timeout` applies to each chunk."""
         connection.limit(self.silence_s or timeout)
         connection.send(data)
         if self._parts is not None:
@@ -91,8 +94,10 @@ class Transfer(BlockingPool):
                 answer.body.clear()
 
     def _send(self, connection: BlockingConnection, parts: Iterable[bytes]) -> None:
-        """Send the parts, but stop as soon as an answer arrives: a node that refuses a part may soon stop reading.
-        With TLS this cannot be checked, as the socket also becomes readable for other records."""
+        """Send the chunks, but stop as soon as a response arrives: a node that rejects a chunk may soon stop reading.
+
+        With TLS this cannot be checked, as the socket also becomes readable for other records.
+        """
         is_plain = not hasattr(connection.sock, "pending")
         for part in parts:
             self.has_begun = True

@@ -1,4 +1,4 @@
-"""HTTP/1.1 without sockets: encodes requests, parses answers, and defines how both can fail.
+"""HTTP/1.1 without sockets: encodes requests, parses responses, and defines how both can fail.
 
     answer = Response()
     while not answer.feed(receive()):
@@ -29,11 +29,11 @@ class NotSent(OSError):
 
 
 class SpeaksTls(OSError):
-    """The server closed a plain connection without an answer, because it expects TLS."""
+    """The server closed a plain connection without a response, because it expects TLS."""
 
 
 class BrokenAnswer(ConnectionError):
-    """The answer is not valid HTTP, or is incomplete."""
+    """The response is not valid HTTP, or is incomplete."""
 
 
 class NoHttp(BrokenAnswer):
@@ -62,11 +62,11 @@ class Request:
 
 
 class Response:
-    """An answer that arrives piece by piece. To read it as a stream, clear `body` after each `feed`."""
+    """An incrementally parsed HTTP response. To read it as a stream, clear `body` after each `feed`."""
 
     def __init__(self, route: Route = NO_ROUTE) -> None:
         self.route = route
-        """That of the connection on which it arrived."""
+        """The route of the connection on which the response arrived."""
         self.status = 0
         """0 until the headers have arrived."""
         self.headers: dict[str, str] = {}
@@ -79,7 +79,9 @@ class Response:
         self._is_chunked = False
 
     def feed(self, data: bytes) -> bool:
-        """Parse more data, empty if the server has closed the connection. Returns whether the answer is complete.
+        """Parse more data, empty if the server has closed the connection.
+
+        Returns whether the response is complete.
 
         Raises BrokenAnswer.
         """
@@ -113,7 +115,7 @@ class Response:
         version, _, status = first.partition(" ")
         if version not in ("HTTP/1.1", "HTTP/1.0") or not status[:3].isdigit():
             raise NoHttp("the server does not speak HTTP")
-        if status[0] == "1":  # an interim answer; the final one follows
+        if status[0] == "1":  # a 1xx response; the final response follows
             return True
         headers = self.headers
         for line in lines:  # no comprehension: until Python 3.12, each costs a function call
@@ -153,7 +155,7 @@ class Response:
 
 
 def document(answer: Response) -> Any:
-    """Parse the JSON body of an answer. Raises ValueError."""
+    """Parse the JSON body of a response. Raises ValueError."""
     return json.loads(answer.body)
 
 

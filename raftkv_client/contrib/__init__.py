@@ -1,1 +1,1 @@
-"""Integrations with other libraries, a module for each. Each needs the extra of its name."""
+"""Integrations with other libraries, one per module. Each needs the pip extra of the same name."""

@@ -44,12 +44,12 @@ __all__ = ["JobStore"]
 _RANDOM_ID: Final = re.compile("[0-9a-f]{12}4[0-9a-f]{19}")
 """What APScheduler gives a job without an id."""
 _TURN_S: Final = 0.2
-"""How long the leader starts jobs before others get the scheduler's lock."""
+"""How long the leader may keep starting jobs before it releases the scheduler's lock for other threads."""
 _STARTED: Final[WeakSet[JobStore]] = WeakSet()
 
 
 def _after_fork() -> None:
-    """Leave the jobs to the parent. Its scheduler's thread, which the child lacks, may have held the lock."""
+    """In a forked child, stop running jobs, and replace the scheduler's lock, which a parent thread may have held."""
     for store in list(_STARTED):
         store._scheduler._jobstores_lock = store._scheduler._create_lock()
         store._runs.step_down()
@@ -60,7 +60,9 @@ call_after_fork(_after_fork)
 
 
 class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
-    """Keeps jobs under `prefix`, and elects the process that runs them. Whoever may write there can run code in it.
+    """Keeps jobs under `prefix`, and elects the process that runs them.
+
+    Jobs are pickled, so write access to the prefix allows code execution in that process.
 
     client: by default one from RAFTKV_URL and the other variables.
     ttl: seconds until another process takes over from one that died.
@@ -129,7 +131,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
             self._recorded = None
 
     def get_next_run_time(self) -> datetime:
-        """Return when the scheduler must ask again."""
+        """Return the time at which the scheduler must poll this job store again."""
         time_s = time() + POLL_INTERVAL_S if self._thread else self._runs.next_turn_s()
         return datetime.fromtimestamp(time_s, timezone.utc)
 
@@ -195,7 +197,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
     # ---------------------------------------------------------------- what any process calls
 
     def _on_add(self, add: Callable[[Job, str, bool], None], job: Job, alias: str, replaces: bool) -> None:
-        """See a new job before the scheduler fills in its defaults."""
+        """Intercept a new job before the scheduler fills in its defaults, to give it a stable id."""
         if self._scheduler._jobstores.get(alias) is self:
             self._is_next_run_given = hasattr(job, "next_run_time")
             if job.func_ref and _RANDOM_ID.fullmatch(job.id):
@@ -203,7 +205,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         add(job, alias, replaces)
 
     def _identify(self, job: Job, *, replaces: bool) -> None:
-        """Name a job of `@scheduled_job` after its function. Others may be meant to be many, so only warn."""
+        """Give a `@scheduled_job` a stable id from its function's name. For other jobs with random ids, only warn."""
         function, is_at_start = job.func_ref, self._scheduler.state == STATE_STOPPED
         if is_at_start and replaces and not (job.args or job.kwargs or ismethod(job.func)):
             is_dated = isinstance(job.trigger, DateTrigger)  # another date is another run, not a new schedule
@@ -259,8 +261,11 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
             return
 
     def _keep_next_run(self, job: Job, entry: Entry) -> None:
-        """Give the job its stored next run, unless the caller means to move that. Otherwise a change that crosses a
-        run would repeat it, and each process that starts with `replace_existing` would postpone or drop one."""
+        """Keep the stored next run time in an updated job, unless the caller has changed the schedule.
+
+        Otherwise an update that races with a run would repeat it, and each process that starts with
+        `replace_existing` would postpone or drop a run.
+        """
         stored = self._load(entry.key, entry.value)
         if stored is None:
             return
@@ -282,7 +287,10 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         self._client.delete_range(self._prefix)
 
     def _load(self, key: str, value: bytes, kind: Any = Job) -> Job | None:
-        """Return the job, or log why that fails. It stays in the store: a newer program may know it."""
+        """Unpickle a job, or log the failure and return None.
+
+        The job stays stored, as a newer program may load it.
+        """
         job = kind.__new__(kind)
         try:
             job.__setstate__(pickle.loads(value.partition(b"\n")[2]))  # noqa: S301 - as in APScheduler's own stores
@@ -294,8 +302,10 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
 
 
 def _rule(trigger: Any) -> object:
-    """Return what decides a trigger's times. An interval's start is left out: by default it depends on the moment at
-    which the trigger was made."""
+    """Return a comparable summary of a trigger's schedule.
+
+    An interval's start is left out: by default it depends on the moment at which the trigger was made.
+    """
     if isinstance(trigger, IntervalTrigger):
         return trigger.interval, trigger.end_date, trigger.jitter
     if isinstance(trigger, CalendarIntervalTrigger):

@@ -31,12 +31,15 @@ _RETRY_INTERVAL_S: Final = 60.0
 
 
 class _CannotLead(ClientError):
-    """The broker is out of reach, or the store refused a record because another process may lead by now."""
+    """The broker is unreachable, or the store refused a record because another process may lead by now."""
 
 
 class _Entry(beat.ScheduleEntry):  # type: ignore[misc]  # Celery has no types
-    """Before Celery 5.7, a schedule that raises ends beat, and a first entry that is not due holds up the others. So
-    such an entry counts as due, and `Scheduler.reserve` skips the run."""
+    """A schedule entry that survives exceptions from its schedule.
+
+    Before Celery 5.7, such an exception stops beat, and a first entry that is not due delays the others. So a failing
+    entry counts as due, and `Scheduler.reserve` skips the run.
+    """
 
     __slots__ = ("has_failed",)  # Celery passes all other attributes to the constructor
 
@@ -93,7 +96,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         return f"    . db -> {self._client!r}, {self._prefix}"
 
     def merge_inplace(self, b: Mapping[Any, Any]) -> None:
-        """Take the app's `beat_schedule`, without the entries that would end beat."""
+        """Merge the app's `beat_schedule`, skipping invalid entries that would crash beat."""
         super().merge_inplace({name: fields for name, fields in b.items() if self._is_usable(name, fields)})
 
     def _is_usable(self, name: object, fields: Any) -> bool:
@@ -154,7 +157,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             raise
 
     def close(self) -> None:
-        """Let another host take over."""
+        """Resign from the election, so that another host takes over at once."""
         if not self._is_ticking:  # a signal handler may call this during a request; beat calls it again at its end
             self._leadership.resign()
         super().close()
@@ -174,7 +177,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._broker_trusted_until = monotonic() + _BROKER_TRUSTED_S
 
     def _load(self) -> None:
-        """Read the last runs. A new entry gets a record at once, or each takeover would begin its interval anew."""
+        """Load the entries' last run times.
+
+        A new entry is stored at once, or each failover would restart its interval.
+        """
         stored = {each.key.removeprefix(self._prefix): each for each in self._client.range(self._prefix)}
         for name, entry in self.schedule.items():
             if name not in stored or not self._restore(entry, stored[name]):
@@ -185,7 +191,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._heap = None  # Celery sorts the entries again
 
     def _restore(self, entry: Any, stored: values.Entry) -> bool:
-        """Give an entry its last run. Returns whether the record is up to date."""
+        """Set an entry's last run time from its stored record. Returns False if the record must be rewritten."""
         now = entry.default_now()  # a crontab reads the hour in its zone; `nowfun` may choose another than the app's
         entry.last_run_at, entry.total_run_count = now, 0
         try:
@@ -223,7 +229,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         }
 
     def _write(self, name: str, record: dict[str, Any]) -> bool:
-        """Return False if this one record is refused. Raises ClientError if the cause concerns all tasks."""
+        """Store a task's record, fenced by the election. Returns False if only this record is rejected.
+
+        Raises ClientError if the cause affects all tasks.
+        """
         try:
             if not self._leadership.write([put(self._prefix + name, json=record)]):
                 raise _CannotLead("another host may lead by now")
@@ -231,14 +240,14 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             raise
         except (InvalidRequest, QuotaExceeded) as error:
             if isinstance(error, QuotaExceeded) and self._client.get(self._prefix + name) is not None:
-                raise  # a known task's run waits for room
+                raise  # a known task's run waits for free quota
             log.error("the store refuses the record of the task %.200r, so it is not sent: %s", name, error)
             return False
         return True
 
 
 def _is_record_of(name: str, stored: values.Entry) -> bool:
-    """The prefix may also have other keys, and the folder of another app."""
+    """Return whether a key holds this task's record; the prefix may also contain other keys or another app's."""
     summary = read_summary(stored.value)
     if summary is None or summary.scheduler != "celery":
         return False

@@ -1,4 +1,4 @@
-"""Reads the plain parts of the schedulers' records, without their libraries and without unpickling.
+"""Parses the job records of Celery beat and APScheduler, without importing these libraries or unpickling.
 
 Celery beat's record is JSON. APScheduler's has three parts, with newlines between them: the time of the next run, the
 pickled job, and a summary in JSON. Release 0.1.4 writes no summary, and ignores it as pickle does all after its end.
@@ -20,7 +20,7 @@ _PICKLED_JOB: Final = re.compile(rb"(inf|-?\d+\.\d+)\n\x80\x05")
 
 
 class Summary(NamedTuple):
-    """What people see of a job. None stands for never, or not recorded."""
+    """A scheduled job's details for display. A time is None if there is no such run, or it was not recorded."""
 
     scheduler: str
     schedule: str | None
@@ -35,7 +35,7 @@ def read_next_run_s(value: bytes) -> float:
 
 
 def read_summary(value: bytes) -> Summary | None:
-    """Return None if the value is no scheduler's record, or that of a removed task."""
+    """Parse a scheduler's job record. Returns None for other values, and for removed tasks."""
     try:
         if _PICKLED_JOB.match(value):
             record = json.loads(value.rpartition(b"\n")[2]) if value.endswith(b"}") else {}
@@ -51,7 +51,7 @@ def read_summary(value: bytes) -> Summary | None:
 
 
 def read_election(key: str, value: bytes) -> str:
-    """Return the election of a record that has a summary: its key without the job's name, which may have slashes."""
+    """Return the name of the election that owns a job: the job's key without its name, which may contain slashes."""
     name = None
     if head := _PICKLED_JOB.match(value):
         texts = (text for _op, text, _at in pickletools.genops(value[head.end(1) + 1 :]) if isinstance(text, str))

@@ -29,23 +29,23 @@ _SKIP_S: Final = 10.0
 """How long a process leaves a job alone that it cannot run."""
 _OFFERS_MAX: Final = 1_000
 _NEVER: Final = b"inf\n"
-"""Begins the list of offers, so that a leader of any release takes it for a paused job."""
+"""The first line of the list of offered jobs, so that a leader of any release treats that key as a paused job."""
 
 
 class DueJob(Job):  # type: ignore[misc]  # APScheduler has no types
-    """A job whose due runs are recorded. With jitter, its trigger would give other times when asked again."""
+    """A job with the run times that were recorded in the store. With jitter, its trigger would not reproduce them."""
 
     run_times: list[datetime]
     replaced: Entry
     revision: int
-    """Of the record; 0 if that removed the key."""
+    """The revision of the recording write; 0 if it deleted the key."""
 
     def _get_run_times(self, _now: datetime) -> list[datetime]:
         return self.run_times
 
 
 class Runs:
-    """One process's share of the runs. The leader takes all that it can run, and offers the rest to the others.
+    """Claims due job runs for this process. The leader claims all jobs it can load, and offers the rest to others.
 
     For one thread at a time. `load` returns None for a job that this process cannot run.
     """
@@ -64,7 +64,9 @@ class Runs:
         self._has_more = False
 
     def take_due(self, now: datetime) -> Iterator[DueJob]:
-        """Yield due jobs. Each is recorded only when it is asked for, so whatever ends the turn loses one at most."""
+        """Yield due jobs, recording each run just before it is yielded, so that an interruption loses at most one
+        run.
+        """
         jobs = self._take_due(now)
         while True:
             with background_work(self._leadership.has_reached_store):  # not around `yield`: jobs would inherit it
@@ -90,7 +92,7 @@ class Runs:
         self._has_more = False
 
     def next_turn_s(self) -> float:
-        """Return when to ask again: at the next run, and often enough to take over."""
+        """Return when to poll again: at the next run, and often enough to take over from a failed leader."""
         if self._has_more:
             return time()
         return min(time() + POLL_INTERVAL_S, self._timetable.first()[0] if self._timetable else math.inf)
@@ -118,7 +120,7 @@ class Runs:
             self._timetable = Timetable(self._client.view(self._prefix, decode=read_next_run_s), self._wake)
             self._offered = None
         timetable, now_s = self._timetable, now.timestamp()
-        self._offer(timetable, now_s)  # here too, as a busy leader may never finish a turn
+        self._offer(timetable, now_s)  # here too, as a busy leader may never finish the loop
         while (first := timetable.first())[0] <= now_s:
             name = first[1]
             if name in self._unfit:  # nobody took the job; a revert or a delete may have removed the offer
@@ -130,7 +132,10 @@ class Runs:
         self._offer(timetable, now_s)
 
     def _offer(self, timetable: Timetable, now_s: float) -> None:
-        """List the jobs that are left to others, in the key that is the prefix itself. No job has an empty id."""
+        """Publish the due jobs that this leader cannot run, so that other processes can claim them.
+
+        The list is stored under the bare prefix, as no job has an empty id.
+        """
         due = {name: at for name in self._unfit if (at := timetable.view.get(name, math.inf)) <= now_s}
         self._unfit = {name: self._unfit[name] for name in due}
         names = sorted(due, key=lambda name: (due[name], name))[-_OFFERS_MAX:]
@@ -156,7 +161,10 @@ class Runs:
                 yield job
 
     def _record(self, name: str, now: datetime) -> DueJob | None:
-        """Return the job if its due runs are recorded. Raises RequestError if the store takes no record now."""
+        """Record a job's due runs in the store and return the job, or None if it must not start.
+
+        Raises RequestError.
+        """
         key = self._prefix + name
         self._unfit.pop(name, None)
         if (entry := self._client.get(key)) is None:
@@ -191,7 +199,7 @@ class Runs:
 
 
 def _ask_trigger(job: Job, now: datetime) -> Any:
-    """Return the run after the next, or None. Raises ValueError for a trigger that would stop all jobs."""
+    """Return the run time after the job's next one, or None. Raises ValueError if the trigger does not advance."""
     try:
         later = job.trigger.get_next_fire_time(job.next_run_time, now)
     except SystemExit as error:

@@ -1,4 +1,4 @@
-"""The leader's jobs in the order of their next runs, so that a run does not look at the jobs that wait."""
+"""A priority queue of APScheduler jobs by next run time, so that the leader need not scan all jobs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["Timetable"]
 
 
 class Timetable:
-    """Follows a view of the next runs, and calls `wake` when that changes. For one thread at a time."""
+    """A heap of next run times, kept in sync with a view of the store. Calls `wake` on changes. Not thread-safe."""
 
     def __init__(self, view: View[float], wake: Callable[[], None]) -> None:
         self.view = view
@@ -36,7 +36,7 @@ class Timetable:
         return self._heap[0] if self._heap else (math.inf, "")
 
     def move(self, name: str, time_s: float) -> None:
-        """Give a job another time, until its key changes."""
+        """Reschedule a job in memory only. The next change of its key overrides this time."""
         if math.isfinite(time_s):
             self._times[name] = time_s
             heappush(self._heap, (time_s, name))

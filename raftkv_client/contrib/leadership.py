@@ -1,4 +1,4 @@
-"""An election for schedulers, which ask in their own loop whether they lead.
+"""A polling-based leader election for job schedulers.
 
 Candidates do not queue: the waiting claims of stopped processes would each delay a takeover by their time to live.
 """
@@ -26,7 +26,7 @@ log: Final = logging.getLogger("raftkv_client")
 
 
 class Leadership:
-    """One candidate in the election that is named after a prefix, without its last slash."""
+    """One scheduler's candidacy in a leader election. The election's name is `prefix` without its trailing slash."""
 
     def __init__(self, client: Client, prefix: str, ttl: Seconds) -> None:
         if not prefix.strip("/") or not prefix.endswith("/"):
@@ -36,7 +36,7 @@ class Leadership:
         self._ttl = ttl
         self._leader: str | None = None
         self.has_reached_store = False
-        """From then on, the scheduler's loop is background work, which creates no `file:` store."""
+        """Once this is true, the scheduler's requests count as background work, which creates no `file:` store."""
         self.term: Lock | None = None
         """The leadership that `poll` last found. Each term is a new object."""
 

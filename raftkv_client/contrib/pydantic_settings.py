@@ -108,7 +108,7 @@ class SettingsSource(EnvSettingsSource):
 
 
 def _hide_values_in_errors(model: type[BaseSettings]) -> None:
-    """Change pydantic's default for this model. For a missing field, its error would show all other values."""
+    """Enable `hide_input_in_errors` on the model, since validation errors would otherwise reveal other settings."""
     with _REBUILDING:  # meanwhile the model has no validator
         if "hide_input_in_errors" not in model.model_config:
             model.model_config["hide_input_in_errors"] = True
@@ -168,33 +168,36 @@ class LiveSettings(Generic[S]):
         self.close()
 
     def close(self) -> None:
-        """Stop following the store. `current` stays as it is."""
+        """Stop watching for changes. `current` keeps its last value."""
         if self._view is not None:
             self._view.close()
 
     @property
     def current(self) -> S:
         """The last valid settings. Reading this sends no request; keep the result for fields that belong together."""
-        self.view.snapshot()  # lets a view go on that a fork has stopped
+        self.view.snapshot()  # restarts the view after a fork
         assert self._built is not None
         settings: S = self._built.settings
         return settings
 
     @property
     def error(self) -> Exception | None:
-        """Why the keys are no valid settings now; None if `current` is made of them."""
+        """The validation error of the latest keys; None if `current` reflects them."""
         return self._built and self._built.error
 
     @property
     def view(self) -> View[bytes]:
-        """The keys, with `age`, `connected` and `wait_for`. When that returns, the settings were rebuilt."""
+        """The underlying view, with `age`, `connected` and `wait_for`.
+
+        When `wait_for` returns, the settings are rebuilt.
+        """
         assert self._view is not None
         return self._view
 
     def on_change(self, callback: F) -> F:
         """Call `callback(settings)` in the view's thread after each valid change. This works as a decorator too.
 
-        An async one runs on the event loop that runs now; if there is none, on one of its own.
+        An async callback runs on the event loop that is running at registration, or else on a new loop.
         """
         try:
             loop = asyncio.get_running_loop()

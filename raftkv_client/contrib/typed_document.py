@@ -1,4 +1,4 @@
-"""Puts the keys of `raftkv import --typed` together again, for `SettingsSource`.
+"""Rebuilds nested values from the keys that `raftkv import --typed` stored, for `SettingsSource`.
 
 pydantic-settings would treat them as environment variables: guess the type of each text, and put all names into lower
 case. Here values keep their types, and only the names of fields match in any case.
@@ -29,11 +29,13 @@ _TEXTS: Final = (str, bytes, SecretStr, SecretBytes, Path, Decimal, re.Pattern)
 
 
 class _Undecoded:
-    """The type of a field with `NoDecode`. It gets a stored list or object as such, and the rest as text."""
+    """A marker type for fields with `NoDecode`, which get stored lists and objects parsed, and other values as
+    text.
+    """
 
 
 class TypedDocument:
-    """JSON texts by their paths, such as `database/port`."""
+    """The JSON values below a prefix by their paths, such as `database/port`, readable as nested settings."""
 
     def __init__(self, prefix: str, texts: Mapping[str, str], config: SettingsConfigDict) -> None:
         self._prefix = prefix
@@ -45,7 +47,7 @@ class TypedDocument:
                 self._texts[path] = text
 
     def unused(self, fields: Mapping[str, Any]) -> Iterator[str]:
-        """Yield the keys that no field takes, given the fields' types by their paths. Values need not be JSON."""
+        """Yield the keys that match no settings field. `fields` maps paths to types. Values need not be JSON."""
         for key in self._texts:
             if not any(self._takes(_below(path, key), fields[path]) for path in fields if self._is_in(path, key)):
                 yield key
@@ -103,7 +105,7 @@ class TypedDocument:
         return text if takes_only_text and value is not None else value
 
     def _find_member(self, name: str, kinds: list[Any]) -> tuple[str, Any]:
-        """Return a field's name as its model spells it, or a dictionary's as it is, and the type of its value."""
+        """Resolve a path segment to a model field or a dict key. Returns its canonical name and its value type."""
         fields = {field: inner for kind in kinds for field, inner in _fields(kind)}
         for field in (name, *fields):
             if field in fields and self._fold(field) == self._fold(name):

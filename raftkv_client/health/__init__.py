@@ -1,4 +1,4 @@
-"""Judges a cluster by what its members say about themselves: the answer of `/v1/cluster` and of `raftkv doctor`.
+"""Evaluates cluster health from the members' status documents, for `/v1/cluster` and `raftkv doctor`.
 
     found = report(Survey("node1", statuses, members))
     found["state"], found["findings"]
@@ -21,8 +21,10 @@ __all__ = ["Finding", "Survey", "report", "size"]
 
 
 def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = False) -> dict[str, Any]:
-    """Return the document of `/v1/cluster`. `more`: findings that only the caller can make. With `needs_all`, a
-    check that could not be made is a warning."""
+    """Run all health checks, and return the response body of `/v1/cluster`.
+
+    `more` holds additional findings from the caller. With `needs_all`, a check that could not run is a warning.
+    """
     findings = [*more]
     if survey.is_outsider and not survey.leader:
         own_findings = [each for each in survey.own["findings"] if not each.get("member")]

@@ -1,4 +1,4 @@
-"""What the members' figures say about the service `backup`. Its own findings come with their statuses."""
+"""Extracts the backup service's progress from the leader's metrics. The service reports its findings itself."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["summary"]
 
 
 def summary(survey: Survey) -> dict[str, Any] | None:
-    """Return how far the leader's backups are; None if it makes none, or did not answer."""
+    """Return the leader's backup lag and the age of its last full backup; None if it reports neither."""
     figures = figure(survey.statuses.get(survey.leader or "", {}), "services", "backup") or {}
     if "unsaved_s" not in figures:
         return None

@@ -12,7 +12,7 @@ __all__ = ["findings", "without_settled_alarms"]
 
 LAG_ENTRIES_MAX: Final = 10_000
 BEHIND_S_MAX: Final = 60.0
-"""Both as in the alert `RaftkvMemberLags`."""
+"""Both thresholds match the alert `RaftkvMemberLags`."""
 NEWEST_FORMAT: Final = 10
 
 
@@ -86,13 +86,13 @@ def _spare_members(survey: Survey) -> Iterator[Finding]:
 
 
 def _other_nodes(survey: Survey) -> dict[str, Mapping[str, str]]:
-    """Return the findings about other nodes at members' addresses or with their ids, by the absent member's id."""
+    """Return, by member id, the findings that a different node is using that member's address or id."""
     told = (each for status in survey.answers.values() for each in status["findings"])
     return {each["member"]: each for each in told if each["check"] == "other_node"}
 
 
 def _has_other_directory(survey: Survey, node_id: str) -> bool:
-    """Whether the asked node is not ready because it refuses the data directory of this member."""
+    """Whether the queried node is not ready because it refuses the data directory of this member."""
     refusal = f" {node_id} is a member with another data directory"
     return any(refusal in reason for reason in survey.own.get("reasons", ()))
 
@@ -158,7 +158,7 @@ def _absences(survey: Survey) -> Iterator[Finding]:
 
 
 def _lag(survey: Survey) -> Iterator[Finding]:
-    """Without a leader, and for a member that is away, lag is no news."""
+    """Warn about reachable members that lag far behind. Skipped without a leader, when lag is expected."""
     remedy = "That is normal for a while after a pause. If it stays, its disk or network is too slow"
     for member in survey.members if survey.leader else ():
         node_id = member["node_id"]
@@ -173,8 +173,11 @@ def _lag(survey: Survey) -> Iterator[Finding]:
 
 
 def _digests(survey: Survey) -> Iterator[Finding]:
-    """Releases up to 0.1.5 compare digests only at every 1,024th entry, which an idle cluster never reaches. But then
-    its members stand at the same entry, so their current digests must be equal."""
+    """Report members whose state digest differs from the majority's at the same applied index.
+
+    Releases up to 0.1.5 compare digests only at every 1,024th entry, which an idle cluster never reaches. Its members
+    are at the same index, though, so their current digests can be compared here.
+    """
     told = (each for status in survey.answers.values() for each in status["findings"])
     found = [(each["summary"], each["member"]) for each in told if each["check"] == "digests"]
     observers = survey.observers
@@ -211,8 +214,10 @@ def _digests(survey: Survey) -> Iterator[Finding]:
 
 
 def without_settled_alarms(survey: Survey) -> Survey:
-    """Drop alarms about the digests of a member that knows its damage, as its own finding has the remedy, or that has
-    repaired itself. If it differed after that, it would be faulty."""
+    """Drop digest mismatch alarms about members that report their own corruption or have repaired it.
+
+    The member's own finding has the remedy. A mismatch after a repair marks the member as faulty.
+    """
     settled = [
         ("digests", node_id)
         for node_id, status in survey.answers.items()
@@ -253,8 +258,10 @@ def _releases(survey: Survey) -> Iterator[Finding]:
 
 
 def _configured_members(survey: Survey) -> Iterator[Finding]:
-    """A running cluster takes its members from the log, whatever `cluster.members` lists. But an address there
-    overrides the log's, so the files must agree on it."""
+    """Warn if a node's `cluster.members` gives a member another address than the Raft log does.
+
+    Membership comes from the log, but a configured address overrides the log's, so the files must agree on it.
+    """
     actual = {each["node_id"]: each["address"] for each in survey.members if each["role"] != "learner"}
     for node_id, status in survey.answers.items():
         configured = {each["node_id"]: each["address"] for each in status.get("configured_members", ())}

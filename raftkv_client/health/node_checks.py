@@ -10,10 +10,13 @@ from raftkv_client.health.survey import Finding, Status, Survey, figure, listed,
 __all__ = ["findings"]
 
 SPACE_FACTOR: Final = 2
-"""Times the threshold at which growth is refused. That may be a quarter of a small store, so no more than this."""
+"""Warn when free space is below this multiple of the threshold at which writes are refused.
+
+It is low because that threshold may be a quarter of a small store.
+"""
 SYNC_S_MAX: Final = 0.1
 WAITING_S_MAX: Final = 1.0
-"""Both as in the alert `RaftkvDiskSlow`."""
+"""Both thresholds match the alert `RaftkvDiskSlow`."""
 SYNCS_MIN: Final = 20
 """Fewer syncs say little about a disk."""
 
@@ -62,7 +65,7 @@ def _sync_times(node_id: str, status: Status) -> Iterator[Finding]:
 
 
 def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
-    """Judge the listeners beyond loopback. Release 0.1.2 only names those with neither a credential nor TLS."""
+    """Report non-loopback listeners without authentication or TLS. Release 0.1.2 lists only those lacking both."""
     exposed = {f"{each['name']} ({each['bind']})": each for each in status.get("exposed_listeners", ())}
     no_credential = [name for name, each in exposed.items() if not each["asks_for_credential"]]
     for name in dict.fromkeys([*no_credential, *status.get("insecure_listeners", ())]):
@@ -81,7 +84,7 @@ def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
 
 
 def _close(listener: str) -> tuple[str, str]:
-    """Return the remedy for an open listener, and its command."""
+    """Return the remedy text and the command for securing an unauthenticated listener."""
     if listener.startswith("raft "):
         return (
             "Make one secret, copy it to every node, and set cluster.secret_file there. Then restart all nodes "
@@ -96,7 +99,7 @@ def _close(listener: str) -> tuple[str, str]:
 
 
 def _gaps(survey: Survey) -> Iterator[Finding]:
-    """Say what could not be checked, so that silence is not taken for health."""
+    """Report the checks that could not run, so that missing data is not mistaken for health."""
     if survey.own.get("digest") == "":
         summary = "digests, listeners and the configuration were not checked"
         yield Finding("not_checked", "note", None, summary, "Only an admin may see them; use an admin's token")

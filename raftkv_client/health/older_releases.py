@@ -1,6 +1,6 @@
-"""Makes findings of the alarms and warnings of releases before 0.1.5, which sent them only as sentences.
+"""Converts the plain-text alarms and warnings of releases before 0.1.5 into structured findings.
 
-No other module may tell by its words what a sentence means. These words are released, so they never change.
+No other module may match on message texts. These texts are released, so they never change.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ _REMEDIES: Final = {
 
 
 def add_findings(survey: Survey) -> Survey:
-    """Return the survey with `findings` in every status that is not empty, and its alarms and warnings among them."""
+    """Return a copy of the survey in which old nodes' plain-text alarms and warnings are also listed as
+    `findings`.
+    """
     statuses = dict(survey.statuses)
     for node_id, status in survey.answers.items():
         findings = status.get("findings", ())
@@ -57,7 +59,7 @@ def _alarms(status: Status, voters: Sequence[str]) -> Iterator[dict[str, str]]:
 
 
 def _warnings(status: Status) -> Iterator[dict[str, str]]:
-    """Leave out those that the check of the listeners reports."""
+    """Convert an old node's warnings to findings, except those that the listener check already reports."""
     reported = list(status.get("insecure_listeners", ()))
     if any(each["name"] == "raft" for each in status.get("exposed_listeners", ())):
         reported.append("TLS: clients use it, but members")

@@ -1,4 +1,4 @@
-"""Passes on the findings that nodes make themselves, whatever their checks are."""
+"""Collects the health findings that the nodes include in their own status."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ __all__ = ["findings"]
 
 
 def findings(survey: Survey, made: Iterable[Finding]) -> Iterator[Finding]:
-    """Put the node's id before each summary. What several nodes report alike is one finding. An alarm or a
-    warning is left out if the same check has `made` such a finding from the statuses, as that one says more."""
+    """Yield the nodes' own findings, prefixed with their node ids and merged if identical.
+
+    An alarm or warning is omitted if `made` has a finding of the same check, which is more detailed.
+    """
     covered = {(finding.check, finding.severity) for finding in made}
     reporters: dict[Finding, list[str]] = {}
     space_alarms: set[Finding] = set()

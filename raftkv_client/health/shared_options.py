@@ -17,13 +17,15 @@ _KINDS: Final = {
     "sign_in": ("sign_ins", "sign-in", ", so its tokens are refused there"),
     "write_check": ("write_checks", "write check", ", so puts there pass it by"),
 }
-"""The kinds of plugins that must be alike: the name of the check, their own, and what follows if one is missing."""
+"""For each kind of plugin that must match on all members: check name, display name, and the effect if it is
+missing.
+"""
 
 Tables = Mapping[str, Mapping[str, str]]
 
 
 def findings(survey: Survey) -> Iterator[Finding]:
-    """Other tables may differ on purpose, so they only get a note."""
+    """Report plugins and options that differ between members. Differences that may be intended are only notes."""
     told = {node_id: status.get("shared_options", {}) for node_id, status in survey.answers.items()}
     compared: tuple[str, ...] = ()
     if not all(told.values()):
@@ -40,7 +42,7 @@ def findings(survey: Survey) -> Iterator[Finding]:
 
 
 def _checks(status: Status) -> Tables:
-    """This and the names of its services are all that release 0.1.4 tells, and all that others than admins see."""
+    """Return a node's write checks as option tables, for release 0.1.4 and non-admins, which get no checksums."""
     return {f"write_check.{name}": {"": each} for name, each in status.get("write_checks", {}).items()}
 
 

@@ -1,4 +1,4 @@
-"""What the checks read, and what they yield."""
+"""The input (`Survey`) and output (`Finding`) of the cluster health checks."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ class Finding(NamedTuple):
 
 
 class Survey(NamedTuple):
-    """The answers of a cluster's members at about one moment."""
+    """The statuses of a cluster's members, collected at about the same time."""
 
     asked: str
-    """The node that asked the others; "" if no node answered."""
+    """The node that collected the statuses; "" if no node responded."""
     statuses: Mapping[str, Status]
-    """By node id. Empty for a member that runs but cannot send its status; absent for one that did not answer."""
+    """By node id. Empty for a member that runs but cannot send its status; absent for one that did not respond."""
     members: Sequence[Member]
-    """As the leader sees them, or as the asked node does without a leader."""
+    """The member list as the leader sees it, or without a leader, as the queried node does."""
     has_asked_all: bool = True
-    """False if nobody asked the members that are not in `statuses`."""
+    """False if the members missing from `statuses` were not queried."""
 
     @property
     def own(self) -> Status:
@@ -69,7 +69,7 @@ class Survey(NamedTuple):
 
     @property
     def unreachable(self) -> list[str]:
-        """The members that cannot be reached. If the engine does not know that, those that were asked in vain."""
+        """The members that the engine reports as unreachable, or if it cannot tell, that did not send a status."""
         return [
             member["node_id"]
             for member in self.members
@@ -80,23 +80,24 @@ class Survey(NamedTuple):
 
     @property
     def is_outsider(self) -> bool:
-        """Whether the asked node takes no part in the cluster, so that its view of the members means nothing."""
+        """Whether the queried node was removed or is at a wrong address, so that its member list is unreliable."""
         return any(each["check"] in ("removed", "wrong_address") for each in self.own.get("findings", ()))
 
     @property
     def checking(self) -> list[str]:
-        """The members that are still finding out whether they would come back after a restart."""
+        """The members whose restart check, which tests whether they could start from their files, is still
+        running.
+        """
         return [node_id for node_id, status in self.answers.items() if status.get("restart_check") == "running"]
 
 
 def figure(status: Status, part: str, name: str) -> Any:
-    """Return one of a node's figures; None if it has no such figure."""
+    """Return a metric from a node's status by group and name; None if it is missing."""
     return status.get("figures", {}).get(part, {}).get(name)
 
 
 def log_syncs(status: Status) -> tuple[Any, Any]:
-    """Return how often a node has synced its log, and the seconds that this took; None for an engine that does not
-    say. The sidecar has its own log and names."""
+    """Return a node's number of log fsyncs and their total seconds; None if its engine does not report them."""
     if (syncs := figure(status, "consensus", "log_syncs")) is not None:
         return syncs, figure(status, "consensus", "log_sync_seconds")
     return figure(status, "consensus", "groups"), figure(status, "consensus", "sync_s_total")

@@ -1,1 +1,1 @@
-"""What both clients do, written once: generators that yield requests, without sockets, threads or tasks."""
+"""The sans-I/O logic that `Client` and `AsyncClient` share: generators that yield requests and receive responses."""

@@ -1,4 +1,4 @@
-"""Results that arrive in parts: ranges, page by page, and the changes of a watch. Clients iterate over both."""
+"""Sources of batched results for the clients' iterators: the pages of a range, and the changes of a watch."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ __all__ = ["PAGE", "RETRY_INTERVAL_S", "WAIT_S", "Batches", "Pages", "bounds", "
 T = TypeVar("T")
 PAGE: Final = 1_000
 WAIT_S: Final = 15.0
-"""How long a node may wait for changes before it answers. This also limits how late a hung node is noticed."""
+"""How long a node may wait for changes before it responds. This also limits how late a hung node is noticed."""
 RETRY_INTERVAL_S: Final = 0.5
 ANSWER_S: Final = 1.0
-"""How long after the caller's time limit an answer may still arrive."""
+"""How long after the caller's time limit a response may still arrive."""
 
 
 class Batches(Protocol[T]):
-    """The parts of a range or of a watch."""
+    """A source of result batches: the pages of a range, or the changes of a watch."""
 
     is_range: bool
     revision: int
@@ -34,14 +34,16 @@ class Batches(Protocol[T]):
 
     @property
     def has_reached_store(self) -> bool:
-        """Whether the next part continues on a store that was there before, and so must not create one."""
+        """Whether the store was contacted before. If so, later requests must not recreate a deleted `file:` store."""
 
     def begin(self) -> Steps[None]:
-        """Learn `revision` now. Otherwise, the first `next_batch` does."""
+        """Send the first request now, which sets `revision`. Otherwise the first `next_batch` does that."""
 
     def next_batch(self, wait: float = math.inf) -> Steps[list[T] | None]:
-        """Return the next part, or None at the end. `wait`: seconds to wait for changes, or for a node; the part is
-        empty if there are none. Raises RequestError."""
+        """Return the next batch, or None at the end.
+
+        The batch is empty if no change arrives within `wait` seconds. Raises RequestError.
+        """
 
 
 class Pages:
@@ -58,7 +60,10 @@ class Pages:
         timeout: float | None,
         is_patient: bool = False,
     ) -> None:
-        """`is_patient` is for the first page, as in `Call`. The others always are."""
+        """Prepare a range read. With `is_patient`, rate limit waits do not count towards the first page's timeout.
+
+        They never count for later pages.
+        """
         self._is_patient = is_patient
         self._operations = operations
         self._options = options
@@ -156,7 +161,7 @@ class WatchBatches:
         return []
 
     def _may_retry(self, error: RequestError) -> bool:
-        """Return whether a retry may help. If no node has ever answered, the address may be wrong."""
+        """Return whether a retry may help. If no node has ever responded, the address may be wrong."""
         return error.retryable and self._operations.nodes.have_answered
 
     def _begin(self, timeout: float | None = None) -> Steps[None]:
@@ -197,7 +202,7 @@ class WatchBatches:
         return changes
 
     def _difference(self, timeout: float | None) -> Steps[list[Change]]:
-        """Compare two lists to replace the changes that are no longer kept."""
+        """After a compaction, list the keys again and synthesize the missed changes from the difference."""
         entries, revision = yield from self._list(None, timeout, keys_only=False)
         keys = {entry.key: entry.revision for entry in entries}
         known = self._keys or {}

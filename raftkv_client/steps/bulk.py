@@ -89,7 +89,7 @@ def in_parts(
 def _execute(
     operations: Operations, waiting: Sequence[Operation], results: list[Any] | deque[Any], timeout: float | None
 ) -> Steps[int]:
-    """Send one part, in smaller transactions if the server refuses it as too large."""
+    """Send a batch of operations as one transaction, splitting it if the server rejects it as too large."""
     revision, maximum = 0, PART
     while waiting:
         try:

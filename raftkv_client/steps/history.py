@@ -1,4 +1,4 @@
-"""The past of the store: the versions of a key, the revision for a time, and reverts. Steps for both clients."""
+"""Requests for key history, revision look-up by time, and reverts, shared by `Client` and `AsyncClient`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Time = datetime | timedelta
 
 
 class Version(NamedTuple):
-    """The state in which one revision left a key."""
+    """One past version of a key: its value after a revision, with the time and the writer."""
 
     revision: int
     value: bytes | None
@@ -42,7 +42,7 @@ class Version(NamedTuple):
     time: datetime | None
     """In UTC, accurate to about a second. None if the change has no time, or none yet."""
     writer: str
-    """The user who made the change; empty if the caller was no user."""
+    """The user who made the change; empty if the request was not authenticated as a user."""
 
 
 class KeyRevert(NamedTuple):
@@ -63,7 +63,7 @@ class RevertPlan(NamedTuple):
     leased: list[str]
     """Keys that differ too, but are left alone because they have or had a lease."""
     transactions: int
-    """How many it takes to write the changes."""
+    """The number of transactions needed to write the changes."""
     missing_history: dict[str, int]
     """By how much an admin must first raise `history_revisions` and `history_bytes`; empty if the history is long
     enough. Otherwise the first transactions would push `to` out of it, and the others could not follow."""
@@ -124,7 +124,7 @@ def plan_revert(operations: Operations, prefix: Data, to: int | Time, *, timeout
 
 
 def check_room(plan: RevertPlan) -> None:
-    """Raise Compacted if the history is too short for the plan's own transactions."""
+    """Raise Compacted if the revert's own writes would compact its target revision before it is complete."""
     if plan.missing_history:
         amounts = " and ".join(f"{name} by at least {amount:,}" for name, amount in plan.missing_history.items())
         raise Compacted(
@@ -135,7 +135,7 @@ def check_room(plan: RevertPlan) -> None:
 
 
 def check_quotas(plan: RevertPlan, quotas: list[Quota]) -> None:
-    """Raise QuotaExceeded if the result does not fit, or a state on the way: parts go in the order of their keys."""
+    """Raise QuotaExceeded if the revert's result, or a state between its transactions, would exceed a quota."""
     require_room(quotas, [plan.changes])
     if plan.transactions > 1:
         require_room(quotas, zip(plan.changes), "the result would fit, so first revert the folders that shrink")

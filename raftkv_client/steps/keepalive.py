@@ -26,7 +26,7 @@ RENEWALS: Final = 3
 
 
 class Renewer:
-    """Renews all holds that have the same time to live. Any thread may add a hold, until it has ended."""
+    """Renews a group of leases with the same TTL in shared requests. Any thread may add a lease until it stops."""
 
     def __init__(
         self, operations: Operations, home: object, hold: Hold, lost: LostFlag[Any], life_min_s: float
@@ -38,7 +38,7 @@ class Renewer:
         self._every = hold.ttl / RENEWALS
         self._next = clock() + self._every
         self._stay_s = min(life_min_s, self._every / 10)
-        """While this is not 0, it goes on without holds."""
+        """While this is not 0, the renewer keeps running even without leases."""
         self.has_ended = False
         self._lock = threading.Lock()
         self.stop: Callable[[], object] = lambda: None
@@ -50,7 +50,7 @@ class Renewer:
         return list(self._holds.copy())
 
     def accept(self, home: object, hold: Hold, lost: LostFlag[Any]) -> bool:
-        """Take over a hold, and return True, unless the next round might come too late for it."""
+        """Add a lease and return True, unless this renewer is unusable or its next renewal might be too late."""
         if self._home != home:  # after a fork, the thread is gone and the lock may be stuck
             return False
         with self._lock:
@@ -68,7 +68,7 @@ class Renewer:
                 self.stop()
 
     def end(self) -> None:
-        """Report all holds as lost, because nothing renews them any more."""
+        """Mark all leases of this renewer as lost, because it has stopped."""
         with self._lock:
             self.has_ended = True
             for hold, lost in self._holds.items():
@@ -76,7 +76,7 @@ class Renewer:
                     lost.set()
 
     def rounds(self) -> Steps[None]:
-        """Renew until no holds are left. Failed renewals are retried until the holds expire."""
+        """Renew periodically until no leases are left. Failed renewals are retried until the leases expire."""
         if self._stay_s:
             yield Pause(self._stay_s)
             self._stay_s = 0.0
@@ -90,8 +90,7 @@ class Renewer:
                     yield from renew(self._operations, holds)
 
     def _held(self) -> list[Hold]:
-        """Drop the holds that were lost, and return the others. Under gevent, a forked child also runs this for its
-        parent's holds."""
+        """Drop the leases that are lost or inherited through a fork (as under gevent), and return the others."""
         self.check_home()
         with self._lock:
             self._holds = {hold: lost for hold, lost in self._holds.items() if not (lost or hold.is_inherited)}
@@ -100,19 +99,19 @@ class Renewer:
 
 
 class Renewers:
-    """Hands each hold of a client to the `Renewer` for its time to live."""
+    """Assigns each lease of a client to the `Renewer` for its TTL, starting a new one if needed."""
 
     def __init__(
         self, operations: Operations, start: Callable[[Renewer], Callable[[], object]], life_min_s: float = 0.0
     ) -> None:
-        """A renewer ends when its last hold leaves, but no sooner than `life_min_s` after its start."""
+        """Create the registry. A renewer stops with its last lease, but not before `life_min_s` after its start."""
         self._life_min_s = life_min_s
         self._operations = operations
         self._start = start
         self._latest: dict[float, Renewer] = {}
 
     def keep(self, home: object, hold: Hold, lost: LostFlag[Any]) -> Renewer:
-        """Renew a hold until `Renewer.leave`. Sets `lost` if it is lost."""
+        """Keep a lease alive until `Renewer.leave` is called. Sets `lost` if the lease is lost."""
         renewer = self._latest.get(hold.ttl)
         if renewer is None or not renewer.accept(home, hold, lost):
             renewer = Renewer(self._operations, home, hold, lost, 0.0 if is_uwsgi_master() else self._life_min_s)

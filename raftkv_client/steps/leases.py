@@ -1,4 +1,4 @@
-"""Leases, locks, semaphores and elections: the protocol of a holder, as steps without threads or tasks.
+"""The sans-I/O client protocol for acquiring, renewing and releasing leases, locks, semaphores and elections.
 
 This module and `keepalive.py` make sure that a holder notices in time when others may take over. The holder renews
 three times within each time to live, and before it starts work if it had to wait long. It counts that time from when
@@ -43,7 +43,7 @@ GIVE_UP_S: Final = 1.0
 INHERITED_POLL_S: Final = 0.1
 """Seconds between the checks of a child process that waits for the loss of its parent's lease."""
 _PROBE_CLAIMS_MAX: Final = 32
-"""If each waiter read the whole queue, the cost would be quadratic."""
+"""Limit on the queue entries that a waiter reads to check for its own. Reading all would have quadratic cost."""
 _PROBE_TIMEOUT_S: Final = 4.0
 
 _THREAD_CLAIMS: Final[WeakValueDictionary[tuple[int, int, str, str], set[Claim]]] = WeakValueDictionary()
@@ -51,22 +51,22 @@ _THREAD_CLAIMS: Final[WeakValueDictionary[tuple[int, int, str, str], set[Claim]]
 
 
 class WouldBlockLoop(Held, RuntimeError):
-    """A task would wait, with the blocking client, for another task of its event loop."""
+    """Raised if the blocking client would deadlock by waiting for a lock that a task of the same event loop holds."""
 
 
 class Hold:
     """A lease, from its grant until it is released or lost."""
 
     places = 1
-    """More than one in a semaphore."""
+    """The number of concurrent holders; more than one only for a semaphore."""
     is_exclusive = True
-    """False for a reader of a lock, and in a semaphore with several places."""
+    """False for a reader of a lock, and in a semaphore with several slots."""
     blocks_thread = True
-    """Whether the blocking client asks for it."""
+    """Whether the blocking client acquires this lease."""
     wait = 0.0
     """Seconds that a claim waits for other holders."""
     shows_liveness = True
-    """Whether it tells others that the program works, and so must end when the program's event loop hangs."""
+    """Whether the lease signals that the program is responsive, and so must expire when its event loop hangs."""
 
     def __init__(self, operations: Operations, ttl: Seconds) -> None:
         self.operations = operations
@@ -82,17 +82,17 @@ class Hold:
         self.has_expired = False
         """Whether its time had run out at `end`. The store may still have it, as leases do not age in an outage."""
         self.task: Task[Any] | None = None
-        """The task that asked for it."""
+        """The asyncio task that requested the lease."""
         self.block: FrameType | None = None
         """The frame whose `with` holds it."""
         self.refusal = ""
-        """Why a node refused the token of the last renewal, to end a message with."""
+        """A suffix for error messages if the last renewal failed authentication."""
         self.stall_s = 0.0
         """How long its event loop was blocked since the last renewal, if that was long."""
 
     @property
     def until(self) -> float:
-        """When it expires and others may take it, by `clock`."""
+        """The `clock()` time at which the lease expires unless it is renewed."""
         return self._until[0]
 
     @until.setter
@@ -101,16 +101,16 @@ class Hold:
 
     @property
     def is_inherited(self) -> bool:
-        """Whether it belongs to a parent process."""
+        """Whether the lease was inherited from a parent process through a fork."""
         return self._process != os.getpid()
 
     @property
     def needs_release(self) -> bool:
-        """Whether the store may still have it after `end`."""
+        """Whether the lease was given up locally but may still exist on the server."""
         return bool(self._unreleased)
 
     def copy_for(self, block: FrameType | None) -> Hold:
-        """Return a hold with the terms of this unused one, for a thread or task of this process to acquire."""
+        """Return a new, unacquired copy of this template. `block` is the frame of the `with` statement, if any."""
         hold = object.__new__(type(self))
         vars(hold).update(vars(self))
         hold._process, hold._until = os.getpid(), shared_float(-math.inf)
@@ -131,11 +131,13 @@ class Hold:
         self.until = call.sent + self.ttl
 
     def _read_grant(self, answer: Response) -> None:
-        """Store the lease as soon as the answer arrives: a caller that gives up now must still release it."""
+        """Record the lease id as soon as the response arrives, so that a caller that is cancelled now still
+        releases it.
+        """
         self.lease = document(answer)["lease"]
 
     def end(self) -> None:
-        """Stop holding it, without a request. May be called twice."""
+        """Mark the lease as no longer held, without sending a request. Idempotent."""
         was_removed = self.is_taken and self.until == -math.inf
         if self.lease and not was_removed:
             self.has_expired = self.is_taken and self.has_ended()
@@ -144,7 +146,7 @@ class Hold:
         self.task = None
 
     def release(self, timeout: float | None = None) -> Steps[bool]:
-        """End the lease, and remove it from the store. Returns False if somebody else had removed it.
+        """Revoke the lease on the server. Returns False if another client had already revoked it.
 
         If no node can be reached, the result is True and `needs_release` stays true. Another call then continues, as
         it does after a cancellation or an interrupt.
@@ -175,7 +177,10 @@ class Hold:
 
 
 def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
-    """Renew all holds with one request. Raises RequestError if that keeps failing until the first one expires."""
+    """Renew all the leases with one request.
+
+    Raises RequestError if that keeps failing until the first lease expires.
+    """
     leases = {hold.lease: hold for hold in holds if hold.lease}  # some may just have been released
     if not leases:
         return
@@ -226,7 +231,7 @@ class LostFlag(Generic[E]):
 
     @property
     def left(self) -> float:
-        """Seconds until it expires unless a renewal succeeds; minus infinity if the claim or lease was removed."""
+        """Seconds until the lease expires unless a renewal succeeds; minus infinity if it was revoked."""
         return self._hold.until - clock()
 
     def set(self) -> None:
@@ -234,7 +239,7 @@ class LostFlag(Generic[E]):
 
 
 class Claim(Hold):
-    """A claim to a lock, an election or a semaphore."""
+    """One client's leased entry in the queue of a lock, an election or a semaphore."""
 
     def __init__(
         self,
@@ -248,7 +253,7 @@ class Claim(Hold):
         holders: int | None = None,
         shared: bool = False,
     ) -> None:
-        """`wait`: seconds; None: without limit; 0: not at all. `holders`: how many can hold a semaphore at a time."""
+        """Describe the request. `wait` is in seconds, or None for no limit; `holders` is a semaphore's capacity."""
         super().__init__(operations, ttl)
         self.what = repr(name)
         self.places = int(holders or 1)
@@ -260,7 +265,7 @@ class Claim(Hold):
         self._terms = {"holders": holders, "shared": "true" if shared else None}
         self.wait = math.inf if wait is None else seconds(wait)
         self._pending_key = ""
-        """The idempotency key of a request that is not answered yet."""
+        """The idempotency key of a request that has no response yet."""
         self._thread_claims: set[Claim] = set()
         self.token = 0
         """The fencing token. 0 for a semaphore: it has several holders, and fencing would exclude all but the
@@ -273,12 +278,12 @@ class Claim(Hold):
         return compare(f"{self._prefix}{self.lease}", "create_revision", "=", revision)
 
     def is_locked(self) -> Steps[bool]:
-        """Ask the store whether anybody holds it."""
+        """Query the store for whether any client holds the lock."""
         call = Call(Request("GET", self._path), lambda answer: bool(document(answer)["holders"]), timeout=None)
         return attempts(self.operations.nodes, call, self.operations.timeout)
 
     def acquire(self, *, blocking: bool = True) -> Steps[None]:
-        """Return once the claim is held. Raises Held after its time to wait, or without `blocking` at once."""
+        """Wait until the lock is acquired. Raises Held after `wait` seconds, or at once if not `blocking`."""
         wait = self.wait if blocking else 0.0
         nodes = self.operations.nodes
         store = nodes.local.address if nodes.local else str(nodes)
@@ -297,8 +302,11 @@ class Claim(Hold):
         claims.add(self)
 
     def _find_blocked_holders(self, claims: set[Claim]) -> list[Claim]:
-        """Return those claims of this thread whose holders may be unable to run while this claim waits, if they take
-        all places. A task may run inside a block of the blocking client."""
+        """Detect a self-deadlock: return this thread's own claims if they fill the lock and may be blocked by this
+        wait.
+
+        A task may run inside a `with` block of the blocking client.
+        """
         blocked = []
         for claim in claims.copy():
             if (self.blocks_thread or claim.blocks_thread or claim.task is self.task) and not claim.has_ended():
@@ -306,7 +314,10 @@ class Claim(Hold):
         return blocked if len(blocked) >= self.places else []
 
     def _report_own_wait(self, holders: list[Claim], wait: float) -> None:
-        """Raise Held if the wait could never end. Otherwise warn, as another thread may release an earlier claim."""
+        """Raise Held if the caller would wait for its own lock forever.
+
+        Otherwise warn, as another thread may release it.
+        """
         if self.blocks_thread and self.task:
             other_tasks = {each.task for each in holders} - {self.task}
             if any(task and task.get_loop() is self.task.get_loop() for task in other_tasks):
@@ -355,7 +366,10 @@ class Claim(Hold):
             raise
 
     def _call(self, wait: float, timeout: float | None) -> Call[None]:
-        """Retries share an idempotency key: after a lost answer, a second claim would compete with the first."""
+        """Build the lock request.
+
+        Retries share an idempotency key, so that a lost response creates no second queue entry.
+        """
         holder = self._holder or f"{gethostname()}:{self._process}"
 
         def request(wait: float) -> Request:
@@ -369,7 +383,7 @@ class Claim(Hold):
         return call
 
     def _may_be_queued(self, holder: str) -> Steps[bool]:
-        """Return False if the store has no claim of this holder: a hung node never made it, or has let it expire."""
+        """Return False if the lock's queue has no entry of this holder, which indicates that the node has hung."""
         target = f"/v1/kv{query(prefix=self._prefix, limit=_PROBE_CLAIMS_MAX)}"
         request = Request("GET", target, {"connection": "close"})  # or each waiter would keep two connections
         call = Call(request, partial(_may_list_holder, holder), timeout=_PROBE_TIMEOUT_S)
@@ -414,8 +428,10 @@ def _may_list_holder(holder: str, answer: Response) -> bool:
 
 
 def _is_running(block: FrameType | None) -> bool:
-    """Return whether the caller is inside that frame. A generator may pause in its `with`, and end it on another
-    thread, as the dependencies of FastAPI do."""
+    """Return whether the caller runs within the stack frame `block`.
+
+    A generator may pause in its `with`, and end it on another thread, as the dependencies of FastAPI do.
+    """
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame is not block:
         frame = frame.f_back

@@ -1,12 +1,12 @@
-"""Keeps a copy of a prefix current, as steps without threads or tasks. `view.py` and `async_view.py` drive them.
+"""The sans-I/O logic that keeps a local cache of a prefix up to date. `view.py` and `async_view.py` drive it.
 
 Why not a plain watch?
 
 - A silent watch proves nothing: its node may be cut off, hung or behind. So the follower regularly asks for the
   store's revision with a linearizable read. Once the copy has that revision, it is as fresh as that request.
-- Changes only fit the store that the copy was read from. After a failed request, another store may answer at the same
-  address, with the same revisions: one that was wiped, or put back from a disk image. So the follower then lists the
-  keys again, as it does after a compaction and in a new epoch.
+- Changes only fit the store that the copy was read from. After a failed request, another store may respond at the
+  same address, with the same revisions: one that was wiped, or put back from a disk image. So the follower then lists
+  the keys again, as it does after a compaction and in a new epoch.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ __all__ = ["Follower", "State", "log"]
 
 V = TypeVar("V")
 ANSWER_S: Final = 5.0
-"""How long the store may take to answer before it counts as lost."""
+"""How long the store may take to respond before the view counts as disconnected."""
 REFUSED_RETRY_S: Final = 2.0
-"""The longest pause after a refusal that only a person can end, such as a withdrawn right."""
+"""The longest backoff after an error that only an operator can fix, such as a revoked permission."""
 
 log: Final = logging.getLogger("raftkv_client")
 
 
 class State(NamedTuple):
-    """All that a follower knows. It is replaced as a whole, so no thread or forked child sees half of it."""
+    """A view's cached data and freshness. It is replaced atomically, so no thread or child sees a partial update."""
 
     snapshot: Snapshot[object]
     epoch: str
@@ -56,11 +56,11 @@ class _Page(NamedTuple):
 
 
 class _Diverged(Exception):
-    """Changes can no longer bring the copy up to date."""
+    """Raised if the cache cannot be updated from the change feed, so all keys must be listed again."""
 
 
 class Follower(Generic[V]):
-    """A copy of a prefix. One thread or task at a time may drive it; any may read its attributes."""
+    """Maintains the local cache of a prefix for a view. One thread or task drives it; any may read its attributes."""
 
     def __init__(self, operations: Operations, prefix: Data, decode: Callable[[bytes], V], interval: Seconds) -> None:
         if not callable(decode):
@@ -75,7 +75,7 @@ class Follower(Generic[V]):
         self.prefix = octets(prefix).decode("utf-8", "surrogateescape")
         self.state = State(Snapshot(0, {}, {}, {}), "", -math.inf, frozenset())
         self.error: RequestError | None = None
-        """Why the store was lost; None again once the copy has caught up."""
+        """The error that interrupted the updates; None again once the cache has caught up."""
         self.changes_in_place = False
         """Saves a copy of all keys at each change, but alters earlier snapshots. For a reader of single keys."""
         self._must_list = False
@@ -102,7 +102,7 @@ class Follower(Generic[V]):
                     raise
 
     def advance(self) -> Steps[None]:
-        """Replace `state` at most once, within about `interval` if the store answers. Raises no RequestError."""
+        """Poll the store once and update `state`, within about `interval`. Request errors are stored in `error`."""
         try:
             if self._must_list:
                 yield from self._read_revision()  # a cheap request, which fails sooner than a list would
@@ -171,13 +171,15 @@ class Follower(Generic[V]):
         self._publish(State(draft.finish(page.revision), epoch or page.epoch, fresh_at, frozenset(draft.changed)))
 
     def _check_continues(self, page: _Page) -> None:
-        """Raise _Diverged if the answer is not from the store that the copy was read from."""
+        """Raise _Diverged if the response has another epoch or an older revision than the cache, as after a
+        restore.
+        """
         is_other_epoch = page.epoch and self.state.epoch and page.epoch != self.state.epoch
         if is_other_epoch or page.revision < self.state.snapshot.revision:
             raise _Diverged
 
     def _read_revision(self) -> Steps[_Page]:
-        """Ask for the store's revision. The read is linearizable, and within the prefix that the caller may read."""
+        """Fetch the store's revision. The read is linearizable, and within the prefix that the caller may read."""
         return self._ask(f"/v1/kv{query(**self._bounds, limit=1, keys_only='true')}", 0.0)
 
     def _read_changes(self, wait: float | None) -> Steps[_Page]:

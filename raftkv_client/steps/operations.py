@@ -1,4 +1,4 @@
-"""The operations of both clients. Each method returns steps that a driver executes.
+"""The key-value requests of `Client` and `AsyncClient`, as sans-I/O generators that a connection pool drives.
 
 The methods of `Client` with the same names describe them. Every operation takes `timeout`, in seconds for the whole
 call including retries; None means the client's.
@@ -33,7 +33,9 @@ GET_MANY_MAX: Final = 1_024
 
 
 class Operations:
-    """Requests to the store, as steps that each client executes in its own way."""
+    """Builds the sans-I/O request generators that the blocking and the asyncio client each drive with their own
+    pool.
+    """
 
     def __init__(self, nodes: Nodes, timeout: float) -> None:
         self.nodes = nodes

@@ -1,4 +1,4 @@
-"""Quotas on prefixes, and the space that folders take. Steps for both clients."""
+"""Requests for quotas and per-prefix usage, shared by `Client` and `AsyncClient`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Limit = int | EllipsisType | None
 
 
 class Usage(NamedTuple):
-    """The keys of a folder, and the bytes of those keys and their values."""
+    """The number of keys below a prefix, and the total size of those keys and their values."""
 
     prefix: str
     keys: int
@@ -29,7 +29,7 @@ class Usage(NamedTuple):
 
 
 class Quota(NamedTuple):
-    """The use of a prefix, and its limits; None: no limit."""
+    """The current usage of a prefix and its limits. None means no limit."""
 
     prefix: str
     keys: int
@@ -37,7 +37,7 @@ class Quota(NamedTuple):
     keys_max: int | None
     bytes_max: int | None
     counting: bool
-    """The quota is new: its use is too low so far, and it refuses nothing."""
+    """True while a new quota's usage is still being counted. Until then the quota is not enforced."""
 
 
 def quotas(operations: Operations, *, timeout: float | None) -> Steps[list[Quota]]:
@@ -47,7 +47,7 @@ def quotas(operations: Operations, *, timeout: float | None) -> Steps[list[Quota
 
 
 def known_quotas(operations: Operations, *, timeout: float | None) -> Steps[list[Quota]]:
-    """Like `quotas`, also at a node before 0.1.4."""
+    """Return the quotas, or an empty list if the node predates quotas (0.1.4)."""
     try:
         return (yield from quotas(operations, timeout=timeout))
     except RequestError as error:
@@ -86,7 +86,10 @@ def usage(operations: Operations, prefix: Data, *, timeout: float | None) -> Ste
 def require_room(
     known: Sequence[Quota], parts: Iterable[Iterable[tuple[Data, bytes | None, bytes | None]]], remedy: str = ""
 ) -> None:
-    """Raise QuotaExceeded if one of these transactions would. Each has keys, with their values before and after."""
+    """Raise QuotaExceeded if applying the transactions in `parts` in order would exceed a quota.
+
+    Each transaction lists keys with their values before and after.
+    """
     by_prefix = {octets(each.prefix): each for each in known if not each.counting}
     lengths = {len(prefix) for prefix in by_prefix}
     growth: Counter[tuple[bytes, str]] = Counter()

@@ -1,8 +1,8 @@
 """The options and requests that `raftkv token` and `raftkv role` share.
 
-Each command asks the management listener of any node. With --config it uses the socket of a node on this machine
-instead, which needs no token; that is how the first admin gets one. Only the server can do that, so it passes
-a `Local` function as the object of the command's context.
+Each command sends its request to the management listener of any node. With --config it uses the socket of a node on
+this machine instead, which needs no token; that is how the first admin gets one. Only the server can do that, so it
+passes a `Local` function as the object of the command's context.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _TIMEOUT_S: Final = 45.0
 
 Call = Callable[[Any], Awaitable[dict[str, Any]]]
 Local = Callable[[Path, Call], Any]
-"""Runs a call on the `Administration` of the node with this configuration, and returns its answer."""
+"""Runs a call on the `Administration` of the node with this configuration, and returns its result."""
 
 Name = Annotated[str, typer.Argument(help="The user's name.", show_default=False)]
 Read = Annotated[
@@ -78,7 +78,7 @@ def collect_rules(team: list[str] | None, read: list[str] | None, write: list[st
 
 
 def ask_node(connect: Connect, context: typer.Context, config: Path | None, request: Request, call: Call) -> Any:
-    """Return a node's answer to the request, or with --config to the equivalent call over its socket."""
+    """Send `request` over HTTP, or with --config run `call` over the local node's socket. Return the response."""
     if not config:
         return _send(connect, request)
     if context.obj is None:
@@ -87,7 +87,7 @@ def ask_node(connect: Connect, context: typer.Context, config: Path | None, requ
 
 
 def _send(connect: Connect, request: Request) -> Any:
-    """Send a request. A change is sent only once: a repeated `add` would make a token that nobody sees."""
+    """Send a request. A change is sent only once: a repeated `add` would create a token that is never displayed."""
     method = request.method
     query = urlencode(request.query or {}, doseq=True, errors="surrogateescape")
     target = f"{request.path}?{query}" if query else request.path
@@ -100,7 +100,7 @@ def _send(connect: Connect, request: Request) -> Any:
 
 
 def describe_rules(holder: dict[str, Any]) -> list[str]:
-    """Name the rules of a user or a role, for a table."""
+    """Format the read and write permissions of a user or role for a table."""
     return [f"{right} {shlex.quote(rule)}" for right in ("write", "read") for rule in holder[right]]
 
 

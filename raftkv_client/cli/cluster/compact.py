@@ -1,4 +1,4 @@
-"""`raftkv compact`: drops the history, through the management listener of any node."""
+"""`raftkv compact`: discards old revisions, through the management listener of any node."""
 
 from __future__ import annotations
 

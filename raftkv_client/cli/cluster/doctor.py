@@ -1,4 +1,4 @@
-"""`raftkv doctor`: checks every member, and says what to do about each finding."""
+"""`raftkv doctor`: checks every member, and prints a remedy for each finding."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ __all__ = ["doctor"]
 _COLOURS: Final = {"critical": "red", "warning": "yellow", "note": None}
 _INDENT: Final = 10
 _PATIENCE_S: Final = 60.0
-"""For members that are checking their files, which takes a second on an idle machine."""
+"""How long to wait for members that are checking their files. That takes a second on an idle machine."""
 
 Scrub = Annotated[
     bool, typer.Option("--scrub", help="First have every member check its whole store, and wait for that.")
@@ -71,7 +71,10 @@ def doctor(
 
 
 def _wait_for_scrubs(ask: Callable[[], Survey]) -> None:
-    """Wait without a limit: a scrub takes as long as the store is large."""
+    """Poll until no member is running a scrub (an integrity check).
+
+    There is no timeout, as large stores take long.
+    """
     said: list[str] = []
     while True:
         states = {name: status.get("scrub", {}).get("state") for name, status in ask().statuses.items()}
@@ -87,7 +90,7 @@ def _wait_for_scrubs(ask: Callable[[], Survey]) -> None:
 
 
 def _finished(ask: Callable[[], tuple[Survey, list[Finding]]]) -> tuple[Survey, list[Finding]]:
-    """Ask again while a member is still checking. Each question waits up to two seconds for that."""
+    """Poll the members until all have finished their self-checks. Each request waits up to two seconds for that."""
     deadline = time.monotonic() + _PATIENCE_S
     while (found := ask())[0].checking and time.monotonic() < deadline:
         time.sleep(0.1)

@@ -1,4 +1,4 @@
-"""Adapts the doctor's remedies to a cluster from `raftkv init`, whose folder must know of every change."""
+"""Rewrites `raftkv doctor`'s remedies for clusters that are managed through a `raftkv init` directory."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ _OF_OPTIONS: Final = re.compile(
 
 
 def use_folder(report: dict[str, Any]) -> None:
-    """Rewrite the findings, if the variables of admin.env lead to this cluster's folder."""
+    """Rewrite the remedies in `report` to use `raftkv init` and `deploy`, if the environment variables point to
+    this cluster's deployment directory.
+    """
     folder, choices = Path(os.environ.get("RAFTKV_CA_FILE", "")).parent, ""
     with suppress(OSError):  # there is no such folder
         hosts = {path.name: path.read_text("utf-8", "replace").strip() for path in folder.glob("hosts/node*[0-9]")}

@@ -1,4 +1,4 @@
-"""The limits of a user, as people type and read them."""
+"""Parses and formats per-user limits, such as `200/s`, for the command line."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ def _read_members(connect: Connect) -> Members:
 
 
 def _change(connect: Connect, method: str, path: str, timeout_s: float, **parameters: str) -> None:
-    """Request a change. Raises the node's error."""
+    """Send a membership or leadership change to the management API. Raises the error that the node returns."""
     target = f"{path}?{urlencode({**parameters, 'timeout_s': f'{timeout_s:g}'})}"
     try:
         with connect(timeout=timeout_s + _GRACE_S) as db:
@@ -142,7 +142,7 @@ def promote(connect: Connect, node_id: NodeId, *, as_json: Json = False, timeout
 @app.command()
 @management_command
 def demote(connect: Connect, node_id: NodeId, *, as_json: Json = False, timeout: Timeout = CHANGE_S) -> None:
-    """Make a voter an observer. A leader first hands over to another member."""
+    """Make a voter an observer. A leader first transfers leadership to another member."""
     _set_role(_example(connect, f"demote {node_id}"), node_id, "observer", timeout, as_json=as_json)
 
 
@@ -184,8 +184,11 @@ def replace_member(
 
 
 def _admit(connect: Connect, timeout_s: float | None, **parameters: str) -> None:
-    """Add a member. Retries until the timeout, as the new node may still be starting; every step can be repeated, and
-    a copy goes on meanwhile."""
+    """Add a member.
+
+    Retries until the timeout, as the new node may still be starting; the request is idempotent, and a snapshot
+    transfer continues between retries.
+    """
     with connect():  # fails at once if the address is wrong
         pass
     began, left_s = time.monotonic(), timeout_s or ADD_S
@@ -205,8 +208,10 @@ def _admit(connect: Connect, timeout_s: float | None, **parameters: str) -> None
 
 
 def _check_newcomer(old: str, new: str, address: str, found: Members) -> None:
-    """Raise InvalidRequest if NEW is already a member, unless the same replacement was interrupted: then it is at
-    ADDRESS, or at OLD's by default."""
+    """Raise InvalidRequest if `new` is already a member, unless this resumes an interrupted replacement.
+
+    In that case `new` is listed at `address`, or by default at the address of `old`.
+    """
     known = {each["node_id"]: each["address"] for each in found if each["role"] != "learner"}
     if new not in known or known[new] == (address or known.get(old)):
         return
@@ -233,7 +238,10 @@ def remove(
     as_json: Json = False,
     timeout: Timeout = CHANGE_S,
 ) -> None:
-    """Remove a member for good; its node id cannot be used again. A leader first hands over to another member."""
+    """Remove a member permanently; its node id cannot be used again.
+
+    A leader first transfers leadership to another member.
+    """
     connect = _example(connect, f"remove {node_id}")
     with progress(f"removing {node_id}"):
         _change(connect, "DELETE", "/v1/members", timeout, node_id=node_id, **({"force": "true"} if force else {}))

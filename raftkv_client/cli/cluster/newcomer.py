@@ -1,4 +1,4 @@
-"""Follows a node that is being added, for `raftkv members add` and `replace`."""
+"""Displays the catch-up progress of a joining node, for `raftkv members add` and `replace`."""
 
 from __future__ import annotations
 
@@ -27,8 +27,7 @@ _REPEAT_S: Final = 30.0
 
 
 class Newcomer:
-    """Shows how far a new member is: as a bar on a terminal, and elsewhere as a line for each step, which is repeated
-    with new figures now and then."""
+    """Displays a new member's catch-up progress: a bar on a terminal, and periodic log lines elsewhere."""
 
     def __init__(self, node_id: str, connect: Connect, show: ShowProgress) -> None:
         self._node_id = node_id
@@ -39,11 +38,11 @@ class Newcomer:
         """The step, text and time of the last line."""
         self._copy: Mapping[str, Any] | None = None
         self._failure = ""
-        """Why its copies fail, as the leader says."""
+        """The leader's report of why snapshot transfers to the new member fail."""
         self._surveyed_at = -math.inf
         self._done_bytes, self._lag = 0, math.inf
         self.advanced_at = time.monotonic()
-        """When it last came further than ever before."""
+        """When the new member last made progress."""
 
     @contextmanager
     def watched(self) -> Iterator[None]:
@@ -102,10 +101,10 @@ class Newcomer:
             self.say("copy", f"{node_id}: copying the store")
 
     def _survey(self) -> None:
-        """Ask all members, but no more often than the leader learns something new."""
+        """Fetch the snapshot transfer's progress from the cluster status, at most once per `_SURVEY_INTERVAL_S`."""
         if time.monotonic() >= self._surveyed_at + _SURVEY_INTERVAL_S:
             self._surveyed_at, self._copy = time.monotonic(), None
-            with suppress(ClientError), self._connect() as db:  # a token that only lets nodes join may not ask
+            with suppress(ClientError), self._connect() as db:  # a join token lacks the permission for this request
                 survey = ask_node(db)
                 self._copy = copy_to(survey, self._node_id)
                 findings = survey.statuses.get(survey.leader or "", {}).get("findings", ())

@@ -56,7 +56,7 @@ def set_quota(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Create a quota or change its limits, and show its use.
+    """Create a quota or change its limits, and show its usage.
 
     A limit that you leave out stays as it is. Nothing is deleted if the keys
     are beyond the limit already; they just cannot grow.
@@ -81,7 +81,7 @@ def set_quota(
 @app.command("list")
 @client_command
 def list_quotas(connect: Connect, *, team: Team = None, as_json: Json = False) -> None:
-    """Show quotas with their use. A user that is no admin sees those of its own keys."""
+    """Show quotas with their usage. A non-admin user sees only the quotas on its own keys."""
     prefixes = (b"",) if team is None else tuple(_prefixes(None, team))
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
         _show([each for each in db.quotas() if octets(each.prefix).startswith(prefixes)], as_json=as_json)
@@ -100,7 +100,7 @@ def remove(connect: Connect, prefix: Prefix = None, *, team: Team = None, as_jso
 
 
 def as_row(found: Quota | Usage) -> dict[str, Any]:
-    """Return it as in the HTTP API."""
+    """Convert a quota or a usage record to the JSON object that the HTTP API uses."""
     row: dict[str, Any] = {}
     put_octets(row, "prefix", found.prefix)
     return row | dict(zip(found._fields[1:], found[1:], strict=True))

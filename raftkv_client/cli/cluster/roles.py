@@ -1,4 +1,4 @@
-"""`raftkv role`: named sets of rules, and the users that hold them."""
+"""`raftkv role`: manages named sets of permissions, and grants them to users."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def add(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Create a role, or add rules to it. All its holders get them."""
+    """Create a role, or add permissions to it. They apply to all users that have the role."""
     rules = collect_rules(team, read, write)
     request = Request("POST", f"/v1/roles/{quoted(role)}", document=rules)
     done = ask_node(connect, context, config, request, lambda users: users.add_role(role, **rules))
@@ -68,7 +68,7 @@ def grant(
 @app.command("list")
 @management_command
 def list_roles(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
-    """Show all roles with their rules and holders."""
+    """Show all roles with their permissions and users."""
     request = Request("GET", "/v1/roles")
     found = ask_node(connect, context, config, request, lambda users: users.list_roles())
     if as_json:
@@ -84,7 +84,7 @@ def list_roles(connect: Connect, context: typer.Context, *, config: Config = Non
 def revoke(
     connect: Connect, context: typer.Context, role: Role, name: Name, *, config: Config = None, as_json: Json = False
 ) -> None:
-    """Take a role from a user.
+    """Revoke a role from a user.
 
     Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
     """
@@ -107,7 +107,7 @@ def remove(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Remove a role, or only the rules that the options select. --read also takes the same rule for writing.
+    """Remove a role, or only the permissions that the options select. --read also removes write permission.
 
     Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
     """

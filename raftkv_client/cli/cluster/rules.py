@@ -1,6 +1,6 @@
-"""Rules as people type them: those that `--team` stands for, and warnings about those that mislead.
+"""Expands `--team` into key patterns, and warns about permission patterns that match less than they seem to.
 
-Locks, elections and semaphores are keys `KIND/NAME/LEASE`, in which a `/` of NAME is `%2F`. Nobody should have to
+Locks, elections and semaphores are keys `KIND/NAME/LEASE`, in which a `/` of NAME is `%2F`. Users should not have to
 know that to give a team its locks.
 """
 
@@ -18,7 +18,7 @@ _KINDS: Final = ("locks", "elections", "semaphores")
 
 
 def team_rules(teams: Iterable[str]) -> list[str]:
-    """Return the rules for the keys, locks, elections and semaphores whose names begin with `TEAM/`."""
+    """Return the permission patterns for the keys, locks, elections and semaphores whose names begin with `TEAM/`."""
     rules = []
     for team in teams:
         if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}", team):
@@ -32,7 +32,7 @@ def team_rules(teams: Iterable[str]) -> list[str]:
 
 
 def warning_for(rule: str) -> str:
-    """Say what a valid rule allows, if that is less than it seems to; otherwise return ""."""
+    """Return a warning if a permission pattern matches fewer keys than it seems to; otherwise return ""."""
     kind, _, rest = rule.partition("/")
     if rule != rule.strip(" '\""):
         return f"the spaces or quotes around {rule!r} are part of the rule, so only keys that have them match"

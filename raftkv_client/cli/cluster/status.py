@@ -58,7 +58,7 @@ def status(
 
 
 def _facts(own: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """The most important facts of the asked node's status."""
+    """Return the label and value of each summary line for the queried node's status."""
     reasons = "; ".join(own.get("reasons", ()))
     state = "ready" if own.get("ready") else f"not ready: {reasons or 'no reason given'}"
     facts = [
@@ -99,7 +99,7 @@ def _backups(backups: Mapping[str, Any] | None) -> list[tuple[str, str]]:
 
 
 def _reach(own: Mapping[str, Any]) -> str:
-    """How far back the history reaches; nothing if the node is older, or no change has a time."""
+    """Format the age of the oldest retained revision, as in ", 3 h back"; "" if the node does not report it."""
     reach_s = own.get("history", {}).get("reach_s")
     if reach_s is None:
         return ""

@@ -28,7 +28,7 @@ NO_LEADER: Final = "names_unconfirmed"
 
 
 def ask_locally(context: typer.Context, config: Path, **options: bool) -> Survey:
-    """Ask the node on this machine through its socket. Raises Unavailable if it does not run."""
+    """Fetch all members' statuses through the local node's socket. Raises Unavailable if that node is not running."""
     if context.obj is None:
         raise InvalidRequest("--config needs the server, 0.1.3 or newer, on the node's machine; use --url here")
     return Survey(*cast(Local, context.obj)(config, **options))
@@ -36,8 +36,10 @@ def ask_locally(context: typer.Context, config: Path, **options: bool) -> Survey
 
 @contextmanager
 def suggesting_config(command: str) -> Iterator[None]:
-    """If a node without a leader refuses the token, name the way that needs none. With several URLs, the last error
-    is often that of a node that is down."""
+    """Suggest --config, which needs no token, if nodes are unreachable or cannot verify tokens without a leader.
+
+    With several URLs, the last error is often that of a node that is down.
+    """
     try:
         yield
     except Unavailable as error:
@@ -48,8 +50,11 @@ def suggesting_config(command: str) -> Iterator[None]:
 
 
 def ask_node(db: CliClient, *, needs_right: bool = False) -> Survey:
-    """Ask one node about all members. If the node is too old for that, or the caller lacks the right `metrics` and
-    `needs_right` is not set, the survey has only that node's status and the list of members."""
+    """Fetch all members' statuses through one node.
+
+    If the node is too old for that, or the user lacks the `metrics` permission and `needs_right` is not set, the
+    result has only that node's status and the member list.
+    """
     try:
         found = db.ask("GET", "/v1/cluster?statuses=true", read=document)
     except RequestError as error:
@@ -69,8 +74,11 @@ def without_unused_ports(db: CliClient, members: list[Any]) -> list[Any]:
 
 
 def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
-    """Ask each URL for its node's status, and the best of these nodes about all members. Also returns what is wrong
-    with the URLs. If no node sends its status, raises an error, preferably that of a node that answered."""
+    """Fetch the status at each URL, then all members' statuses through the healthiest node.
+
+    Also returns findings about the URLs. If no node returns a status, raises an error, preferably that of a node that
+    responded.
+    """
     answers = _statuses_by_url(connect)
     statuses = {url: answer for url, answer in answers.items() if not isinstance(answer, ClientError)}
     errors = {url: answer for url, answer in answers.items() if isinstance(answer, ClientError)}
@@ -105,7 +113,7 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
     try:
         with connect(url=best) as db:
             survey = ask_node(db, needs_right=True)
-    except Unavailable as error:  # it has failed just now, and what it said before still counts
+    except Unavailable as error:  # the node has just failed, so use its earlier status
         findings.append(_failed(best, error))
         own = statuses[best]
         survey = Survey(own["node_id"], {own["node_id"]: own}, own["members"], has_asked_all=False)
@@ -119,7 +127,7 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
 
 
 def _statuses_by_url(connect: Connect) -> dict[str, dict[str, Any] | ClientError]:
-    """Ask all URLs at the same time, each once."""
+    """Request the status from all URLs concurrently, without retries."""
     found: dict[str, dict[str, Any] | ClientError] = {}
 
     def ask(url: str) -> None:
@@ -151,7 +159,7 @@ def _has_no_leader(error: ClientError) -> bool:
 
 
 def _why_not_ready(connect: Connect, url: str, error: ClientError) -> str:
-    """Return what a node that refuses tokens tells everybody, such as for whom it waits; "" if nothing."""
+    """Return the reason from a leaderless node's unauthenticated `/health` route, or "" if there is none."""
     if _has_no_leader(error):
         with suppress(ClientError, ValueError, KeyError), connect(url=url) as db:
             return str(json.loads(db.exchange_once("GET", "/health").body)["reason"])

@@ -1,4 +1,4 @@
-"""`raftkv token`: users, their rights, limits and tokens."""
+"""`raftkv token`: manages users, their permissions, limits and tokens."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def remove(
 
     Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
     """
-    if token_id == "":  # most likely an unset shell variable, which must not remove the whole name
+    if token_id == "":  # most likely an unset shell variable, which must not remove the whole user
         raise InvalidRequest("--id is empty; give a token's id, or leave the option out to remove the whole user")
     given = collect_rules(team, read, write)
     given |= {"admin": admin, "metrics": metrics, "subject": subject} | ({"backup": True} if backup else {})
@@ -174,7 +174,7 @@ def revoke(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """End all exchanged tokens of an issuer or a person, under every user.
+    """Revoke all tokens that were obtained by exchanging an issuer's or a person's external tokens, for every user.
 
     Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
     """
@@ -206,7 +206,7 @@ def limit(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Limit what a user may use. Limits that are not given stay as they are.
+    """Set a user's rate and resource limits. Limits that are not given stay as they are.
 
     Each node counts rates and watches for itself; leases count for the cluster. Admins are never limited.
     """
@@ -235,7 +235,7 @@ def can(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Say whether a user has a permission, and by which rule. Exit code 1 if it does not."""
+    """Check whether a user has a permission, and print the matching key pattern. Exit code 1 if it does not."""
     asked = {"name": name, "right": right, **({"key": key} if key else {})}
     request = Request("GET", "/v1/can", asked)
     found = ask_node(connect, context, config, request, lambda users: users.can(name, right, os.fsencode(key)))

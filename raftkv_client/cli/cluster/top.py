@@ -1,4 +1,4 @@
-"""`raftkv top`: what each caller uses, over the whole cluster."""
+"""`raftkv top`: request rates, watches and leases per user, over the whole cluster."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def top(
     once: Annotated[bool, typer.Option("--once", help="Print once, as without a terminal.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Show what each caller uses in the whole cluster, and the busiest prefixes, live until Ctrl-C.
+    """Show each user's request rates, watches and leases in the whole cluster, and the busiest prefixes, live until
+    Ctrl-C.
 
     A number after a slash is the user's limit; rates and watches may reach it at each node.
     Only admins see other callers.

@@ -15,7 +15,7 @@ __all__ = ["finish_upgrade"]
 def finish_upgrade(
     connect: Connect, *, yes: Yes = False, as_json: Json = False, timeout: Timeout = TIMEOUT_S
 ) -> None:
-    """Raise the store to the newest disk format, and turn on what needs it.
+    """Raise the store to the newest disk format, and enable the features that require it.
 
     Run it once, after all members were upgraded; a new cluster does not need it.
     Afterwards, older releases cannot open the store or join the cluster.

@@ -70,12 +70,12 @@ def write(rows: Sequence[Row], chosen: Format, *, typed: bool = False) -> bytes:
 
 
 def warn_of_readers(rows: Sequence[Row], chosen: Format) -> list[str]:
-    """Say where other programs would not read from an export what is stored."""
+    """Return warnings about values that other programs, such as a shell, would misread in the exported file."""
     return list(_module(chosen).warn_of_readers(rows)) if chosen is Format.env else []
 
 
 def _write_exactly(rows: Sequence[Row], chosen: Format, *, typed: bool) -> str | None:
-    """Write rows and read them back, as libraries have corners where the two disagree. None if they do."""
+    """Serialize the rows, and return the text only if parsing it gives the same rows; otherwise return None."""
     try:
         text: str = _module(chosen).write(rows, **_options(chosen, typed=typed))
         again = _parse(text, chosen, typed=typed).rows

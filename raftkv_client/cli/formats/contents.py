@@ -1,4 +1,4 @@
-"""What all formats have in common: their names, the rows of a file, and the errors of reading and writing."""
+"""Types shared by all import and export formats: the format enum, parsed rows, and errors."""
 
 from __future__ import annotations
 
@@ -26,29 +26,29 @@ class Format(str, Enum):
 
     @property
     def is_relative(self) -> bool:
-        """Whether it holds one program's settings, whose keys do not include the prefix."""
+        """Whether this is a configuration file format, in which keys are relative to the prefix."""
         return self in (Format.env, Format.json, Format.yaml, Format.toml)
 
     @property
     def has_types(self) -> bool:
-        """Whether it tells text from numbers, truth values and lists."""
+        """Whether the format distinguishes strings from numbers, booleans and lists."""
         return self in (Format.json, Format.yaml, Format.toml)
 
     @property
     def is_line_based(self) -> bool:
-        """Whether a file that broke off may still be valid."""
+        """Whether a truncated file in this format may still parse."""
         return self in (Format.env, Format.yaml, Format.toml, Format.csv, Format.tsv)
 
 
 class BadFile(Exception):
-    """A file cannot be imported. The message follows the file's name. `line`: 0 if unknown."""
+    """A file cannot be imported. The message is printed after the file name. `line` is 0 if unknown."""
 
     def __init__(self, cause: str, line: int = 0) -> None:
         super().__init__(f"line {line}: {cause}" if line else cause)
 
 
 class Unfit(Exception):
-    """A format cannot hold a key or its value."""
+    """Raised on export if a key or its value cannot be represented in the chosen format."""
 
     def __init__(self, key: bytes, cause: str) -> None:
         super().__init__(cause)
@@ -61,7 +61,7 @@ class Row(NamedTuple):
     key: bytes
     value: bytes
     line: int = 0
-    """Where the file has it; 0 if unknown."""
+    """The line number in the file; 0 if unknown."""
     is_leased: bool = False
     options: Mapping[str, Any] = {}
     """More fields of its put: `content_type` and `ttl_s`."""
@@ -75,7 +75,7 @@ class Row(NamedTuple):
 
 
 class Contents:
-    """What a file contains."""
+    """The result of parsing an import file: its format, rows and warnings."""
 
     def __init__(self, found: Format, rows: list[Row]) -> None:
         self.format = found
@@ -83,13 +83,15 @@ class Contents:
         self.notes: list[str] = []
         """What the user should know about how the file was read."""
         self.revision = 0
-        """That of the etcd which wrote the file; 0 if unknown."""
+        """The etcd revision at which the file was exported; 0 if unknown."""
         self.maybe_cut = ""
-        """Why the file may have broken off, with the remedy; empty if nothing suggests it."""
+        """Why the file may be truncated, with the remedy; empty if nothing suggests it."""
 
 
 def check_prefix(prefix: bytes) -> None:
-    """Raise InvalidRequest for a prefix that would run into the names: `app` and `port` are `appport`."""
+    """Raise InvalidRequest if the prefix lacks a trailing separator, so that `app` and `port` would give
+    `appport`.
+    """
     if prefix.decode(errors="replace")[-1:].isalnum():
         raise InvalidRequest(f"the prefix must end with a separator, as in {key_name(prefix + b'/')}")
 

@@ -26,7 +26,7 @@ _TITLE_ROWS_MAX: Final = 20
 
 
 class _Layout(NamedTuple):
-    """How to read a table. Without a header, `header_line` is 0."""
+    """The delimiter, header and column positions of a CSV file. Without a header, `header_line` is 0."""
 
     delimiter: str
     header_line: int = 0
@@ -38,7 +38,7 @@ class _Layout(NamedTuple):
 
 
 def read(text: str, delimiter: str) -> Contents:
-    """`delimiter` is tried first."""
+    """Parse CSV or TSV text. The delimiter is detected, trying `delimiter` first."""
     csv.field_size_limit(max(csv.field_size_limit(), len(text)))
     delimiters = delimiter + _DELIMITERS
     if hint := re.match(r'"?sep=(.)"?(?=[\r\n])', text):  # Excel's way to name it
@@ -67,7 +67,7 @@ def read(text: str, delimiter: str) -> Contents:
 
 
 def _records(text: str, delimiter: str, *, is_padded: bool = False) -> Iterator[tuple[int, list[str]]]:
-    """Yield the rows that are not empty, with their first line."""
+    """Yield the starting line number and the cells of each non-empty record."""
     line = 1
 
     def lines() -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Finds out what a file is: its encoding and its format, or the other kind of file that it is."""
+"""Detects an import file's encoding and format, and rejects archives, snapshots and backups."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def detect(text: str, name: str) -> Format:
 
 
 def format_of_lines(text: str) -> Format | None:
-    """Return whose export begins with `text`, if that has one key on each line."""
+    """Detect whether line-delimited JSON is an export of RaftKV, etcd or Consul. Returns None for other text."""
     first = next(_first_objects(text), {})
     if first.get("end") is True or list(first) == ["error"] or "key_base64" in first:
         return Format.ndjson
@@ -104,7 +104,7 @@ def format_of_lines(text: str) -> Format | None:
 
 
 def may_be_settings(text: str, name: str) -> bool:
-    """Whether a file is named as settings, and its first line is none of an export, despite a field like `key`."""
+    """Return whether a .json or .yaml file may be a configuration file, although it has a field such as `key`."""
     if _SUFFIXES.get(PurePath(name.lower()).suffix) not in (Format.json, Format.yaml):
         return False
     match first := next(_first_objects(text), {}):
@@ -169,7 +169,7 @@ def _format_of_start(text: str) -> Format:
 
 
 def _format_of_document(text: str) -> Format:
-    """Tell settings from the exports that are JSON too."""
+    """Distinguish a JSON configuration file from a JSON export of etcd, Consul or RaftKV."""
     text = text.strip()
     try:
         first, end = json.JSONDecoder().raw_decode(text)

@@ -14,7 +14,7 @@ from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, U
 __all__ = ["read", "warn_of_readers", "write"]
 
 _GAP: Final = re.compile(r"[\s\ufeff]*")
-"""Between settings. Each of several joined files may begin with a byte order mark."""
+"""Matches the whitespace between assignments. Each of several joined files may begin with a byte order mark."""
 _ESCAPES: Final = str.maketrans({"\\": "\\\\", '"': '\\"', "\r": "\\r"})
 
 
@@ -35,7 +35,7 @@ def write(rows: Sequence[Row]) -> str:
 
 
 def warn_of_readers(rows: Sequence[Row]) -> Iterator[str]:
-    """Name the values that no spelling brings unchanged to both a shell and python-dotenv."""
+    """Yield warnings about values that a shell or python-dotenv would alter, however they are quoted."""
     for pattern, what in (
         (rb"\$\{[^}]*\}", "python-dotenv replaces ${...} even in quotes, unless you pass interpolate=False"),
         (rb"\r", "a shell does not read \\r as a carriage return"),

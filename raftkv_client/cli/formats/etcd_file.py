@@ -23,9 +23,10 @@ _NO_VALUES: Final = (
 
 
 def read_parts(parts: Iterable[bytes], take: Callable[[Row], None]) -> int:
-    """Read a file of any length that begins with `START`, and return etcd's revision. Raises BadFile.
+    """Parse `etcdctl get -w json` output in chunks, pass each row to `take`, and return etcd's revision.
 
-    The rows are cut out as they pass, and `read` checks the frame that is left."""
+    The input must match `START`. `read` validates the JSON envelope that remains without the rows. Raises BadFile.
+    """
     frame, rest, has_values = bytearray(), b"", False
 
     def cut(found: re.Match[bytes]) -> bytes:

@@ -1,4 +1,4 @@
-"""Settings as nested JSON."""
+"""Imports and exports configuration files in nested JSON."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Strict JSON for the formats that are made of it: errors have a line, and a name may occur once."""
+"""A strict JSON parser for the JSON-based formats: errors have a line number, and duplicate names are rejected."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv_client.cli.formats.contents import BadFile
 __all__ = ["base64_field", "json_values", "row_object"]
 
 _SPACE: Final = re.compile(r"[\s\ufeff]*")
-"""Between values. Each of several joined files may begin with a byte order mark."""
+"""Matches the whitespace between values. Each of several joined files may begin with a byte order mark."""
 
 
 def json_values(text: str, number: Callable[[str], Any] | None = None) -> Iterator[tuple[int, Any]]:
@@ -53,7 +53,7 @@ def _cause(error: json.JSONDecodeError) -> str:
 
 
 def row_object(value: Any, line: int) -> dict[str, Any]:
-    """Return the fields of a row. Raises BadFile."""
+    """Return `value` if it is a JSON object with a key field. Otherwise raise BadFile."""
     if not isinstance(value, dict) or not ("key" in value or "key_base64" in value):
         raise BadFile(f'expected an object with a "key", not {json.dumps(value)[:40]}', line)
     return value

@@ -1,4 +1,7 @@
-"""RaftKV's own export, for imports that compare it with the store. The node writes it, and reads it otherwise."""
+"""Parses RaftKV's NDJSON export, for imports that are compared with the store.
+
+Other imports are parsed by the node.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Converts between nested settings and keys, for JSON, YAML and TOML: `{"db": {"port": 5432}}` is `db/port`.
 
-A reader hands over dicts, lists and text. It marks what the file had without quotes as `Bare`, and never converts it
-to a number, which would turn `1.10` into `1.1`. Values are stored as plain text, or with `typed` as JSON.
+A parser passes dicts, lists and text. It marks what the file had without quotes as `Bare`, and never converts it to a
+number, which would turn `1.10` into `1.1`. Values are stored as plain text, or with `typed` as JSON.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ _JSON_TYPE: Final = {"content_type": "application/json"}
 
 
 class Bare(str):
-    """A number, a truth value or a date, as it was typed."""
+    """The source text of an unquoted scalar: a number, a boolean or a date."""
 
     __slots__ = ()
 
 
 class Number(Bare):
-    """A number of a stored JSON value. It equals only the same digits, and no text."""
+    """The source text of a JSON number. It equals only another `Number` with the same digits, never a string."""
 
     __slots__ = ()
     __hash__ = Bare.__hash__
@@ -40,7 +40,7 @@ class Number(Bare):
 
 
 def flatten(tree: Any, *, typed: bool) -> list[Row]:
-    """Return a row for each value. Raises BadFile if the top is not a mapping."""
+    """Flatten a nested mapping into one row per leaf, joining names with `/`. Raises BadFile for a non-mapping."""
     if not isinstance(tree, dict):
         kind = "a list" if isinstance(tree, list) else "a single value"
         raise BadFile(f"it holds {kind}, but keys need names with values at the top")
@@ -58,7 +58,10 @@ def _rows(tree: dict[str, Any], path: str, *, typed: bool) -> Iterator[Row]:
 
 
 def _strict(value: Any, name: str) -> Any:
-    """Spell all that is `Bare` as JSON does. Raises BadFile where JSON cannot, or versions of YAML disagree."""
+    """Convert all unquoted scalars to JSON literals.
+
+    Raises BadFile if JSON has no equivalent or YAML versions disagree.
+    """
     if isinstance(value, list):
         return [_strict(each, name) for each in value]
     if isinstance(value, dict):
@@ -87,7 +90,7 @@ def _strict_word(value: Bare, name: str) -> Any:
 
 
 def indented(value: Any, indent: str = "") -> str:
-    """Return a tree as JSON with a line for each name, and its numbers as they were typed."""
+    """Serialize a nested mapping as indented JSON, preserving the source text of numbers."""
     if not (isinstance(value, dict) and value):
         return _json(value)
     lines = (f"{indent}  {_json(name)}: {indented(each, indent + '  ')}" for name, each in value.items())
@@ -133,7 +136,7 @@ def _parsed(key: bytes, text: str) -> Any:
 
 
 def _guessed(text: str) -> Any:
-    """Return a number, a truth value or a plain list if it is written as exactly this text, else the text."""
+    """Parse `text` as a number, boolean or flat list if that round-trips exactly; otherwise return the text."""
     try:
         value = json.loads(text)
     except (ValueError, RecursionError):

@@ -1,4 +1,6 @@
-"""Settings as TOML. tomlkit keeps the text of numbers and dates; `tomllib` would turn `0o644` into 420."""
+"""Imports and exports TOML configuration files. tomlkit keeps the text of numbers and dates; `tomllib` would turn
+`0o644` into 420.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,7 @@ def write(rows: Sequence[Row], *, typed: bool) -> str:
 
 
 def _items(value: Any, key: str) -> Any:
-    """Make numbers keep their digits. Raises Unfit for null."""
+    """Convert a nested value for tomlkit, preserving the source text of numbers. Raises Unfit for null."""
     if isinstance(value, dict):
         return {name: _items(each, f"{key}/{name}") for name, each in value.items()}
     if isinstance(value, list):

@@ -1,4 +1,7 @@
-"""Settings as YAML. Reading stops at PyYAML's nodes, which still have the text: its loaders turn `NO` into False."""
+"""Imports and exports YAML configuration files.
+
+Import uses PyYAML's node tree, which preserves the source text; its loaders would turn `NO` into False.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ _TYPED_ELSEWHERE: Final = re.compile(
     r"[-+]?(0[box][0-9a-f_]+|[0-9_]*(\.[0-9_]*)?(e[-+]?[0-9]+)?|\.inf|\.nan)|[yn]|[0-9]{4}-[0-9]+-[0-9].*",
     re.IGNORECASE,
 )
-"""Numbers, truth values and dates to readers of YAML 1.2 or to Go's. PyYAML would leave some without quotes."""
+"""Matches strings that YAML 1.2 or Go parsers read as numbers, booleans or dates. PyYAML would not quote them all."""
 
 
 def read(text: str, *, typed: bool) -> Contents:
@@ -55,7 +58,7 @@ def _line(node: yaml.Node) -> int:
 
 
 class _Converter:
-    """Turns nodes into the tree that `flatten` takes."""
+    """Converts PyYAML nodes into the nested dicts and lists that `flatten` takes."""
 
     def __init__(self, size_max: int) -> None:
         self._size_left = size_max

@@ -1,1 +1,1 @@
-"""The commands for keys, their history, and files of them."""
+"""The commands that read, write, import and export keys, and inspect their history."""

@@ -78,7 +78,10 @@ def export_keys(
 
 
 def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: Format, *, typed: bool) -> int:
-    """Print all of the file or nothing. Returns the number of keys with the prefix."""
+    """Print the complete export, or nothing if a key cannot be represented.
+
+    Returns the number of keys with the prefix.
+    """
     left_out = prefix if chosen.is_relative else b""
     check_prefix(left_out)
     with progress("exporting"):
@@ -247,13 +250,13 @@ def _parts(file: BufferedReader) -> Iterator[bytes]:
 
 
 def _node_reads(start: str, name: str) -> bool:
-    """Whether a file begins as NDJSON with line breaks that the node knows: a carriage return alone is none."""
+    """Return whether the file can be streamed to the node unparsed: it is NDJSON without bare CR line endings."""
     is_ndjson = format_of_lines(start) is Format.ndjson and not may_be_settings(start, name)
     return is_ndjson and not re.search(r"\}\r+\{", start)
 
 
 def _first_line(parts: Iterator[bytes]) -> bytes:
-    """Take parts until they contain a whole line that is not empty, or the start of etcd's only line."""
+    """Read chunks until they contain a complete non-empty line, or the start of etcdctl's single-line JSON."""
     head = bytearray()
     for part in parts:
         head += part

@@ -65,10 +65,9 @@ def mv(
 ) -> None:
     """Rename a key or a folder.
 
-    Each key is written and removed in one transaction, and only if nobody has
-    changed it meanwhile. Keys with a lease are refused. Up to 512 keys and 2 MiB
-    are one transaction. More are moved in parts; after a failure, run the command
-    again.
+    Each key is written and removed in one transaction, and only if no other client has changed it meanwhile. Keys
+    with a lease are refused. Up to 512 keys and 2 MiB are one transaction. More are moved in parts; after a failure,
+    run the command again.
     """
     names = _names(source, destination, prefix=prefix)
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
@@ -76,7 +75,10 @@ def mv(
 
 
 def _names(source: str, destination: str, *, prefix: bool) -> _Names:
-    """Resolve the arguments. Raises InvalidRequest."""
+    """Validate the source and destination of `cp` or `mv`, and resolve them to keys or prefixes.
+
+    Raises InvalidRequest.
+    """
     old, new = os.fsencode(source), os.fsencode(destination)
     if not (old and new):
         raise InvalidRequest("neither the source nor the destination may be empty")
@@ -117,7 +119,7 @@ def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_
 
 
 def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> syncing.Plan:
-    """Read both sides, and check all keys before any is written. Raises ClientError."""
+    """Read the source and destination keys, validate them all, and return the writes to make. Raises ClientError."""
     sources = {
         names.destination + octets(entry.key)[len(names.source) :]: entry for entry in _read_sources(db, names)
     }
@@ -162,6 +164,6 @@ def _read_sources(db: CliClient, names: _Names) -> list[Entry]:
 
 
 def _some(entries: list[Entry]) -> str:
-    """Begin a sentence about what these keys have."""
+    """Return the start of an error message, such as "'a' has" or "'a' and 2 more have"."""
     others = len(entries) - 1
     return f"{key_name(octets(entries[0].key))} {f'and {others:,} more have' if others else 'has'}"

@@ -73,7 +73,7 @@ def delete(
 
 
 def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, as_json: bool) -> None:
-    """Print the keys that the command would remove. Raises PreconditionFailed if it would."""
+    """Print the keys that the command would remove. Raises PreconditionFailed if `if_revision` does not match."""
     entries: Iterable[Entry]
     if key:
         done = db.txn(then=[transactions.get(os.fsencode(key))])
@@ -109,7 +109,7 @@ def _deletion(answer: Response) -> tuple[int, int]:
 
 
 def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
-    """Remove a range part by part, and report progress."""
+    """Delete all keys with the prefix in batches, showing progress. Returns their number and the last revision."""
     keys = db.range(os.fsencode(prefix), keys_only=True)
     removed: list[int] = []
     leased = undo_bytes = 0
@@ -174,7 +174,7 @@ def _outlast_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]) -> It
 
 
 def _undo_advice(db: CliClient, prefix: str, before: int, count: int, *, leased: int, undo_bytes: int) -> str:
-    """Say how to bring back the `count` keys that were deleted after a revision, if that is possible."""
+    """Return a hint on how to restore the `count` keys deleted after revision `before`, or why that is impossible."""
     command = _undo_command(db, prefix, before)
     try:
         first = db.ask("GET", f"/v1/revert{query(prefix=os.fsencode(prefix), to=before)}", read=document)

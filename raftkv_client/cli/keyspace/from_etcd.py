@@ -1,4 +1,4 @@
-"""The move from etcd: imports its keys from a file of any length, and continues its revisions."""
+"""Imports an etcd JSON export of any size, and optionally advances the store's revision beyond etcd's."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftkv_client.errors import InvalidRequest
 __all__ = ["import_etcd", "skip_revisions"]
 
 REVISIONS_SKIPPED: Final = 1_000_000
-"""etcd goes on after the export, if only because leases end."""
+"""The margin above the export's revision: etcd's revision keeps growing afterwards, if only because leases expire."""
 _LOSSES: Final = (
     "note: an import resets versions and the order of creation, and brings no leases or users; `raftkv etcd move` "
     "keeps them"

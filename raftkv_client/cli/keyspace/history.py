@@ -1,4 +1,4 @@
-"""`raftkv history`: see what happened to keys."""
+"""`raftkv history`: lists the past versions of a key, or the changes below a prefix."""
 
 from __future__ import annotations
 

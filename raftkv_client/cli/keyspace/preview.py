@@ -1,5 +1,7 @@
-"""Finds out beforehand whether write checks would refuse changes: for a dry run, and for changes in several
-transactions, which must not stop halfway."""
+"""Validates changes against the server's write checks without applying them.
+
+This serves dry runs, and changes that need several transactions and must not fail halfway.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ _PART_BYTES: Final = 256 << 10
 
 
 def operation_of(difference: Difference) -> Operation:
-    """As text, control characters would take six bytes each, and valid values could be too large to send."""
+    """Convert a key change to a transaction operation, in base64: JSON escapes could make a valid value too large."""
     key, _before, value = difference
     if value is None:
         return transactions.delete(key)
@@ -29,7 +31,7 @@ def operation_of(difference: Difference) -> Operation:
 
 
 def ask_checks(db: CliClient, operations: Iterable[Operation]) -> None:
-    """Raise the error with which a write check would refuse one of the operations."""
+    """Validate the operations against the server's write checks without applying them. Raises the first rejection."""
     for part in _in_parts(operations):
         body = f'{{"then": [{",".join(part)}]}}'.encode()
         try:

@@ -1,6 +1,7 @@
 """`raftkv revert`: bring keys back to an older state, from the history or from the backups.
 
-The node compares a prefix with its history. This command compares the backups, which no node can read, and one key.
+The node computes the diff of a prefix against its history. The command computes the diff itself for a single key, and
+for backups, which no node can decrypt.
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ __all__ = ["revert"]
 
 
 class _Preview(NamedTuple):
-    """A revert whose differences were printed. `write` returns the last revision."""
+    """The summary of a planned revert. Calling `write` applies the revert and returns the last revision."""
 
     counts: dict[str, int]
     leased: int
     transactions: str
-    """How many it takes; "" for one."""
+    """The number of transactions, as text; "" for a single transaction."""
     revision: int
     write: Callable[[], int]
 

@@ -1,4 +1,4 @@
-"""Holds more rows or writes than fit into memory, in a temporary file without a name."""
+"""Spills rows or writes that do not fit into memory to an anonymous temporary file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class Spool(Generic[T]):
-    """Add all items, then read them with `batches`, and close it."""
+    """An append-only list in a temporary file. Add all items, read them with `batches`, then close it."""
 
     def __init__(self) -> None:
         self.file = SpooledTemporaryFile(COMMAND_BYTES_MAX)  # noqa: SIM115 - see `close`
@@ -37,7 +37,10 @@ class Spool(Generic[T]):
 
 
 def batches(*spools: Spool[T]) -> Iterator[list[T]]:
-    """Yield the items in lists of about one transaction. A write has two values, of which only one is sent."""
+    """Yield the spooled items in lists of about one transaction's size.
+
+    The byte limit is doubled, since a spooled write also holds the old value, which is not sent.
+    """
     batch: list[T] = []
     size = 0
     for spool in spools:
@@ -54,7 +57,7 @@ def batches(*spools: Spool[T]) -> Iterator[list[T]]:
 
 
 class LongPlan:
-    """Any number of writes. Removals come first, then values that shrink, which makes room under a quota."""
+    """A disk-backed list of planned writes. Deletes and shrinking values come first, to free space under a quota."""
 
     def __init__(self) -> None:
         self._spools = [Spool[Write]() for _each in range(3)]
@@ -70,12 +73,12 @@ class LongPlan:
         return all(number == 0 and plan.fits_one_transaction for number, plan in enumerate(self))
 
     def check(self, db: CliClient) -> None:
-        """Raise the error of a write check or quota that would refuse a part."""
+        """Validate all planned transactions against write checks and quotas. Raises the first rejection."""
         ask_checks(db, (operation for plan in self for each in plan.writes for operation in each.operations()))
         require_room(db.known_quotas(), (part for plan in self for part in parts_of(plan)))
 
     def write(self, db: CliClient, *, is_guarded: bool, report: Callable[[str], None]) -> tuple[int, int]:
-        """Like `apply`; the revision is 0 if there are no writes."""
+        """Apply all writes. Returns the last revision, or 0 without writes, and the number of transactions."""
         revision = transactions = done = 0
         for plan in self:
             revision, count = apply(db, plan, is_guarded=is_guarded, report=report, before=done)

@@ -24,8 +24,9 @@ _IMPORT_HEADERS: Final = {"content-type": "application/x-ndjson", "raftkv-only-c
 
 
 class _LastLine:
-    """Keeps the last line of an export, which shows whether it is complete: behind a proxy, a broken connection may
-    look like the end of the answer."""
+    """Keeps the last line of an export, which shows whether it is complete: behind a proxy, a broken connection
+    may look like the end of the response.
+    """
 
     def __init__(self) -> None:
         self._end = b""
@@ -38,7 +39,10 @@ class _LastLine:
 
 
 def stream_export(db: CliClient, prefix: bytes, revision: int | None) -> int:
-    """Print the node's lines. Returns the number of keys; raises Unavailable if the export is incomplete."""
+    """Stream the node's NDJSON export to standard output.
+
+    Returns the number of keys; raises Unavailable if truncated.
+    """
     lines, last = 0, _LastLine()
 
     def take(part: bytes) -> None:
@@ -64,7 +68,7 @@ def stream_export(db: CliClient, prefix: bytes, revision: int | None) -> int:
 
 
 def stream_import(db: CliClient, parts: Iterable[bytes], size: int, *, as_json: bool) -> None:
-    """Send lines to the node, and print the result. `size`: of the whole file, or 0 if unknown."""
+    """Stream NDJSON to the node, and print the result. `size` is the file's size in bytes, or 0 if unknown."""
     last = _LastLine()
 
     def counted() -> Iterator[bytes]:
@@ -85,7 +89,8 @@ def stream_import(db: CliClient, parts: Iterable[bytes], size: int, *, as_json: 
             error.args = (f"{error} (read as ndjson; --format chooses another format)",)
         if not (written := error.details.get("written")):
             raise
-        kind = OutcomeUnknown if error.outcome == "unknown" else ClientError  # others say that nothing changed
+        # other error classes imply that nothing changed
+        kind = OutcomeUnknown if error.outcome == "unknown" else ClientError
         raise kind(f"{error}. The lines before it were imported, which wrote {written:,} keys") from error
     unchanged = f", {answer['unchanged']:,} unchanged" if "unchanged" in answer else ""
     print_result(

@@ -1,4 +1,4 @@
-"""Brings many keys into the store, from a file or another folder: finds what differs, and writes only that.
+"""Synchronizes keys from a file or another prefix into the store, writing only those that differ.
 
 plan = compare(db, place(contents, b"app/", prune=False, allow_empty=False), prune_prefix=None)
 revision, transactions = apply(db, plan, is_guarded=False, report=print)
@@ -30,7 +30,7 @@ COMMAND_BYTES_MAX: Final = 2 << 20
 
 
 class Write(NamedTuple):
-    """The change of one key. `revision`: of its last change when it was compared; 0 if it did not exist."""
+    """A planned change of one key. `revision` is the key's mod revision at planning time; 0 if it did not exist."""
 
     difference: Difference
     revision: int
@@ -44,7 +44,7 @@ class Write(NamedTuple):
         return [self.difference, Difference(octets(source.key), source.value, None)] if source else [self.difference]
 
     def guards(self) -> list[Compare]:
-        """Return the conditions that hold as long as nobody has changed its keys."""
+        """Return transaction conditions that fail if the affected keys were modified since planning."""
         seen = [(self.difference.key, self.revision)]
         if self.source:
             seen.append((octets(self.source.key), self.source.revision))
@@ -60,8 +60,10 @@ class Write(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What an import, a copy or a move will do. Pruned keys come last, so a failure between parts loses no key,
-    unless a quota needs their room first."""
+    """The writes planned by an import, copy or move.
+
+    Deletes come last, so that a failure between transactions loses no key, unless a quota needs their space first.
+    """
 
     writes: list[Write]
     unchanged: int
@@ -75,12 +77,15 @@ class Plan(NamedTuple):
 
     @property
     def fits_one_transaction(self) -> bool:
-        """Whether it does by the limits of every store; the settings of this one may be lower."""
+        """Whether the plan fits the hard limits of one transaction. The store's configured limits may be lower."""
         return _fitting(self.writes, 0, TXN_OPERATIONS_MAX) == len(self.writes)
 
 
 def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) -> dict[bytes, Row]:
-    """Return the rows by their keys in the store, and add notes to `contents`. Raises BadFile."""
+    """Prefix and validate the parsed rows, and return them by full key.
+
+    Adds warnings to `contents`; raises BadFile.
+    """
     if prune and contents.maybe_cut:
         raise BadFile(f"--prune needs a whole file, and this may have broken off: {contents.maybe_cut}")
     if not (contents.rows or allow_empty) and (prune or contents.format is not Format.ndjson):
@@ -142,7 +147,9 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
 
 
 def _read(db: CliClient, rows: Mapping[bytes, Row], prefix: bytes | None) -> tuple[dict[bytes, Entry], int]:
-    """Read the prefix, or else only the file's keys: the store may be much larger, and partly forbidden."""
+    """Read all keys with `prefix`, or without one only the keys in `rows`, since the store may be large or
+    restricted.
+    """
     if prefix is not None:
         entries = db.range(prefix)
         return {octets(entry.key): entry for entry in entries}, entries.revision
@@ -157,7 +164,9 @@ def read_keys(db: CliClient, keys: Iterable[bytes]) -> tuple[dict[bytes, Entry],
 
 
 def prepare(db: CliClient, plan: Plan) -> Plan:
-    """Raise the error of a write check or quota that would refuse the plan. Returns it in an order that fits."""
+    """Validate the plan against write checks and quotas, and return it, reordered if a quota requires deletes
+    first.
+    """
     ask_checks(db, (operation for each in plan.writes for operation in each.operations()))
     quotas = db.known_quotas()
     try:
@@ -200,7 +209,8 @@ def apply(
                 continue
             if not before + done:
                 raise
-            kind = OutcomeUnknown if error.outcome == "unknown" else ClientError  # others say that nothing changed
+            # other error classes imply that nothing changed
+            kind = OutcomeUnknown if error.outcome == "unknown" else ClientError
             raise kind(f"{error}; {_stopped(before, done, plan)}") from error
         if not result.succeeded:
             raise ClientError(f"another client changed a key after it was compared; {_stopped(before, done, plan)}")

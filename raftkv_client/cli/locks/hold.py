@@ -102,7 +102,7 @@ def _print_holders(db: CliClient, kind: str, name: str, *, as_json: bool) -> Non
 
 
 def _run_while(held: Lock, name: str, ttl: float, command: list[str], *, keep: bool = False) -> None:
-    """Raises Exit with the command's status, and Lost if the lock was lost."""
+    """Run the command while holding the lock. Raises Exit with the command's status, or Lost if the lock was lost."""
     try:
         with held:
             status = run(command, {"RAFTKV_LOCK_TOKEN": str(held.token)}, lost=held.lost, ttl=ttl)

@@ -1,4 +1,4 @@
-"""`raftkv jobs`: the jobs of Celery beat and APScheduler, from the plain parts of their records."""
+"""`raftkv jobs`: lists Celery beat and APScheduler jobs from their stored JSON summaries, without unpickling."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raftkv lease`: keeps a key while a command runs, for example to register a service."""
+"""`raftkv lease`: keeps a leased key alive while a command runs, for example to register a service."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def lease(
         float, duration_option("--ttl", "Time after which the key is removed if this machine fails.")
     ] = 10.0,
 ) -> None:
-    """Keep a key while a command runs, so that others can find the service.
+    """Keep a leased key alive while a command runs, so that others can find the service.
 
     If the store becomes unreachable, the command keeps running, and the key is
     set again as soon as possible. The exit code is that of the command.
@@ -47,7 +47,7 @@ def lease(
 
 
 class _Registration:
-    """A key that a thread sets, and sets again whenever its lease is lost."""
+    """Keeps a leased key in the store from a background thread, and recreates it whenever its lease is lost."""
 
     def __init__(self, db: CliClient, key: bytes, value: bytes, ttl: float) -> None:
         self._db, self._key, self._value, self._ttl = db, key, value, ttl

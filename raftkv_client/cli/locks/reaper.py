@@ -1,4 +1,4 @@
-"""Runs between `raftkv lock` and its command. It exits when all processes that the command started have ended.
+"""A subreaper process between `raftkv lock` and the user's command. It exits when all descendants have exited.
 
     python reaper.py SOCKET GRACE_S HAS_TERMINAL COMMAND...
 
@@ -130,7 +130,10 @@ class _ProcessTree:
         return None if self._runs and self._kill_at == math.inf else _POLL_INTERVAL_S
 
     def handle(self, number: int, *, is_typed: bool) -> None:
-        """Execute an order of `raftkv`. `is_typed`: the terminal has already sent the signal to the command."""
+        """Handle a signal number or `END_ALL` from the parent.
+
+        `is_typed`: the terminal already signalled the command.
+        """
         if number == signal.SIGKILL:
             self._kill_at = -math.inf
         elif number == END_ALL:

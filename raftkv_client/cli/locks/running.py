@@ -97,7 +97,7 @@ def _write_stdin(stdin: IO[bytes], stdin_data: bytes | None) -> None:
 def _run_without_reaper(
     command: Sequence[str], environ: Mapping[str, str], stdin_data: bytes | None, lost: Flag | None, ttl: float
 ) -> int:
-    """Like `run`, but only the command's own process is awaited and ended."""
+    """Like `run`, for systems other than Linux: only the command's own process is awaited or terminated."""
     if lost is not None:
         sys.stderr.write(_WITHOUT_REAPER)
     process = _start(command[0], [shutil.which(command[0]) or command[0], *command[1:]], environ, stdin_data)
@@ -140,8 +140,10 @@ def _end_with(
     terminate: Callable[[], object],
     kill: Callable[[], object],
 ) -> bool:
-    """Wait until the command ends or the lock is lost, and then end the command. Returns whether the lock was
-    lost. `has_ended` takes the seconds to wait."""
+    """Wait for the command to exit, or terminate it when the lock is about to be lost. Returns True in that case.
+
+    `has_ended` takes the seconds to wait.
+    """
     warning_s = min(_LOST_GRACE_S, ttl / _WARNING_PART)
     while (left_s := lost.left) > warning_s and not lost:
         if has_ended(min(_POLL_INTERVAL_S, left_s - warning_s)):
@@ -161,7 +163,7 @@ def _can_read(reaping: socket.socket, wait_s: float | None) -> bool:
 
 
 def _read_all(reaping: socket.socket) -> bytes:
-    """Read until the reaper ends. It only writes something if the command cannot be run: the reason."""
+    """Read from the reaper process until it exits. Returns its error message if the command could not be started."""
     reason = b""
     with suppress(ConnectionResetError):  # it ended before it read all signals
         while _can_read(reaping, None) and (part := reaping.recv(_READ_BYTES)):
