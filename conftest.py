@@ -1,8 +1,6 @@
 """Rules for every test of the repository, in the core and in the plugins.
 
 - Without a path or a name, pytest runs the quick suite (tools/testing/suites.py).
-- An environment must have exactly the plugins that TEST_REQUIRE names, else no test runs (tools/testing/needs.py).
-- A test of a plugin carries the plugin's marker; tests under plugins/X get it here.
 - A skip without one of the permitted reasons fails the run. So does an expected failure: repair or remove the test.
 - Tests must leave no process behind.
 - Signals have their default actions, even if a background shell or nohup had them ignored.
@@ -37,7 +35,7 @@ try:
     from raftkv_core.registry.files import files_in_environment
     from raftkv_core.registry.loading import PluginEntryPoint, installed_entry_points, load_entry_point
     from tools import sidecar
-    from tools.testing.needs import EXAMPLES, MACHINE, PLUGINS, environment_faults, missing
+    from tools.testing.needs import MACHINE, missing
 
     metadata.distribution("raftkv")
 except ModuleNotFoundError as error:
@@ -56,10 +54,6 @@ settings.load_profile("patient")  # unless --hypothesis-profile says otherwise
 
 pytest_plugins = ["pytester", "raftkv_testing.plugin", "tools.testing.suites"]
 
-ROOT = Path(__file__).parent
-PARTS = {"kit": ("testing", "tools/test_policy.py"), "robustness": ("robustness",)}
-"""Markers of tests that take long and run in fewer environments (tox.ini), with their folders and files. `kit` marks
-the tests of the test kit itself."""
 WORKERS_MAX = 4
 SESSION_VARIABLE = "TEST_SESSION"
 """Set in the environment of every process that a test starts, so that forgotten ones are found."""
@@ -78,19 +72,12 @@ def pytest_configure(config: pytest.Config) -> None:
         if (constraints := Path(os.environ.get(variable, ""))).is_file():
             os.environ[variable] = constraints.resolve().as_uri()
     for marker in (
-        "needs(*names): what a machine may lack, see tools/testing/needs.py; skipped where it is lacking",
-        "smoke: runs on every interpreter, with all plugins",
-        "install: installs wheels or other projects, in an environment of its own",
-        "long: takes many seconds, or is a matter of chance; `make matrix` runs it, `make check` does not",
-        "plugin_matrix: bare `tox` runs it, even if it is long",
-        *(f"{name}: all of tests/{' and tests/'.join(places)}" for name, places in PARTS.items()),
-        *(f"{name}: needs the plugin '{name}'; all tests in its folder have it" for name in PLUGINS),
-        *(f"{name}: needs the plugin '{name}' of {each.directory}" for name, each in EXAMPLES.items()),
+        "long: above the threshold of tools/testing/cpu_times.py; `make matrix` runs it, `make check` does not",
+        "install: installs or drives outside programs, in a tox environment of its own",
+        "needs(*names): skipped on a machine that lacks one of these, see tools/testing/needs.py",
+        "sidecar: build the Go program first; not needed if the test's id contains 'sidecar'",
     ):
         config.addinivalue_line("markers", marker)
-    required = os.environ.get("TEST_REQUIRE")
-    if required is not None and (faults := environment_faults(filter(None, required.split(",")))):
-        raise pytest.UsageError("the environment does not match TEST_REQUIRE:\n  " + "\n  ".join(faults))
     config.pluginmanager.register(Policy(config), "raftkv-policy")
     if config.option.hypothesis_profile == "short":
         _keep_hypothesis_from_reading_source(config)
@@ -104,22 +91,10 @@ def _keep_hypothesis_from_reading_source(config: pytest.Config) -> None:
     config.add_cleanup(patch.undo)
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Add markers by folder, and `long` to the inherited tests in a class's `long_tests`. Runs first, so that `-m`
-    sees them."""
-    folders = {ROOT / plugin.directory: name for name, plugin in PLUGINS.items()}
-    folders |= {ROOT / "tests" / place: name for name, places in PARTS.items() for place in places}
-
-    @cache
-    def names(path: Path) -> list[str]:
-        return [name for folder, name in folders.items() if folder in (path, *path.parents)]
-
-    for item in items:
-        for name in names(item.path):
-            item.add_marker(name)
-        if item.name in getattr(getattr(item, "cls", None), "long_tests", ()):
-            item.add_marker("long")
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark the tests in a class's `long_tests`, as an inherited test cannot be decorated."""
+    if item.name in getattr(getattr(item, "cls", None), "long_tests", ()):
+        item.add_marker("long")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -140,7 +115,7 @@ def pytest_collection_finish() -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
     """Build the sidecar's program if a test needs it. Here that shows its progress, and counts for no timeout."""
-    is_needed = any(item.get_closest_marker("sidecar") for item in session.items)
+    is_needed = any("sidecar" in item.nodeid or item.get_closest_marker("sidecar") for item in session.items)
     if is_needed and not session.config.option.collectonly:
         sidecar.install_if_possible()
     return (yield)

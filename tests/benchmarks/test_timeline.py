@@ -5,13 +5,9 @@ from __future__ import annotations
 from importlib import import_module
 from operator import attrgetter
 
-import pytest
-
 from benchmarks.profilers.timeline_marks.sitecustomize import MARKS
 
 
-@pytest.mark.http
-@pytest.mark.pysyncobj
 def test_what_the_timeline_marks_exists() -> None:
     """A renamed function would be missing from the timeline."""
     for module, marks in MARKS.items():

@@ -17,7 +17,7 @@ from raftkv_testing.deployment import DEADLINE_S
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """A test that needs nothing of its server also runs on a `file:` store."""
     if "store_url" in metafunc.fixturenames and not {"serve", "served"} & {*metafunc.fixturenames}:
-        local = pytest.param("file", marks=[pytest.mark.long, pytest.mark.lmdb, pytest.mark.solo])
+        local = pytest.param("file", marks=pytest.mark.long)
         metafunc.parametrize("store_url", ["served", local], indirect=True)
 
 

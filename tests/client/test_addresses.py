@@ -17,7 +17,6 @@ from raftkv_client.connections.wire import Request
 from tests.client.answers import NO_LEADER
 from tests.client.asking import ask, ask_from_asyncio, ask_from_uvloop
 
-pytestmark = pytest.mark.http
 REFUSING = 1
 
 

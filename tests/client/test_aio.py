@@ -23,7 +23,6 @@ from raftkv_client.connections import async_pool, sockets
 from raftkv_client.connections.nodes import Node
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.http
 RunLoop = Callable[..., Any]
 
 

@@ -11,8 +11,6 @@ from raftkv_client.transactions import add, compare, delete, get, put
 from raftkv_core.errors import OutcomeUnknown
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX
 
-pytestmark = pytest.mark.http
-
 LARGE = b"x" * LARGE_VALUE_BYTES_MAX
 """A value so large that one command may replace fewer than twenty."""
 

@@ -41,8 +41,6 @@ from raftkv_client.connections.wire import Response
 from raftkv_core import errors as core
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.http
-
 
 def test_it_stands_alone() -> None:
     """A program that only uses the client imports nothing of the server, and asyncio only when needed."""

@@ -14,8 +14,6 @@ from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, Run
 from raftkv_client import AsyncClient, Client, Forbidden
 from raftkv_client.transactions import put
 
-pytestmark = pytest.mark.http
-
 
 @pytest.mark.parametrize("document", [None, False, 0, "", "é\udcff", [1.5], {"a": {"b": None}}])
 def test_json_comes_back_as_it_was_put(db: Client, document: Any) -> None:

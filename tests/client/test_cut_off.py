@@ -19,8 +19,6 @@ from raftkv_core.values import LeaderState
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
 
-pytestmark = pytest.mark.http
-
 
 def url_of(*nodes: Any) -> str:
     return ",".join(f"http://127.0.0.1:{node.port}" for node in nodes)
@@ -84,7 +82,7 @@ def test_a_waiter_continues_at_another_node(serve: Callable[..., Any]) -> None:
         cut.result()
 
 
-@pytest.fixture(params=[pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")])
+@pytest.fixture(params=["pysyncobj", "sidecar"])
 def members(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[ClusterNode]]:
     nodes = Nodes(tmp_path, request.param)
     try:
@@ -94,7 +92,6 @@ def members(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Clu
 
 
 @pytest.mark.long
-@pytest.mark.lmdb
 def test_real_nodes_notice_that_they_are_cut_off(members: list[ClusterNode]) -> None:
     """A leader and a follower both end a long poll while their peers are frozen, and serve the watch afterwards."""
     for leads in (True, False):

@@ -43,7 +43,6 @@ def test_a_refused_write_is_not_applied(urls, target, timeouts):
             write_without_leader(urls, target, timeout)
 
 
-@pytest.mark.http
 def test_only_routes_that_take_a_deadline_get_one(served, store_url, monkeypatch):
     """A node would refuse an unknown parameter."""
     monkeypatch.setattr(rules, "REFUSAL_S", 100)

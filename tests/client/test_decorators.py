@@ -14,8 +14,6 @@ import pytest
 from raftkv_client import AsyncClient, Client, Held
 from raftkv_testing.waiting import wait_for
 
-pytestmark = pytest.mark.http
-
 TTL_S = 600.0
 
 

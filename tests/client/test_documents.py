@@ -45,7 +45,6 @@ def entry(value: bytes) -> Entry:
     return Entry("a", value, 1)
 
 
-@pytest.mark.http
 def test_a_dataclass_comes_back_as_it_was_put(db):
     """That includes transactions and changes. Other languages get plain JSON."""
     db.put("a", json=ORDER)

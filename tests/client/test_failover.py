@@ -13,8 +13,6 @@ from raftkv_client import Client
 from raftkv_testing.deployment import wait_for
 from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj]
-
 WRITERS = 4
 CALLS = 20
 """Number of writes per writer, before the leader dies and after."""

@@ -17,7 +17,7 @@ from raftkv_testing.local_cluster import LocalCluster
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tools.docs.check import ROOT
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 @contextmanager

@@ -11,8 +11,6 @@ from raftkv_client import AsyncClient, Client
 from raftkv_client.cli.difference import Difference, print_differences
 from raftkv_client.transactions import compare
 
-pytestmark = pytest.mark.http
-
 
 def test_attempts_and_changes_of_node_are_logged(served, store_url, caplog):
     """Each line has the node, the outcome, the attempt and the time, and neither a value nor a token."""

@@ -8,8 +8,6 @@ from typing import Any
 
 import pytest
 
-pytestmark = pytest.mark.http
-
 START = """
 import asyncio, os, sys, threading, time, types
 uwsgi = sys.modules["uwsgi"] = types.ModuleType("uwsgi")

@@ -23,8 +23,6 @@ from raftkv_core import commands
 from raftkv_core.errors import OutcomeUnknown
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.http
-
 TTL_S = 600.0
 
 

@@ -22,7 +22,6 @@ from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.client.answers import NO_LEADER
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.http
 TTL_S = 600
 
 

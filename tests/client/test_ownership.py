@@ -23,7 +23,6 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from raftkv_client import AsyncClient, AsyncLock, Client, Held, Lock, Lost
 from raftkv_testing.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.http
 TTL_S = 600
 CALLERS = range(3)
 NAMES = map(str, itertools.count())

@@ -12,8 +12,6 @@ from raftkv_client import transactions as t
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_core import errors
 
-pytestmark = pytest.mark.http
-
 
 def test_it_settles_no_abandoned_write(db: Client, served: Any) -> None:
     """It cannot undo one. A write in the branch that is not taken still makes it a write."""

@@ -12,8 +12,6 @@ import pytest
 from raftkv_client import AsyncClient, Client, Unavailable
 from tests.support.certificates import Authority
 
-pytestmark = pytest.mark.http
-
 
 def blocking(url: str) -> Callable[[], int]:
     db = Client(url)

@@ -16,7 +16,6 @@ from raftkv_client import AsyncClient, Held, Lost, async_handles
 from raftkv_client.connections.async_pool import AsyncPool
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.http
 TTL_S = 600
 
 

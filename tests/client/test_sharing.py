@@ -19,7 +19,7 @@ from tests.robustness.cluster import PATIENCE_S, Cluster
 from tests.robustness.holders import Shared, broken
 from tools.docs.check import ROOT
 
-pytestmark = [pytest.mark.long, pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj]
+pytestmark = pytest.mark.long
 
 PROGRAMS = 6
 KILLS = 12

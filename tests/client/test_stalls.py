@@ -16,7 +16,6 @@ from raftkv_client.system import clock
 from raftkv_core import commands
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.http
 TTL_S = 600
 
 

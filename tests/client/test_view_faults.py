@@ -26,7 +26,7 @@ from raftkv_testing.deployment import Deployment, wait_for
 from tests.support.commands import said_here
 from tests.support.nodes import PATIENCE_S, Nodes
 
-pytestmark = [pytest.mark.long, pytest.mark.http, pytest.mark.lmdb]
+pytestmark = pytest.mark.long
 
 
 def client_of(*nodes: Deployment) -> Client:
@@ -143,7 +143,6 @@ def test_a_view_that_slept_notices_a_wiped_store(tmp_path: Path) -> None:
         assert shown == [{"old": "1"}, {"a": "1", "b": "1"}]
 
 
-@pytest.mark.pysyncobj
 def test_views_leave_a_node_that_is_cut_off_or_silent(tmp_path: Path) -> None:
     """A node without its peers still answers, but makes no view younger. With a majority elsewhere, they move on."""
     nodes = Nodes(tmp_path, "pysyncobj")

@@ -15,8 +15,6 @@ from raftkv_client.steps import batches
 from raftkv_core.errors import Unavailable
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.http
-
 
 def test_a_watch_goes_on_where_it_was_cut(db: Client, served: Any) -> None:
     """Changes during the interruption are reported once."""

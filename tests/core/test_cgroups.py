@@ -55,8 +55,6 @@ def test_a_plugins_settings_may_be_frozen(monkeypatch):
     assert (settings.workers, settings.connections_max) == (2, 40)
 
 
-@pytest.mark.etcd
-@pytest.mark.http
 @pytest.mark.parametrize(
     ("cores", "limit", "workers"), [(1, inf, 0), (2, inf, 0), (64, inf, 0), (64, 2, 0), (8, inf, 1)]
 )
@@ -72,7 +70,6 @@ def test_default_connections_do_not_depend_on_the_number_of_workers(monkeypatch,
         assert settings.workers * settings.connections_max == 12_800
 
 
-@pytest.mark.etcd
 def test_fewer_workers_take_as_many_streams_and_watches(monkeypatch):
     """Two workers on etcd's port have the limits of eight."""
     from raftkv_transport_etcd.plugin import EtcdSettings

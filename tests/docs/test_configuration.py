@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -30,15 +29,6 @@ THREE = {
 }
 """Files of nodes that make one cluster, by engine."""
 ALONE = [name for name in COMBINATIONS if not any(name in names for names in THREE.values())]
-
-
-def needing(engine: str, value: str) -> Any:
-    """A parameter of a test that needs the engine's plugin."""
-    return pytest.param(value, marks=[getattr(pytest.mark, engine)])
-
-
-INSTALLED = [*ALONE, *(needing(engine, name) for engine in ENGINES for name in THREE[engine])]
-"""Parameters for tests that need each file's plugins."""
 
 
 def as_if_installed(table: dict[str, object], kind: str, name: str) -> Descriptor:
@@ -106,8 +96,7 @@ def test_each_combination_has_its_file_and_no_other() -> None:
     assert {path.stem for path in (ROOT / "config").glob("*.toml")} == set(COMBINATIONS)
 
 
-@pytest.mark.http
-@pytest.mark.parametrize("name", INSTALLED)
+@pytest.mark.parametrize("name", COMBINATIONS)
 def test_each_file_is_right_for_the_real_plugins(name: str) -> None:
     """The plugins' own schemas accept each file, and a first node's file has all their keys."""
     registry = Registry.discover()
@@ -120,7 +109,6 @@ def test_each_file_is_right_for_the_real_plugins(name: str) -> None:
             assert re.search(rf"^(# )?{path[-1]} = ", text, re.MULTILINE), path
 
 
-@pytest.mark.http
 @pytest.mark.long
 @pytest.mark.parametrize("name", ALONE)
 def test_each_file_starts_a_node(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,8 +126,7 @@ def test_each_file_starts_a_node(name: str, tmp_path: Path, monkeypatch: pytest.
         assert node.stop() == 0
 
 
-@pytest.mark.http
-@pytest.mark.parametrize("engine", [needing(engine, engine) for engine in ENGINES])
+@pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.long
 def test_the_files_of_three_nodes_start_a_cluster(
     engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -190,7 +177,6 @@ def test_the_files_of_three_nodes_start_a_cluster(
             node.clean_up()
 
 
-@pytest.mark.http
 @pytest.mark.sidecar
 def test_the_tables_of_the_real_plugins_are_described() -> None:
     """Each key has a description, or the reference would have a hole."""
@@ -201,9 +187,6 @@ def test_the_tables_of_the_real_plugins_are_described() -> None:
             assert field.description, ".".join(path)
 
 
-@pytest.mark.lmdb
-@pytest.mark.http
-@pytest.mark.pysyncobj
 @pytest.mark.sidecar
 def test_a_reader_without_the_site_finds_every_option() -> None:
     """Each option of the built page is on the plain page too, or in a file that the page links."""

@@ -9,7 +9,6 @@ import pytest
 
 from tools.docs.check import ROOT, documents
 from tools.docs.examples import RUN, Reader, blocks
-from tools.testing.needs import PLUGINS
 
 ELSEWHERE = {
     "docs/extend/plugins.md": "tests/packaging/test_outside_plugin.py",
@@ -39,16 +38,11 @@ PAGES = [
 def case(page: Path) -> Any:
     marks = [pytest.mark.needs("curl")] if "$ curl " in page.read_text("utf-8") else []
     marks += [pytest.mark.needs("etcdctl")] if "$ etcdctl " in page.read_text("utf-8") else []
-    whose = [name for name, plugin in PLUGINS.items() if ROOT / plugin.directory in page.parents]
-    marks += [getattr(pytest.mark, name) for name in whose]
-    if page.name in LONG or "schema" in whose:
+    if page.name in LONG or page.parent.name == "check_schema":
         marks.append(pytest.mark.long)
     return pytest.param(page, marks=marks, id=str(page.relative_to(ROOT)))
 
 
-@pytest.mark.lmdb
-@pytest.mark.http
-@pytest.mark.pysyncobj
 @pytest.mark.sidecar
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("page", [case(page) for page in PAGES])

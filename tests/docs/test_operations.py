@@ -53,9 +53,6 @@ def part(text: str, title: str) -> str:
     return re.split(r"^##+ ", text.partition(f"# {title}\n")[2], maxsplit=1, flags=re.MULTILINE)[0]
 
 
-@pytest.mark.lmdb
-@pytest.mark.http
-@pytest.mark.etcd
 @pytest.mark.long
 def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
     """The tables list exactly the metrics that nodes show, with their types."""
@@ -96,8 +93,6 @@ def test_every_metric_of_the_board_exists() -> None:
         assert names <= known, query
 
 
-@pytest.mark.lmdb
-@pytest.mark.http
 @pytest.mark.long
 def test_every_file_is_there_and_no_other(tmp_path: Path) -> None:
     """The table lists exactly the files of a data directory in use."""
@@ -149,7 +144,6 @@ def test_every_alert_is_explained() -> None:
     assert set(re.findall(r"`(Raftkv\w+)`", table)) == set(re.findall(r"alert: (\w+)", RULES))
 
 
-@pytest.mark.http
 @pytest.mark.long
 @pytest.mark.parametrize("late", ["port", "secret"])
 def test_the_unit_restarts_a_node_that_came_too_early(late: str, tmp_path: Path) -> None:
@@ -185,8 +179,6 @@ def test_every_command_of_the_core_is_there() -> None:
         assert re.search(rf"^\| .+ \| .*`raftkv {command.name}(?: \w+)?`", COMMAND_LINE, re.MULTILINE), command.name
 
 
-@pytest.mark.lmdb
-@pytest.mark.http
 def test_every_command_is_in_the_built_reference() -> None:
     """With all plugins installed, each command has a section; a group has one per subcommand."""
     reference = built(COMMAND_LINE)

@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import re
 
-import pytest
-
 from tools.docs.check import ROOT, link_faults
 from tools.docs.generated import built
 from tools.docs.http_reference import DOCS
-
-pytestmark = pytest.mark.http
 
 PAGE = (ROOT / DOCS).read_text("utf-8")
 

@@ -11,7 +11,7 @@ from raftkv_transport_etcd.moving.server import Server
 from raftkv_testing.waiting import wait_for
 from tests.etcd.servers import Gateway, three_nodes
 
-pytestmark = [pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 TOKEN = "the-token-of-the-admin"
 

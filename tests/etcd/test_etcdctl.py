@@ -19,13 +19,7 @@ from tests.etcd.servers import EtcdNode, Gateway, leader_of, text, three_nodes
 from tests.etcd.third_party import ETCDCTL
 from tools.go.programs import build
 
-pytestmark = [
-    pytest.mark.install,
-    pytest.mark.etcd,
-    pytest.mark.http,
-    pytest.mark.lmdb,
-    pytest.mark.timeout(1_200),
-]
+pytestmark = [pytest.mark.install, pytest.mark.timeout(1_200)]
 
 
 class Etcdctl:
@@ -60,8 +54,8 @@ class Etcdctl:
 @pytest.fixture(
     scope="module",
     params=[
-        pytest.param(("3.4", "pysyncobj"), marks=[pytest.mark.needs("etcdctl"), pytest.mark.pysyncobj]),
-        pytest.param(("current", "pysyncobj"), marks=[pytest.mark.needs("go"), pytest.mark.pysyncobj]),
+        pytest.param(("3.4", "pysyncobj"), marks=pytest.mark.needs("etcdctl")),
+        pytest.param(("current", "pysyncobj"), marks=pytest.mark.needs("go")),
         pytest.param(("current", "sidecar"), marks=[pytest.mark.needs("go"), pytest.mark.sidecar]),
     ],
     ids="-".join,

@@ -29,10 +29,7 @@ from tests.support.apiserver import real_etcd
 from tests.support.certificates import Authority
 from tools.go.programs import GoProgram, build
 
-pytestmark = [
-    *(pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj),
-    *(pytest.mark.needs("etcd", "etcdctl", "go"), pytest.mark.timeout(900)),
-]
+pytestmark = [pytest.mark.install, pytest.mark.needs("etcd", "etcdctl", "go"), pytest.mark.timeout(900)]
 
 ETCD = os.environ.get("ETCD", "etcd")
 TOKEN = "the-token-of-the-admin"
@@ -434,7 +431,6 @@ def test_the_check_refuses_what_cannot_come_along(tmp_path: Path, stack: ExitSta
     assert site.nodes[0].status()["move"] is None
 
 
-@pytest.mark.schema
 def test_the_check_tries_the_guards_of_the_new_cluster(tmp_path: Path, stack: ExitStack) -> None:
     """A quota, a write check and a lowered limit are all listed before anything is copied."""
     guards = '[limits]\nvalue_bytes = 100\n[write_check]\nuse = ["schema"]\n'

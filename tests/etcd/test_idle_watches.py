@@ -12,7 +12,7 @@ from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import ETCDCTL
 from tools.go.programs import build
 
-pytestmark = [pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.install, pytest.mark.timeout(900)]
 
 PROGRAMS = {
     "etcd3": "print(etcd3.client('127.0.0.1', PORT).watch_once('idle').value)",

@@ -16,14 +16,7 @@ from tests.etcd.servers import EtcdNode, Gateway, leader_of, text, three_nodes
 from tests.etcd.third_party import ETCDCTL
 from tools.go.programs import build
 
-pytestmark = [
-    pytest.mark.install,
-    pytest.mark.etcd,
-    pytest.mark.http,
-    pytest.mark.lmdb,
-    pytest.mark.needs("go"),
-    pytest.mark.timeout(1_200),
-]
+pytestmark = [pytest.mark.install, pytest.mark.needs("go"), pytest.mark.timeout(1_200)]
 
 WRITES = 20
 
@@ -54,9 +47,7 @@ def counted(key: str, node: EtcdNode) -> int:
     return sum(int(row["version"]) for row in answer.get("kvs", ()))
 
 
-@pytest.mark.parametrize(
-    "engine", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
-)
+@pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_no_later_write_fails_and_none_applies_twice(tmp_path: Path, engine: str) -> None:
     build(ETCDCTL)
     with three_nodes(tmp_path, engine) as nodes:

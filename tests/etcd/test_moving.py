@@ -18,10 +18,7 @@ from tests.etcd.way_back import MIRROR
 from tests.support.apiserver import real_etcd
 from tools.go.programs import build
 
-pytestmark = [
-    *(pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj),
-    *(pytest.mark.needs("etcd", "go"), pytest.mark.timeout(900)),
-]
+pytestmark = [pytest.mark.install, pytest.mark.needs("etcd", "go"), pytest.mark.timeout(900)]
 
 DOCS = Path(__file__).parents[2] / "docs/use"
 EXPORT, IMPORT = re.findall(

@@ -14,10 +14,6 @@ from tests.etcd.servers import EtcdNode, Gateway, leader_of, text
 
 pytestmark = [
     pytest.mark.install,
-    pytest.mark.etcd,
-    pytest.mark.http,
-    pytest.mark.lmdb,
-    pytest.mark.pysyncobj,
     pytest.mark.needs("postgresql", "user_namespaces", "safe_path"),
     pytest.mark.timeout(900),
 ]

@@ -6,7 +6,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftkv_testing.waiting import wait_for
 from tests.etcd.servers import leader_of, three_nodes
 
-pytestmark = [pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 VALUE_BYTES = 1_000_000
 
@@ -19,7 +19,7 @@ def peer_metric(node, name):
 
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+    ["pysyncobj", "sidecar"],
 )
 def test_peer_traffic_and_round_trips_are_exported(tmp_path, engine):
     """A value counts as sent on the leader, once for each follower, and as received on a follower."""

@@ -14,7 +14,7 @@ from benchmarks.rig.peers import etcd
 from tests.etcd.random_requests import EDGE, Requests
 from tests.etcd.servers import EtcdNode, Gateway, leader_of, three_nodes
 
-pytestmark = [pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.needs("go")]
+pytestmark = pytest.mark.needs("go")
 
 OF_THE_SERVER = {"cluster_id", "member_id", "raft_term"}
 WATCH_EVERY_STEPS = 250
@@ -74,7 +74,7 @@ def served_by(folder: Path, engine: str) -> Iterator[EtcdNode]:
     [
         ("solo", 0, 500),
         *(pytest.param("solo", seed, 10_000, marks=pytest.mark.long) for seed in (1, 2, 3)),
-        pytest.param("sidecar", 4, 10_000, marks=[pytest.mark.long, pytest.mark.sidecar, pytest.mark.timeout(1_200)]),
+        pytest.param("sidecar", 4, 10_000, marks=[pytest.mark.long, pytest.mark.timeout(1_200)]),
     ],
 )
 @pytest.mark.long

@@ -12,7 +12,7 @@ import pytest
 from benchmarks.rig.peers import etcd
 from tests.etcd.servers import EtcdNode, Gateway, text
 
-pytestmark = [pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.long, pytest.mark.needs("go")]
+pytestmark = [pytest.mark.long, pytest.mark.needs("go")]
 
 FILE_TOKEN = "the-token-that-adds-the-user-root"
 USERS = ["ann", "bob", "cy"]

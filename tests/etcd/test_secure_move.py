@@ -18,10 +18,7 @@ from tests.etcd.way_back import MIRROR
 from tests.support.certificates import Authority
 from tools.go.programs import build
 
-pytestmark = [
-    *(pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb),
-    *(pytest.mark.needs("etcd", "go"), pytest.mark.timeout(900)),
-]
+pytestmark = [pytest.mark.install, pytest.mark.needs("etcd", "go"), pytest.mark.timeout(900)]
 
 MOVE = 'raftkv etcd move --from "$ETCD" --to "$ETCDCTL_ENDPOINTS" --linger=0'
 AT_ETCD = "ETCDCTL_ENDPOINTS=$ETCD etcdctl"

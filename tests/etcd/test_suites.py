@@ -20,7 +20,7 @@ from raftkv_testing.namespaces import Network
 from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import HERE, concurrency_tests
 
-pytestmark = [pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.timeout(1_200)]
+pytestmark = [pytest.mark.install, pytest.mark.timeout(1_200)]
 
 SIGNALS = "not run: it stops other processes, which it finds by name"
 USERS = "not run: it turns logins on and off with etcdctl; here only the configuration does"

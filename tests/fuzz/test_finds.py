@@ -8,7 +8,7 @@ import pytest
 
 from tests.fuzz.trial import load_target, try_input
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.pysyncobj, pytest.mark.sidecar, pytest.mark.memory]
+pytestmark = pytest.mark.sidecar
 
 FINDS = {
     "message that is not UTF-8": ("members", b"\x06\x91\x92\xa5new\x93r\x10", "refused"),

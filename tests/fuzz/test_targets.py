@@ -10,7 +10,7 @@ import pytest
 from tests.fuzz import trial
 from tests.fuzz.trial import TARGETS, Hang, load_target, try_input
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.pysyncobj, pytest.mark.sidecar, pytest.mark.memory]
+pytestmark = pytest.mark.sidecar
 
 
 class Planted(Exception):

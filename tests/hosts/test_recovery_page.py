@@ -15,9 +15,7 @@ pytestmark = MARKS
 INSTALL = "sh {}/install.sh raftkv-*.whl"
 
 
-@pytest.mark.parametrize(
-    "engine", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
-)
+@pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_each_recipe_works(lab: Lab, engine: str) -> None:
     """One cluster goes through all four. At the end, a team's token and authority still work."""
     recipes = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)*)", PAGE.read_text("utf-8"), re.MULTILINE))

@@ -14,9 +14,9 @@ from raftkv_testing.deployment import wait_for
 from tests.support.commands import said_here
 from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes, raftkv
 
-pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.backup, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
-ENGINES = [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
+ENGINES = ["pysyncobj", "sidecar"]
 
 
 @pytest.fixture
@@ -74,9 +74,7 @@ def audited(nodes: list[ClusterNode], event: str) -> set[str]:
     return {each["member"] for each in lines if each["event"] == event and each["outcome"] == "done"}
 
 
-@pytest.mark.parametrize(
-    "three", [ENGINES[0], pytest.param("sidecar", marks=[pytest.mark.sidecar, pytest.mark.long])], indirect=True
-)
+@pytest.mark.parametrize("three", [ENGINES[0], pytest.param("sidecar", marks=pytest.mark.long)], indirect=True)
 @pytest.mark.long
 def test_a_node_with_a_lost_disk_replaces_its_predecessor(three: list[ClusterNode]) -> None:
     """Nodes wait for `raftkv begin`. Then even the first one comes back by itself, under a new id."""
@@ -172,7 +170,6 @@ def test_a_stopped_node_begins_no_second_cluster(three: list[ClusterNode], tmp_p
 
 
 @pytest.mark.long
-@pytest.mark.pysyncobj
 def test_a_refused_restore_stays_refused(three: list[ClusterNode], tmp_path: Path) -> None:
     """A restored node that has met a cluster begins none while that is down, until its mark is deleted."""
     first, restored, _ = three
@@ -281,7 +278,6 @@ def test_nodes_with_swapped_volumes_wait_until_they_are_listed(three: list[Clust
     check_members(*three)
 
 
-@pytest.mark.pysyncobj
 @pytest.mark.long
 def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) -> None:
     """A target that cannot be read, or has an epoch, leaves the directory empty; `--anew` overrules the epoch."""

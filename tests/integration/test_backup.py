@@ -15,8 +15,6 @@ from raftkv_testing.deployment import Deployment
 from tests.support.commands import run_here, said_here
 from tests.support.nodes import raftkv
 
-pytestmark = [pytest.mark.lmdb, pytest.mark.http]
-
 KEYS = 100
 
 

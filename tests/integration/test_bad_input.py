@@ -28,7 +28,7 @@ from tests.integration.bad_clients import (
     raw,
 )
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http]
+pytestmark = pytest.mark.long
 
 # ------------------------------------------------------------------ framing
 

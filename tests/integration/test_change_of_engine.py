@@ -20,14 +20,14 @@ from raftkv_testing.verify import contradictions
 from tests.integration.killing import killed_at
 from tests.support.nodes import PATIENT, ClusterNode, Nodes, raftkv
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj, pytest.mark.sidecar]
+pytestmark = [pytest.mark.long, pytest.mark.sidecar]
 
 KEYS = 60
 SETTINGS = f"[log]\nsegment_bytes = 16777216{PATIENT}"
 """A new log prepares its segments, and each killed `migrate` begins one."""
 STEPS_MAX = 120
 """Upper bound on the steps of one `migrate`. The test ends earlier, once a run completes without a kill."""
-SKIPPED = 1 if os.environ.get("KILL_AT_EVERY_STEP") else 4
+SKIPPED = 1 if os.environ.get("FAULT_ROUNDS") else 4
 """Steps from one kill to the next. tests/server/node/test_migration.py interrupts every step, in one process."""
 
 

@@ -16,7 +16,7 @@ from raftkv_testing.deployment import wait_for
 from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes, raftkv
 from tests.support.old_code import released
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 Clusters = tuple[list[ClusterNode], list[ClusterNode], tuple[str, ...]]
 
@@ -37,7 +37,7 @@ def awaits_witness(node: ClusterNode) -> bool:
     return '"awaits_witness"' in raftkv("doctor", "--json", "--url", f"http://127.0.0.1:{node.port}").stdout
 
 
-@pytest.fixture(params=[pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")])
+@pytest.fixture(params=["pysyncobj", "sidecar"])
 def clusters(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Clusters]:
     """A stopped cluster of release 0.1.5, its stopped copy that has taken writes, and the prefix for that release.
     Fails if the copy has called an address of the original."""

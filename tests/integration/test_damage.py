@@ -16,12 +16,10 @@ from tests.support.commands import said_here
 from tests.support.doctor import findings_of
 from tests.support.nodes import PATIENCE_S, Nodes, raftkv
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb]
-
 GOOD = b"limit=1000;" + b"x" * 40
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-PYSYNCOBJ = pytest.param("pysyncobj", marks=pytest.mark.pysyncobj)
-SIDECAR = pytest.param("sidecar", marks=[pytest.mark.sidecar, pytest.mark.long])
+PYSYNCOBJ = "pysyncobj"
+SIDECAR = pytest.param("sidecar", marks=pytest.mark.long)
 on_both_engines = pytest.mark.parametrize("nodes", [PYSYNCOBJ, SIDECAR], indirect=True)
 
 PLANTED = """

@@ -24,7 +24,7 @@ from tests.robustness.cluster import Cluster
 from tests.support.commands import run_here, said_here
 from tests.support.doctor import findings_of
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 NO_DIGEST_POLLS = """
 from raftkv_server.node.storage import digest_check
@@ -195,9 +195,7 @@ def removed_member(patient: Patient, gone: Deployment) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "engine", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
-)
+@pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_each_fault_is_found(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each staged fault gives exactly its findings, and they end with it."""
     monkeypatch.setattr("raftkv_client.health.node_checks.SYNC_S_MAX", 3_600)  # other tests share the disk

@@ -21,13 +21,7 @@ from raftkv_testing.namespaces import Network, entered
 from tests.support.capture import capturing
 from tests.support.certificates import Authority
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.lmdb,
-    pytest.mark.http,
-    pytest.mark.etcd,
-    pytest.mark.needs("root", "packet_filters"),
-]
+pytestmark = [pytest.mark.long, pytest.mark.needs("root", "packet_filters")]
 
 KEY, VALUE, TOKEN = b"a-key-to-be-found", b"a value to be found..", b"a-token-to-be-found"
 OLD_SECRET, NEW_SECRET = b"the-old-secret-to-be-found", b"the-new-secret-to-be-found"
@@ -125,7 +119,7 @@ def netns() -> Iterator[Path]:
         yield network.hosts["host"].netns
 
 
-@pytest.fixture(params=[pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")])
+@pytest.fixture(params=["pysyncobj", "sidecar"])
 def nodes(request: pytest.FixtureRequest, tmp_path: Path, netns: Path) -> Iterator[list[Member]]:
     authority = Authority()
     made = [Member(tmp_path, f"node{number}", request.param, netns, authority) for number in range(1, 5)]

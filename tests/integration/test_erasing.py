@@ -11,7 +11,7 @@ from raftkv_testing.deployment import wait_for
 from tests.support.commands import said_here
 from tests.support.nodes import PATIENT, ClusterNode, Nodes, raftkv
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.http]
+pytestmark = pytest.mark.long
 
 SECRET = b"password-7f3a9c1e5b2d4086"
 
@@ -32,7 +32,7 @@ def start(cluster: list[ClusterNode]) -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+    ["pysyncobj", "sidecar"],
 )
 def test_an_erased_secret_is_in_no_file(tmp_path: Path, engine: str) -> None:
     """It was a value, a large value and a key. The other data, the revisions and the members go on, and a backup

@@ -25,7 +25,7 @@ from tests.integration.bad_clients import (
     workers,
 )
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http]
+pytestmark = pytest.mark.long
 
 SMALL = """
 workers = 1

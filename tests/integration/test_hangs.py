@@ -18,8 +18,6 @@ from tests.robustness.cluster import Cluster
 from tests.robustness.engines import ALL
 from tests.robustness.hangs import SERVICE
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
-
 TIMEOUT = "RAFTKV_NODE__HANG_TIMEOUT_S"
 
 

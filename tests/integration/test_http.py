@@ -15,8 +15,6 @@ import pytest
 
 from raftkv_testing.deployment import Deployment, wait_for
 
-pytestmark = [pytest.mark.lmdb, pytest.mark.http]
-
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:

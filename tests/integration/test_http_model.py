@@ -19,8 +19,6 @@ from tests.integration.http_model import ROUTES, Answer, Api, Request
 from tests.server.fsm.strategies import examples, weighted
 from tests.support.nodes import PATIENT, ClusterNode, Nodes
 
-pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj]
-
 HOUR_S = 3_600
 MSGPACK = "application/msgpack"
 KEYS = [b"a", b"a/b", b"a/b/c", b"n/\xff", b"%2F?+ "]

@@ -10,8 +10,6 @@ import pytest
 
 from raftkv_testing.deployment import Deployment
 
-pytestmark = [pytest.mark.lmdb, pytest.mark.http]
-
 
 @pytest.mark.long
 def test_a_path_of_200_characters_works_throughout(tmp_path: Path) -> None:

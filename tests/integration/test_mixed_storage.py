@@ -15,11 +15,7 @@ from tests.robustness.invariants import rows
 from tests.robustness.load import Ledger, Load
 from tests.support.nodes import PATIENCE_S, PATIENT, ClusterNode, Nodes
 
-pytestmark = [
-    *(pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj, pytest.mark.sidecar, pytest.mark.sqlite),
-    pytest.mark.long,
-    pytest.mark.timeout(600),
-]
+pytestmark = [pytest.mark.sidecar, pytest.mark.long, pytest.mark.timeout(600)]
 
 STORAGES = ("lmdb", "memory", "sqlite")
 COMPARED_EVERY = 1_024

@@ -14,7 +14,7 @@ from tests.robustness.engines import ALL
 from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
 from tests.support.old_code import released
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.parametrize("engine", ALL)]
+pytestmark = [pytest.mark.long, pytest.mark.parametrize("engine", ALL)]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from raftkv_client import Client, Unavailable
 from raftkv_testing.deployment import wait_for
 from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes, raftkv
 
-pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.sidecar, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.sidecar, pytest.mark.timeout(600)]
 
 
 @pytest.fixture
@@ -126,7 +126,6 @@ def test_a_client_does_not_go_back_to_the_old_site(nodes: Nodes) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.pysyncobj
 def test_another_engine_refuses_observers(tmp_path: Path) -> None:
     """Nothing is added as a voter instead."""
     with closing(Nodes(tmp_path, "pysyncobj")) as nodes:

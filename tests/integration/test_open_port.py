@@ -9,8 +9,6 @@ import pytest
 from tests.released.release import ReleaseNode
 from tests.support.commands import said_here
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd]
-
 
 @pytest.mark.long
 def test_it_starts_and_warns_everywhere(tmp_path: Path) -> None:

@@ -10,16 +10,14 @@ import pytest
 from raftkv_client import Client
 from tests.support.nodes import PATIENCE_S, Nodes
 
-pytestmark = [pytest.mark.http, pytest.mark.plugin_matrix]
-
 QUICK = {("lmdb", "pysyncobj"), ("lmdb", "sidecar")}
 
 
 def pairs():
     for storage in ("lmdb", "memory"):
         for consensus in ("solo", "pysyncobj", "sidecar"):
-            marks = [storage, consensus] if (storage, consensus) in QUICK else [storage, consensus, "long"]
-            yield pytest.param(storage, consensus, marks=[getattr(pytest.mark, name) for name in marks])
+            marks = [] if (storage, consensus) in QUICK else [pytest.mark.long]
+            yield pytest.param(storage, consensus, marks=marks)
 
 
 @pytest.mark.parametrize(("storage", "consensus"), list(pairs()))

@@ -24,14 +24,13 @@ from raftkv_testing.simulation.context import recorded_logger
 from tests.integration.recovering import do_recover, make_config, running
 from tests.support.nodes import PATIENCE_S, Nodes
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb]
+pytestmark = pytest.mark.long
 KEYS = 60_000
 
 
-@pytest.mark.http
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+    ["pysyncobj", "sidecar"],
 )
 def test_a_count_survives_its_leader(engine: str, tmp_path: Path) -> None:
     """Keys change and expire meanwhile. Afterwards each member's quota has the sums of `du`, and refuses."""
@@ -62,7 +61,6 @@ def test_a_count_survives_its_leader(engine: str, tmp_path: Path) -> None:
                     db.put("red/new", "")
 
 
-@pytest.mark.pysyncobj
 def test_a_quota_moves_with_its_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A backup of a count that is under way is restored. That node is then recovered from its log, and migrated."""
     monkeypatch.setattr("raftkv_server.fsm.quotas.STEP_KEYS", 2)

@@ -18,7 +18,7 @@ from raftkv_client import Client
 from raftkv_testing.deployment import Deployment, free_ports, wait_for
 from tests.support.commands import run_here
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 class RatedNode(Deployment):

@@ -33,12 +33,12 @@ from tests.support.commands import run_here, said_here
 from tests.support.doctor import findings_of
 from tests.support.machines import PATIENT
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 ENVIRON = {"RAFTKV_TRANSPORT__HTTP__WORKERS": "1"}
 
 
-@pytest.fixture(params=[pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")])
+@pytest.fixture(params=["pysyncobj", "sidecar"])
 def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.setattr("raftkv_client.health.node_checks.SYNC_S_MAX", 3_600)  # other tests share the disk
     return str(request.param)

@@ -16,7 +16,7 @@ from raftkv_testing.ports import free_ports
 from tests.support.certificates import Authority
 from tests.support.doctor import findings_of
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 def test_new_workers_serve_with_the_last_usable_certificate(tmp_path: Path) -> None:

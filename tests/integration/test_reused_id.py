@@ -12,7 +12,7 @@ from tests.robustness.engines import ALL
 from tests.support.commands import said_here
 from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http]
+pytestmark = pytest.mark.long
 
 
 def manage(node: ClusterNode, method: str, path: str, done: tuple[int, ...] = (204,)) -> None:

@@ -18,8 +18,6 @@ from tests.integration.killing import killed_at
 from tests.support.commands import said_here
 from tests.support.nodes import Nodes
 
-pytestmark = [pytest.mark.lmdb, pytest.mark.http]
-
 
 def bloat(node: Deployment) -> None:
     """Leave one key with some history, in a file of 10 MiB."""
@@ -74,7 +72,7 @@ def test_a_kill_at_any_step_leaves_the_whole_store(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+    ["pysyncobj", "sidecar"],
 )
 def test_a_member_is_shrunk_while_the_others_serve(tmp_path: Path, engine: str) -> None:
     """Even one that was killed, whose log is ahead of its store. It needs no copy from the leader afterwards."""

@@ -16,11 +16,7 @@ from tests.integration.members import compare, lead
 from tests.support.commands import run_here, said_here
 from tests.support.nodes import PATIENCE_S, PATIENT, ClusterNode, Nodes
 
-pytestmark = [
-    *(pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj, pytest.mark.sidecar, pytest.mark.sqlite),
-    pytest.mark.long,
-    pytest.mark.timeout(900),
-]
+pytestmark = [pytest.mark.sidecar, pytest.mark.long, pytest.mark.timeout(900)]
 
 STEM = "é" * (LONG_KEY_BYTES_MAX // 2 - 2)
 KEYS = [f"{STEM}{number:04}" for number in range(1_200)]

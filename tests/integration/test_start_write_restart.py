@@ -10,9 +10,7 @@ import pytest
 from tools.testing.start_write_restart import start_write_restart
 
 
-@pytest.mark.lmdb
-@pytest.mark.http
-@pytest.mark.smoke
+@pytest.mark.long
 def test_what_was_written_is_there_after_a_restart(tmp_path: Path) -> None:
     """After `raftkv up`, a PUT, Ctrl-C and `raftkv up`, the value is there, and both runs exit cleanly."""
     start_write_restart(Path(sys.executable).parent / "raftkv", tmp_path)

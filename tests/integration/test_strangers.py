@@ -14,8 +14,6 @@ from plugins.transport_http_falcon.tests import bad_requests as bad
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.integration.bad_clients import HOST, JSON, assert_problem, connect, raw, unharmed
 
-pytestmark = [pytest.mark.lmdb, pytest.mark.http]
-
 # ------------------------------------------------------------------ browsers
 
 

@@ -15,8 +15,6 @@ from raftkv_client import Client, Forbidden, InvalidRequest, QuotaExceeded
 from raftkv_testing.deployment import DEADLINE_S, Deployment, free_ports, wait_for
 from tests.support.commands import run_here
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
-
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 CONNECTIONS_MAX = 40
 

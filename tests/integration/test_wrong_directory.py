@@ -15,7 +15,7 @@ from raftkv_server.wal.disk import RealDisk
 from raftkv_server.wal.pointer import PointerFile
 from raftkv_testing.deployment import Deployment
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http]
+pytestmark = pytest.mark.long
 
 REFUSED = 3
 OTHER_CLUSTER = "0123456789abcdef" * 2

@@ -18,7 +18,7 @@ from raftkv_testing.deployment import Deployment, wait_for
 from raftkv_testing.ports import free_ports
 from tests.support.containers import COMPOSE, Image
 
-pytestmark = [pytest.mark.pysyncobj, pytest.mark.lmdb, pytest.mark.http, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 SERVICES: Mapping[str, Any] = COMPOSE["services"]
 NODES = [name for name in SERVICES if name != "secret"]

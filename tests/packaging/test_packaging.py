@@ -106,11 +106,9 @@ def test_deployments_have_the_libraries_of_every_plugin(installer: str) -> None:
 
 
 def test_every_plugin_is_tested_and_type_checked() -> None:
-    """A new plugin cannot be forgotten in the environments, in the markers, or by mypy."""
+    """A new plugin cannot be forgotten by the tests or by mypy."""
     folders = [each.relative_to(ROOT).as_posix() for each in FOLDERS]
     assert folders == sorted(plugin.directory for plugin in PLUGINS.values())
-    tox = (ROOT / "tox.ini").read_text()
-    assert f"    TEST_REQUIRE = {','.join(PLUGINS)}\n" in tox
     mypy = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["mypy"]
     for folder in folders:
         assert f"$MYPY_CONFIG_FILE_DIR/{folder}" in mypy["mypy_path"]

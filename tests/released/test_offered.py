@@ -130,7 +130,6 @@ def test_a_lost_name_or_argument_is_noticed(line: str) -> None:
     assert broken("raftkv_client", ["Client.get(key)", line]) == [f"raftkv_client: {line}"]
 
 
-@pytest.mark.http
 def test_routes_are_served() -> None:
     """Each path on its listener, with its methods."""
     from raftkv_transport_http_falcon.serving.routes import ROUTES
@@ -141,7 +140,6 @@ def test_routes_are_served() -> None:
         assert {(listener, path, method) for method in methods} <= now, line
 
 
-@pytest.mark.http
 def test_commands_take_their_arguments_and_options() -> None:
     """Arguments by their number, options by their names."""
     for line in OFFERED["commands"][1:]:
@@ -156,11 +154,6 @@ def test_commands_take_their_arguments_and_options() -> None:
         assert sum(word.startswith("<") for word in words) == len(arguments), line
 
 
-@pytest.mark.etcd
-@pytest.mark.http
-@pytest.mark.lmdb
-@pytest.mark.pysyncobj
-@pytest.mark.schema
 @pytest.mark.sidecar
 @pytest.mark.parametrize("line", OFFERED["configuration"])
 def test_configurations_are_accepted(line: str) -> None:
@@ -174,9 +167,6 @@ def test_configurations_are_accepted(line: str) -> None:
         assert found.origins[key] == (f"environment {variable}" if value else "default")
 
 
-@pytest.mark.backup
-@pytest.mark.http
-@pytest.mark.jwt
 @pytest.mark.parametrize("release", ["format-6", "format-7"])
 def test_configurations_of_extensions_are_accepted(release: str) -> None:
     """The service `backup` and the sign-in `jwt`, with all their options."""
@@ -209,7 +199,6 @@ CORRECTED = {
 """What was wrong and is another now, by release."""
 
 
-@pytest.mark.http
 def test_clients_get_the_answers_they_got(tmp_path: Path) -> None:
     """Status, headers and body of each, in a conversation with a new node; there may be more in them."""
     with Deployment(tmp_path, storage="memory").started() as node:
@@ -220,9 +209,6 @@ def test_clients_get_the_answers_they_got(tmp_path: Path) -> None:
         assert {asked for asked, told in then.items() if not within(told, now[asked])} == corrected.keys(), release
 
 
-@pytest.mark.etcd
-@pytest.mark.http
-@pytest.mark.lmdb
 def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
     """Status, outcome, code and messages of each, in a conversation with a new node. There may not be more in
     them than etcd 3.6 added: the gateway leaves out what is false or zero."""

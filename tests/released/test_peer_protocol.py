@@ -72,7 +72,6 @@ def kinds() -> dict[str, type[msgspec.Struct]]:
     return {each.__name__: each for each in found if issubclass(each, msgspec.Struct) and each.__struct_fields__}
 
 
-@pytest.mark.pysyncobj
 @pytest.mark.parametrize("line", RECORDED, ids=lambda line: line.partition(" ")[2].partition("(")[0])
 def test_a_recorded_frame_is_read_and_written_as_then(line: str) -> None:
     """Each field has the meaning that it had, and the same message the same bytes."""
@@ -83,7 +82,6 @@ def test_a_recorded_frame_is_read_and_written_as_then(line: str) -> None:
     assert msgspec.msgpack.encode(message).hex() == (extended(frame) if is_older else frame)
 
 
-@pytest.mark.pysyncobj
 def test_every_kind_of_frame_is_recorded() -> None:
     """Those of the protocol that is spoken today."""
     assert import_module(f"{PACKAGE}.greeting").PROTOCOL == PROTOCOL
@@ -97,7 +95,6 @@ STATUSES = (
 )
 
 
-@pytest.mark.pysyncobj
 def test_members_are_told_as_then() -> None:
     """Who they are, in the log and in the store; how they are, in the leader's answer, which may say more."""
     members = import_module(f"{PACKAGE}.membership")
@@ -112,7 +109,6 @@ def test_members_are_told_as_then() -> None:
     assert then.items() <= now.items()
 
 
-@pytest.mark.pysyncobj
 def test_a_description_is_asked_for_as_then() -> None:
     """From 0.1.3 on, a negative id in `MembersAsked` asks for it, and the answer has this code."""
     assert import_module(f"{PACKAGE}.statuses").DESCRIBED == "described"
@@ -145,7 +141,6 @@ class Noted:
         return False
 
 
-@pytest.mark.pysyncobj
 def test_members_greet_as_then() -> None:
     """The same bytes from both, so also the proof that they know the secret."""
     connection, greeting = (import_module(f"{PACKAGE}.{name}") for name in ("peer_connection", "greeting"))

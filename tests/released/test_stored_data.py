@@ -27,8 +27,6 @@ from tests.released.release import (
 from tests.robustness.invariants import unsound
 from tests.support.commands import said_here
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
-
 HERE = Path(__file__).parent
 RELEASES = sorted(folder.name for folder in HERE.glob("format-*"))
 NOTED: dict[str, dict[str, Any]] = {
@@ -65,14 +63,7 @@ def unpacked(name: str, folder: Path) -> ReleaseNode:
 def going_on() -> list[Any]:
     """The data directories that a node takes writes on."""
     names = sorted(name for name in NOTED if not name.endswith(("/backup", "/target", SEALED)))
-    marks = {engine: getattr(pytest.mark, engine) for engine in ENGINES}
-    return [
-        pytest.param(
-            name,
-            marks=[marks[each] for each in ENGINES if each in name] + ([] if name in QUICK else [pytest.mark.long]),
-        )
-        for name in names
-    ]
+    return [pytest.param(name, marks=[] if name in QUICK else [pytest.mark.long]) for name in names]
 
 
 @pytest.mark.parametrize("name", going_on())
@@ -118,7 +109,6 @@ def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> Non
         assert node.request("PUT", "/v1/kv/new", b"today").status == 204
 
 
-@pytest.mark.backup
 @pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in NOTED if name.endswith("/target")])
 def test_a_backup_target_is_restored(name: str, tmp_path: Path) -> None:
@@ -136,7 +126,6 @@ def test_a_backup_target_is_restored(name: str, tmp_path: Path) -> None:
             assert within(noted[told], now[told]), told
 
 
-@pytest.mark.pysyncobj
 @pytest.mark.long
 def test_another_engine_goes_on_with_it(tmp_path: Path) -> None:
     """A node of the first release can become the first member of a cluster, with its revisions and its history."""
@@ -154,7 +143,6 @@ def test_another_engine_goes_on_with_it(tmp_path: Path) -> None:
         assert node.served("PUT", "/v1/kv/new", b"today").status == 204
 
 
-@pytest.mark.pysyncobj
 @pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_a_sealed_store_stays_sealed_and_goes_on_as_it_was_to(release: str, tmp_path: Path) -> None:

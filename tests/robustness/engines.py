@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
-IN_THE_NODE = [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj)]
-APART = [pytest.param("sidecar", marks=pytest.mark.sidecar)]
+IN_THE_NODE = ["pysyncobj"]
+APART = ["sidecar"]
 """Engines that run in their own process."""
 ALL = [*IN_THE_NODE, *APART]

@@ -20,7 +20,7 @@ from tests.robustness.hangs import HANGS, SERVICE
 from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run
 
-pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.etcd, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 each_engine = pytest.mark.parametrize("engine", ALL)
 Report = Callable[[Outcome], None]
 

@@ -25,8 +25,8 @@ from raftkv_testing.deployment import Deployment, wait_for
 from tests.support.commands import said_here
 from tests.support.old_code import THEN, released
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
-ENGINES = [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
+pytestmark = pytest.mark.long
+ENGINES = ["pysyncobj", "sidecar"]
 PATIENCE_S = 200.0
 Start = Callable[..., Deployment]
 

@@ -23,8 +23,8 @@ pytestmark = [
     pytest.mark.parametrize(
         ("engine", "storage"),
         [
-            pytest.param("pysyncobj", "memory", marks=pytest.mark.pysyncobj),
-            pytest.param("sidecar", "lmdb", marks=[pytest.mark.sidecar, pytest.mark.lmdb]),
+            ("pysyncobj", "memory"),
+            ("sidecar", "lmdb"),
         ],
     ),
 ]

@@ -6,16 +6,14 @@ import pytest
 
 from tests.support.nodes import PATIENCE_S, PATIENT, Nodes
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 MARK = b"the value of the damaged entry"
 MESSAGE_ENTRIES_MAX = 64
 """The default of the sidecar's `max_append_entries`."""
 
 
-@pytest.mark.parametrize(
-    "engine", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
-)
+@pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_a_leader_with_a_damaged_entry_ends(tmp_path, engine):
     """It ends for good and names the remedy; the member that needs the entry gets it from the third."""
     with closing(Nodes(tmp_path, engine)) as nodes:

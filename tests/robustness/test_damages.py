@@ -5,13 +5,11 @@ import pytest
 from tests.robustness.conftest import DAMAGES
 from tests.robustness.damages import CYCLE, soak
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long, pytest.mark.timeout(1_200)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
 
 
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
-@pytest.mark.parametrize(
-    "engine", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
-)
+@pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_damages(tmp_path, engine, storage, request, report):
     """Each damage is harmless, mended, or refused with a remedy that works. No acknowledged write is lost, and no
     wrong value is served."""

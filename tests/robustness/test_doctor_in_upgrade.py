@@ -13,12 +13,10 @@ from tests.support.commands import run_here
 from tests.support.doctor import findings_of
 from tests.support.old_code import THEN, released
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
-@pytest.mark.parametrize(
-    "engine", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
-)
+@pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_released_members_are_checked(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """They are checked through their URLs, or named as unchecked; being asked does not disturb them."""
     monkeypatch.setattr("raftkv_client.health.node_checks.SYNC_S_MAX", 3_600)  # other tests share the disk

@@ -16,7 +16,7 @@ from tests.robustness.etcd_traffic import CHECKER, etcd_traffic
 from tests.robustness.faults import MEMBERS, Run
 from tools.go.programs import build
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.etcd, pytest.mark.timeout(1_200)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
 
 FAULTS = (
     *("kill the leader", "pause the leader", "crash a machine", "kill a worker", "kill all"),

@@ -16,7 +16,7 @@ from raftkv_testing.mounts import Mounts
 from tests.robustness.invariants import rows, unsound
 from tests.robustness.load import Load
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http]
+pytestmark = pytest.mark.long
 
 
 @contextmanager

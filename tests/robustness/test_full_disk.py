@@ -18,7 +18,7 @@ from raftkv_testing.deployment import Answer, Deployment, wait_for
 from raftkv_testing.mounts import Image, Mounts
 from tests.robustness.invariants import rows, unsound
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 DISK_BYTES = 192 << 20
 VALUE = b"v" * 400_000

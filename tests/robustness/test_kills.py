@@ -12,7 +12,7 @@ from raftkv_testing.deployment import Deployment, wait_for
 from tests.robustness.invariants import rows, unsound
 from tests.robustness.load import Load
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http]
+pytestmark = pytest.mark.long
 
 KILLS = int(os.environ.get("FAULT_ROUNDS", "5"))
 WORKERS = 2

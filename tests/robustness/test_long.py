@@ -43,7 +43,7 @@ from tests.robustness.run import Outcome, run, slow_restarts
 from tests.support.old_code import released
 from tools.testing.needs import missing
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.etcd, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 SHORT_MINUTES = 0.2
 SHORT_KILLS = 3

@@ -21,14 +21,7 @@ from tests.robustness.stalls import BUDGET_S, PLANTED
 from tools.go.programs import build
 from tools.sidecar import PROGRAM
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.lmdb,
-    pytest.mark.http,
-    pytest.mark.etcd,
-    pytest.mark.timeout(300),
-    pytest.mark.parametrize("engine", ALL),
-]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300), pytest.mark.parametrize("engine", ALL)]
 UNSYNCED = replace(PROGRAM, overlay={"internal/logstore/disk.go": PLANTED / "no_sync.go"})
 """The sidecar with its log's file replaced."""
 ENOUGH_WRITES = 200

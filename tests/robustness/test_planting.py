@@ -6,13 +6,9 @@ import os
 import subprocess
 import sys
 
-import pytest
-
 from tests.robustness.stalls import PLANTED
 
 
-@pytest.mark.lmdb
-@pytest.mark.etcd
 def test_each_bug_can_be_planted() -> None:
     """The modules and classes that the bugs change still exist."""
     script = "import sitecustomize; print(len([bug() for bug in sitecustomize.BUGS]))"

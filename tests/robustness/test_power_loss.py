@@ -21,13 +21,7 @@ from tests.integration.killing import killed_at
 from tests.robustness.invariants import raftkv, rows, unsound
 from tests.robustness.load import Ledger, Load
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.lmdb,
-    pytest.mark.http,
-    pytest.mark.needs("root", "loop_devices", "mount"),
-    pytest.mark.timeout(1_800),
-]
+pytestmark = [pytest.mark.long, pytest.mark.needs("root", "loop_devices", "mount"), pytest.mark.timeout(1_800)]
 
 ROUNDS = int(os.environ.get("FAULT_ROUNDS", "1"))
 STEPS_MAX = 200
@@ -156,7 +150,6 @@ def test_without_sync_the_checker_sees_what_a_power_loss_takes(machine: Callable
     assert any("missing, not one of" in fault for fault in lost), "power loss took nothing that was not synced"
 
 
-@pytest.mark.pysyncobj
 def test_power_loss_amid_a_change_of_engine(tmp_path: Path, mounts: Mounts) -> None:
     """`migrate` loses power at each step in turn, and right after its end. The next run finishes an interrupted one,
     a finished one is durable, and the node continues with all sealed data.

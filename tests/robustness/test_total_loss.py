@@ -4,12 +4,10 @@ import pytest
 
 from tests.robustness.conftest import REPORT
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.backup, pytest.mark.long, pytest.mark.timeout(1_200)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
 
 
-@pytest.mark.parametrize(
-    "engine", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
-)
+@pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_new_nodes_have_a_state_that_the_lost_cluster_had(tmp_path, engine, request, record_property):
     """After kills of the leader and then of everything, the restored keys and names are the model's at the backup's
     revision. That has all that the status called saved, and all that was acknowledged before the backup's time."""

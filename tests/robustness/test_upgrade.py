@@ -21,7 +21,7 @@ from tests.robustness.faults import Run
 from tests.robustness.run import Outcome, run
 from tests.support.old_code import THEN, released
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 Report = Callable[[Outcome], None]
 
 New = Sequence[tuple[str, str, bytes]]
@@ -202,7 +202,7 @@ def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
 
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+    ["pysyncobj", "sidecar"],
 )
 @pytest.mark.long
 def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, report: Report) -> None:
@@ -222,20 +222,20 @@ def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, repo
 @pytest.mark.parametrize(
     ("code", "engine", "storage"),
     [
-        pytest.param("code-9", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-9", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-8", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-8", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-7", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-7", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-6", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-6", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-5", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-5", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-4", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-4", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-2", "pysyncobj", "memory", marks=pytest.mark.pysyncobj),
-        pytest.param("code-3", "sidecar", "lmdb", marks=pytest.mark.sidecar),
+        ("code-9", "pysyncobj", "lmdb"),
+        ("code-9", "sidecar", "lmdb"),
+        ("code-8", "pysyncobj", "lmdb"),
+        ("code-8", "sidecar", "lmdb"),
+        ("code-7", "pysyncobj", "lmdb"),
+        ("code-7", "sidecar", "lmdb"),
+        ("code-6", "pysyncobj", "lmdb"),
+        ("code-6", "sidecar", "lmdb"),
+        ("code-5", "pysyncobj", "lmdb"),
+        ("code-5", "sidecar", "lmdb"),
+        ("code-4", "pysyncobj", "lmdb"),
+        ("code-4", "sidecar", "lmdb"),
+        ("code-2", "pysyncobj", "memory"),
+        ("code-3", "sidecar", "lmdb"),
     ],
 )
 @pytest.mark.long
@@ -272,7 +272,6 @@ def test_a_cluster_is_upgraded_node_by_node(
     assert outcome.faults == []
 
 
-@pytest.mark.pysyncobj
 @pytest.mark.long
 def test_a_new_cluster_with_a_released_member_gets_times_only_from_its_admin(tmp_path: Path) -> None:
     """Our node bootstraps it. History and revert work all along, and afterwards all members show the same times."""

@@ -1,18 +1,13 @@
-"""The simulation finds each planted bug within a given number of seeds.
-
-SIMULATION_LONG=1 (tox -e simulation) tests all bugs; otherwise only those that take few seeds.
-"""
+"""The simulation finds each planted bug within a given number of seeds."""
 
 from __future__ import annotations
-
-import os
 
 import pytest
 
 from tests.simulation.mutations import MUTATIONS, Mutation, mutated
 from tests.simulation.world import run_seed
 
-pytestmark = [pytest.mark.pysyncobj, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 QUICK_SEEDS = 10
 CLIENTS_COST = 3
 """A seed with clients that hold locks, abandon writes or fill quotas takes this many times as long."""
@@ -23,19 +18,12 @@ SLOW = (
 """Bugs that take long to find. Similar ones are found quickly."""
 
 
-def uses_etcd(bug: Mutation) -> bool:
-    return bool(bug.conditions.get("watch_streams"))
+def case(name: str, bug: Mutation):
+    cost = bug.seeds * (CLIENTS_COST if bug.conditions.keys() & {"holders", "writers", "tenants"} else 1)
+    return pytest.param(name, marks=[pytest.mark.long] if name in SLOW or cost > QUICK_SEEDS else [])
 
 
-CHOSEN = [
-    pytest.param(name, marks=[pytest.mark.long] * (name in SLOW) + [pytest.mark.etcd] * uses_etcd(bug))
-    for name, bug in MUTATIONS.items()
-    if os.environ.get("SIMULATION_LONG")
-    or bug.seeds * (CLIENTS_COST if bug.conditions.keys() & {"holders", "writers", "tenants"} else 1) <= QUICK_SEEDS
-]
-
-
-@pytest.mark.parametrize("name", CHOSEN)
+@pytest.mark.parametrize("name", [case(name, bug) for name, bug in MUTATIONS.items()])
 def test_a_planted_bug_is_noticed(name: str) -> None:
     """Each bug is found within the number of seeds that it states."""
     with mutated(name) as bug:
@@ -45,7 +33,6 @@ def test_a_planted_bug_is_noticed(name: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.etcd
 def test_without_a_planted_bug_nothing_is_noticed() -> None:
     """Each bug's conditions alone cause no complaint, so a complaint is due to the bug."""
     for conditions in {str(bug.conditions): bug.conditions for bug in MUTATIONS.values() if bug.conditions}.values():

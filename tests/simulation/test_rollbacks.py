@@ -18,8 +18,6 @@ from tests.simulation.clients import write_once
 from tests.simulation.node import Host
 from tests.simulation.world import World
 
-pytestmark = pytest.mark.pysyncobj
-
 SETTLE_S = 4.0
 """Simulated time for an election, and for marks to be sent and saved."""
 LOSS = "lacks committed entry"

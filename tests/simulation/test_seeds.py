@@ -18,7 +18,6 @@ from tests.simulation.__main__ import main
 from tests.simulation.mutations import LOST_WRITES
 from tests.simulation.world import HOLDERS, TENANTS, WATCHERS, WRITERS, run_seed
 
-pytestmark = pytest.mark.pysyncobj
 ROOT = Path(__file__).parents[2]
 SEEDS = (0, *(pytest.param(first, marks=pytest.mark.long) for first in (6, 12, 18)))
 AT_ONCE = 6
@@ -95,7 +94,6 @@ def test_a_write_that_was_given_up_does_not_undo_a_newer_one(seeds: int) -> None
         )
 
 
-@pytest.mark.etcd
 @pytest.mark.long
 @pytest.mark.parametrize("seeds", [3, 30])
 def test_watchers_get_what_the_model_demands(seeds: int) -> None:

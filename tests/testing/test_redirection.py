@@ -7,11 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from raftkv_testing.local_cluster import LocalCluster
-
-pytestmark = pytest.mark.http
 
 SUITE = """
 import asyncio, os, pytest

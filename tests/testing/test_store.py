@@ -16,8 +16,6 @@ from raftkv_client.transactions import put
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 from raftkv_testing.local_cluster import LocalCluster
 
-pytestmark = [pytest.mark.http, pytest.mark.pysyncobj]
-
 KILLED = """
 import os, signal
 from raftkv_testing.local_cluster import LocalCluster

@@ -10,6 +10,8 @@ import pytest
 
 from tools.testing.needs import MACHINE
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -32,9 +34,8 @@ class Session:
 
 @pytest.fixture
 def session(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Session:
-    """A session that writes a report and requires nothing of the environment."""
+    """A session that writes a report."""
     made = Session(pytester)
-    monkeypatch.delenv("TEST_REQUIRE", raising=False)
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     monkeypatch.setenv("TEST_REPORT", str(made.report_path))
     return made
@@ -101,24 +102,6 @@ def test_forgotten_process_fails_the_run(
     result = session.run(source, *options)
     assert result.ret != 0
     result.stdout.fnmatch_lines(["*left running by a test: process *time.sleep(321)*"])
-
-
-def test_environment_must_have_what_it_names(session: Session, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An environment that should test a plugin does not quietly run without it."""
-    monkeypatch.setenv("TEST_REQUIRE", "no_such_plugin")
-    result = session.run("def test_a(): pass")
-    assert result.ret != 0
-    result.stderr.fnmatch_lines(["*TEST_REQUIRE names 'no_such_plugin', which is not a plugin here*"])
-
-
-def test_environment_must_lack_what_it_does_not_name(session: Session, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The core's environment proves nothing while a plugin's library is importable in it."""
-    session.pytester.mkpydir("lmdb")
-    monkeypatch.setenv("TEST_REQUIRE", "")
-    monkeypatch.setenv("PYTHONPATH", str(session.pytester.path))
-    result = session.run("def test_a(): pass")
-    assert result.ret != 0
-    result.stderr.fnmatch_lines(["*'lmdb' must be absent here, but lmdb is installed*"])
 
 
 def test_deselected_tests_are_reported(session: Session) -> None:

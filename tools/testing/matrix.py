@@ -78,11 +78,14 @@ def uses(environments: Iterable[str], version: tuple[int, int]) -> bool:
 def find_host(environment: str) -> tuple[str, list[str]]:
     """Return the environment of tox that runs this one, and the arguments for it.
 
-    `quick` and `rest` both run in `gate`, so that its packages are installed and compiled only once.
+    `quick` and `rest` both run in `gate`, so that its packages are installed and compiled only once. `brief` runs in
+    `full`.
     """
     python, dash, suite = environment.rpartition("-")
     if suite in ("quick", "rest"):
         return f"{python}{dash}gate", ["--", "--suite", suite]
+    if suite == "brief":
+        return f"{python}{dash}full", ["--", "--hypothesis-profile=short", "--deselect=tests/testing/"]
     return environment, []
 
 

@@ -4,35 +4,23 @@ A test that needs something that a machine may lack says so, and is skipped with
 
     @pytest.mark.needs("loop_devices", "root")
 
-Any other skip fails the run. A missing plugin of this repository is never a reason to skip: its tests carry the
-plugin's marker (`lmdb`, `http`), environments select tests by marker, and TEST_REQUIRE lists the plugins that must be
-installed.
+Any other skip fails the run. Every environment has all plugins of this repository.
 """
 
 from __future__ import annotations
 
 import functools
-import importlib.util
 import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from tools.testing.interpreters import find_conda
 
-__all__ = [
-    "EXAMPLES",
-    "MACHINE",
-    "PLUGINS",
-    "Need",
-    "PluginUnderTest",
-    "environment_faults",
-    "missing",
-    "postgresql_programs",
-]
+__all__ = ["MACHINE", "PLUGINS", "Need", "PluginUnderTest", "missing", "postgresql_programs"]
 
 
 class Need(NamedTuple):
@@ -141,11 +129,6 @@ PLUGINS: Mapping[str, PluginUnderTest] = {
     "schema": PluginUnderTest("plugins/check_schema", ("raftkv_check_schema", "jsonschema_rs")),
 }
 
-EXAMPLES: Mapping[str, PluginUnderTest] = {
-    "sqlite": PluginUnderTest("docs/examples/raftkv-storage-sqlite", ("raftkv_storage_sqlite",)),
-}
-"""Plugins from the documentation, which are not part of the product."""
-
 
 @functools.cache
 def missing(name: str) -> str | None:
@@ -154,21 +137,3 @@ def missing(name: str) -> str | None:
     if need is None:
         raise ValueError(f"tools/testing/needs.py has no '{name}', only {', '.join(MACHINE)}")
     return None if need.present() else need.reason
-
-
-def environment_faults(require: Iterable[str]) -> list[str]:
-    """Describe how this environment differs from one with exactly the plugins in `require`."""
-    wanted = set(require)
-    known = {**PLUGINS, **EXAMPLES}
-    faults = [
-        f"TEST_REQUIRE names '{name}', which is not a plugin here ({', '.join(known)})"
-        for name in sorted(wanted - set(known))
-    ]
-    for name, plugin in known.items():
-        for module in plugin.modules:
-            present = importlib.util.find_spec(module) is not None
-            if name in wanted and not present:
-                faults.append(f"'{name}' must be tested here, but {module} is not installed")
-            elif name not in wanted and present:
-                faults.append(f"'{name}' must be absent here, but {module} is installed")
-    return faults

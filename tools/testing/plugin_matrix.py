@@ -16,7 +16,7 @@ from tools.testing.needs import PLUGINS
 
 __all__ = ["find_tests"]
 
-OPTIONS: Final = ("--hypothesis-profile=short", "-m", "not long or plugin_matrix")
+OPTIONS: Final = ("--suite=gate", "--numprocesses=0")
 DEFAULTS: Final = {"storage": "lmdb", "consensus": "pysyncobj"}
 
 

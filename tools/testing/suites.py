@@ -65,7 +65,6 @@ QUICK: Final[Mapping[str, Sequence[str]]] = {
 
 _QUICK_PATHS: Final = {path for patterns in QUICK.values() for pattern in patterns for path in ROOT.glob(pattern)}
 _SLOWEST: Final = {ROOT / "tests/integration", ROOT / "tests/robustness"}
-_MARKS: Final = "not long and not install and not kit and not smoke"
 _LEFT_OUT: Final = {
     "quick": "`make check` also runs the other files, and `make matrix` the long tests",
     "rest": "`make test` runs the other files, and `make matrix` the long tests",
@@ -91,7 +90,6 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
         option.suite = "quick"
     if option.suite is None:
         return
-    option.markexpr = option.markexpr or _MARKS
     option.hypothesis_profile = option.hypothesis_profile or "short"
     if _may_start_workers(config):
         option.numprocesses, option.dist = "auto", "worksteal"
@@ -126,15 +124,29 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Begin a suite with the real clusters. They mostly wait, and at its end the other workers would be idle."""
+    """Keep a suite's ordinary tests, and any test whose full id is an argument.
+
+    Real clusters run first. They mostly wait, and at the end the other workers would be idle.
+    """
     if config.option.suite:
+        left_out = {item for item in items if not _is_ordinary(item) and item.nodeid not in config.args}
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]
         items.sort(key=lambda item: item.path.parent not in _SLOWEST)
 
 
-def pytest_report_collectionfinish(items: Sequence[pytest.Item]) -> list[str]:
+def _is_ordinary(item: pytest.Item) -> bool:
+    return not any(mark.name in ("long", "install") for mark in item.iter_markers())
+
+
+def pytest_report_collectionfinish(config: pytest.Config, items: Sequence[pytest.Item]) -> list[str]:
     """Warn before a run that may take hours, such as `pytest tests`."""
-    count = sum(any(mark.name in ("long", "install") for mark in item.iter_markers()) for item in items)
-    return [f"long tests among them: {count}; --suite gate leaves these out"] if count else []
+    count = sum(not _is_ordinary(item) for item in items)
+    return (
+        [f"long tests among them: {count}; --suite gate leaves these out"]
+        if count and not config.option.suite
+        else []
+    )
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

@@ -15,7 +15,7 @@ from plugins.auth_jwt.tests.issuer import NAME, SUBJECT, token
 from raftkv_client import Client
 from raftkv_testing.deployment import DEADLINE_S, Deployment, free_ports, wait_for
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.memory, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 def bearer(credential):

@@ -19,8 +19,6 @@ from raftkv_client import Client
 from raftkv_client.cli.keyspace import revert
 from raftkv_testing.deployment import Deployment, wait_for
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb]
-
 Live = tuple[Site, Deployment, Client]
 
 

@@ -16,7 +16,7 @@ from plugins.backup.tests.rig import SECRET, Site, write_credentials
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.support.nodes import PATIENCE_S, PATIENT, Nodes
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
+pytestmark = pytest.mark.long
 s3_port = real_nodes.s3_port
 
 PLUGIN = Path(__file__).parents[1]
@@ -79,9 +79,7 @@ def test_a_bucket_from_its_first_failure_to_a_restore(s3_port: int, tmp_path: Pa
         assert "does not run the service" in site.command("backups", "now")[1]
 
 
-@pytest.mark.parametrize(
-    "engine", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
-)
+@pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_backups_go_on_after_the_leader_is_killed(engine: str, tmp_path: Path) -> None:
     """The new leader needs no new full backup. A member with a folder of its own is reported."""
     site = Site(tmp_path)

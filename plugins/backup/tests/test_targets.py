@@ -171,8 +171,6 @@ def test_addresses_and_credentials_are_checked_without_a_request(tmp_path: Path)
         assert read_credentials(address, file) == {}
 
 
-@pytest.mark.lmdb
-@pytest.mark.http
 @pytest.mark.parametrize(
     ("line", "remedy"),
     [

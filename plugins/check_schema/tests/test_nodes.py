@@ -17,8 +17,6 @@ from raftkv_testing.deployment import Deployment, wait_for
 from raftkv_testing.ports import free_ports
 from tests.support.commands import run_here, said_here
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
-
 SCHEMA = b'{"properties": {"on": {"type": "boolean"}}}\n'
 GOOD, BAD = '{"on": true}', '{"on": 1}'
 FAULT = 'at /on: 1 is not of type "boolean"'
@@ -156,9 +154,7 @@ def test_only_an_admin_changes_a_schema(site: Site) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "engine", [pytest.param(each, marks=getattr(pytest.mark, each)) for each in ("pysyncobj", "sidecar")]
-)
+@pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_a_schema_needs_every_member_and_then_holds_at_each(engine: str, tmp_path: Path) -> None:
     """The doctor names the member that does not check."""
     addresses = {f"node{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}

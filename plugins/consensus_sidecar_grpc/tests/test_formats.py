@@ -19,9 +19,6 @@ def test_the_program_accepts_the_newest_format() -> None:
     assert re.findall(r"FormatMost += (\d+)", SOURCE.read_text("utf-8")) == [str(max(FORMATS_REPORTED))]
 
 
-@pytest.mark.etcd
-@pytest.mark.http
-@pytest.mark.lmdb
 @pytest.mark.long
 def test_a_real_node_applies_commands_of_format_4(tmp_path: Path) -> None:
     """A nested transaction and a new name pass through the real program."""

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment
 
-IN_A_BROWSER = [pytest.mark.install, pytest.mark.needs("chromium"), pytest.mark.http]
+IN_A_BROWSER = [pytest.mark.install, pytest.mark.needs("chromium")]
 
 UNNAMED = """() => [...document.querySelectorAll("a, button, input, textarea")]
     .filter((each) => !(each.ariaLabel || each.textContent.trim() || each.labels?.length))

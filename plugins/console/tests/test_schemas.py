@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
-
 from plugins.console.tests.driving import IN_A_BROWSER, Tab, expect
 from raftkv_testing.deployment import Deployment
 
 pytestmark = IN_A_BROWSER
 
 
-@pytest.mark.schema
 def test_a_refused_value_shows_its_fault_and_can_be_mended(open_tab: Callable[[str], Tab], tmp_path: Path) -> None:
     """The editor keeps what was typed."""
     extra = 'workers = 1\n[write_check]\nuse = ["schema"]'

@@ -48,7 +48,6 @@ def read_all(path):
         )
 
 
-@pytest.mark.lmdb
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_backup_has_the_keys_with_their_numbers(tmp_path, release):
     """Deleted keys and older values are gone, and the backup restores."""
@@ -154,7 +153,6 @@ def test_differences_need_consent(tmp_path):
     assert not (tmp_path / "backup").exists()
 
 
-@pytest.mark.lmdb
 def test_a_members_file_is_read_with_a_warning_once_etcd_has_stopped(tmp_path, capsys):
     """It has no checksum, and etcd holds a lock on it."""
     with (path := unpack(tmp_path, end=-32)).open("rb") as running:
@@ -173,7 +171,6 @@ def test_a_members_folder_stands_for_its_file(tmp_path, given):
     assert find_database(tmp_path / given) == file
 
 
-@pytest.mark.lmdb
 def test_a_conversion_warns_that_the_login_depends_on_the_cluster(tmp_path, capsys):
     """`raftkv up --restore` would otherwise open a store with passwords to everybody, without a word."""
     convert(unpack(tmp_path), tmp_path / "backup", remedy="", accept=True)

@@ -13,8 +13,6 @@ from raftkv_client.cli.keyspace import syncing
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX
 from tests.client.cli.contents import stored
 
-pytestmark = pytest.mark.http
-
 
 @pytest.mark.parametrize(
     ("words", "expected"),

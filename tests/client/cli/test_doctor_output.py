@@ -11,8 +11,6 @@ from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.values import Finding
 from tests.support.commands import run_here
 
-pytestmark = pytest.mark.http
-
 
 class Cluster:
     """The members that the served store reports, all well until a test changes them."""

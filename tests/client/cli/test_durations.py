@@ -9,8 +9,6 @@ from raftkv_core.registry.loading import load_object
 from raftkv_server.cli.lazy import as_command
 from tests.support.commands import said_here
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd]
-
 
 @pytest.fixture(scope="module")
 def options():

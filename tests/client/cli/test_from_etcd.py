@@ -15,8 +15,6 @@ from raftkv_client import Client, Compacted
 from raftkv_client.cli.formats import etcd_file
 from raftkv_client.cli.keyspace.spool import Spool, batches
 
-pytestmark = pytest.mark.http
-
 
 def export(count: int, revision: int = 502, indent: int | None = None) -> bytes:
     """The first key has a lease."""

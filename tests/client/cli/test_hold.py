@@ -27,8 +27,6 @@ from raftkv_client.steps.leases import Hold, clock
 from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.http
-
 WAITING = "touch $0; while [ ! -e $0.end ]; do sleep 0.01; done"
 """A command that says by a file that it runs, and waits for another one."""
 

@@ -24,8 +24,6 @@ from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import free_ports, wait_for
 from tests.client.cli.contents import stored
 
-pytestmark = pytest.mark.http
-
 PRUNE = ("import", "--prefix", "app/", "--prune")
 
 

@@ -31,8 +31,6 @@ from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import wait_for
 from tests.support.commands import run_here
 
-pytestmark = pytest.mark.http
-
 
 def test_put_get_delete(run: Run) -> None:
     """Each change prints its revision."""

@@ -18,8 +18,6 @@ from raftkv_testing.deployment import Deployment, wait_for
 from tests.client.cli.admin_cluster import Cluster
 from tests.support.commands import said_here
 
-pytestmark = pytest.mark.http
-
 
 @pytest.fixture
 def cluster(serve: Callable[..., Any], tmp_path: Path) -> Cluster:
@@ -82,7 +80,6 @@ def test_a_node_without_a_majority_gives_a_backup_only_on_request(
     assert read_backup(tmp_path / "backup").label.complete_s is None
 
 
-@pytest.mark.pysyncobj
 def test_a_restore_says_if_its_members_are_not_the_backups(cluster: Cluster, tmp_path: Path) -> None:
     """Here node4 has replaced node3, and lists no members. The right list, and a new cluster, get no warning."""
     reports = [commands.report(f"node{number}", [1], low_space=False) for number in (1, 2, 4)]

@@ -21,8 +21,6 @@ from raftkv_server.cli import main
 from raftkv_server.cli.errors import ExitCode
 from tests.support.commands import run_here
 
-pytestmark = pytest.mark.http
-
 Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 

@@ -9,8 +9,6 @@ import pytest
 from plugins.transport_http_falcon.tests.conftest import Run
 from raftkv_client import Client
 
-pytestmark = pytest.mark.http
-
 
 @pytest.fixture(autouse=True)
 def _keys(db: Client) -> None:

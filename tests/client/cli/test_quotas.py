@@ -17,8 +17,6 @@ from raftkv_core.errors import Unavailable
 from raftkv_server.cli.errors import ExitCode
 from tests.client.cli.admin_cluster import Cluster
 
-pytestmark = pytest.mark.http
-
 
 @pytest.fixture
 def cluster(serve: Callable[..., Any], tmp_path: Path) -> Cluster:

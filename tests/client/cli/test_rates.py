@@ -13,7 +13,6 @@ from raftkv_testing.deployment import DEADLINE_S, wait_for
 from tests.client.cli import admin_cluster
 from tests.client.cli.admin_cluster import Cluster
 
-pytestmark = pytest.mark.http
 cluster = admin_cluster.cluster
 
 

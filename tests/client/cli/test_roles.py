@@ -2,11 +2,8 @@
 
 import re
 
-import pytest
-
 from tests.client.cli import admin_cluster
 
-pytestmark = pytest.mark.http
 cluster = admin_cluster.cluster
 
 

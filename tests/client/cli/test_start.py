@@ -6,13 +6,10 @@ import json
 import subprocess
 import sys
 
-import pytest
 from raftkv_transport_http_falcon.commands import COMMANDS
 
 from raftkv_server.cli.errors import ExitCode
 from tests.support.commands import run_here
-
-pytestmark = pytest.mark.http
 
 ARGUMENTS = {
     "get": ["a"],

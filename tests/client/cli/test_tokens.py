@@ -20,7 +20,6 @@ from tests.client.cli import admin_cluster
 from tests.client.cli.admin_cluster import Cluster
 from tests.support.commands import said_here
 
-pytestmark = pytest.mark.http
 cluster = admin_cluster.cluster
 
 

@@ -11,8 +11,6 @@ import pytest
 from plugins.transport_http_falcon.tests.conftest import Run
 from raftkv_server.cli.errors import ExitCode
 
-pytestmark = pytest.mark.http
-
 
 @pytest.fixture
 def changes(run: Run) -> None:

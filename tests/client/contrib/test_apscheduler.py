@@ -29,8 +29,6 @@ from raftkv_testing.deployment import DEADLINE_S, wait_for
 from tests.client.contrib.schedulers import JOB, ByHand
 from tests.support.commands import said_here
 
-pytestmark = pytest.mark.http
-
 HOUR = timedelta(hours=1)
 Start = Callable[..., Any]
 
@@ -392,8 +390,6 @@ def test_a_leader_that_fails_hands_over(start: Start, runs: Queue[Any], error: t
 
 
 @pytest.mark.long
-@pytest.mark.lmdb
-@pytest.mark.solo
 def test_a_scheduler_leaves_a_removed_folder_away(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Neither a turn, nor a run that is given back, nor the shutdown creates a store."""
     folder = tmp_path / "store"

@@ -18,8 +18,6 @@ from raftkv_client.contrib.celery import Scheduler
 from raftkv_client.contrib.job_records import read_summary
 from raftkv_testing.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.http
-
 NOON = datetime(2030, 1, 1, 12, tzinfo=timezone.utc)
 RECORD = "celery-beat/shop/report"
 
@@ -260,8 +258,6 @@ def test_wrong_entries_fail_alone(hosts: Hosts, caplog: pytest.LogCaptureFixture
 
 
 @pytest.mark.long
-@pytest.mark.lmdb
-@pytest.mark.solo
 def test_beat_leaves_a_removed_folder_away(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Beat creates its store at the start, but not again, and sends the due task once the folder is back."""
     folder = tmp_path / "store"

@@ -26,7 +26,7 @@ from tests.client.contrib.schedulers import JOB, ByHand
 from tests.support.commands import said_here
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))]
-pytestmark = [pytest.mark.http, pytest.mark.parametrize("seed", SEEDS)]
+pytestmark = pytest.mark.parametrize("seed", SEEDS)
 
 START = datetime(2030, 3, 29, 0, 0, 7, tzinfo=timezone.utc)
 """Two days before Berlin changes its clocks."""

@@ -21,7 +21,7 @@ from raftkv_client.transactions import put
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.local_cluster import LocalCluster
 
-pytestmark = [pytest.mark.http, pytest.mark.pysyncobj, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 NOTE = """
 import os

@@ -7,8 +7,6 @@ import pytest
 
 from tests.support.commands import said_here
 
-pytestmark = pytest.mark.http
-
 
 @pytest.mark.parametrize(
     "record",

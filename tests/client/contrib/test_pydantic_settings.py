@@ -22,8 +22,6 @@ from raftkv_client.transactions import put
 from raftkv_testing.deployment import DEADLINE_S
 from tests.support.commands import run_here
 
-pytestmark = pytest.mark.http
-
 
 class Database(BaseModel):
     host: str = "localhost"

@@ -236,8 +236,6 @@ ETCD_CERTIFICATES = {**ETCD_TLS, "transport.etcd.tls_client_ca_file": "ca"}
 TCP = {"consensus.use": "sidecar", "consensus.sidecar.tcp": True}
 
 
-@pytest.mark.http
-@pytest.mark.etcd
 @pytest.mark.sidecar
 @pytest.mark.parametrize(
     ("options", "open_tables"),
@@ -358,8 +356,6 @@ def test_a_founder_without_an_address_is_warned(bind: str, tmp_path: Path) -> No
     ]
 
 
-@pytest.mark.http
-@pytest.mark.pysyncobj
 def test_one_message_names_all_that_a_container_lacks() -> None:
     """A start with only the image's variables fails, and setting the variables that it names fixes the next one."""
     image = {
@@ -376,7 +372,6 @@ def test_one_message_names_all_that_a_container_lacks() -> None:
         assert f"RAFTKV_{other}" in str(caught.value)
 
 
-@pytest.mark.http
 @pytest.mark.sidecar
 def test_the_sidecars_ports_are_checked_like_listeners() -> None:
     """They must not open a way around names, nor take the port of another listener."""

@@ -123,7 +123,6 @@ def test_a_misplaced_line_says_where_it_belongs(text: str, remedy: str, tmp_path
         load_config(configured(tmp_path, text), environ={}, registry=Registry.discover())
 
 
-@pytest.mark.http
 @pytest.mark.long
 def test_every_process_of_a_node_finds_it(tmp_path: Path) -> None:
     """The node runs its storage engine, the HTTP workers its route, and other workers a transport of one file."""

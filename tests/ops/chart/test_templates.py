@@ -182,10 +182,6 @@ def test_a_number_in_an_annotation_keeps_its_digits():
 
 @needs_helm
 @pytest.mark.sidecar
-@pytest.mark.lmdb
-@pytest.mark.etcd
-@pytest.mark.http
-@pytest.mark.backup
 def test_a_node_accepts_the_options(tmp_path):
     """The values' lists and the chart's are joined, and a large integer stays one."""
     given = {"limits": {"queue_bytes": 1 << 30, "request_timeout_s": 2.5}, "transport": {"use": ["http"]}}

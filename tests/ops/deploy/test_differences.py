@@ -18,7 +18,7 @@ from raftkv_ops.init.machines import Machines
 from raftkv_ops.init.options import edit, parse
 from tests.ops.init.folders import contents, init
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb]
+pytestmark = pytest.mark.sidecar
 
 
 @pytest.fixture(scope="module")

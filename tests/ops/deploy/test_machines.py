@@ -19,7 +19,7 @@ from raftkv_ops.init.draft import Draft
 from raftkv_ops.init.options import parse
 from tests.ops.init.folders import contents, init
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb]
+pytestmark = pytest.mark.sidecar
 
 Plan = Callable[..., str]
 DEPLOYED = {"deployment": b"first\n"}
@@ -209,7 +209,6 @@ def test_only_a_voters_broken_host_blocks_a_deployment(
     assert "is up to date, except for node2" in capsys.readouterr().out
 
 
-@pytest.mark.backup
 @pytest.mark.long
 def test_a_replaced_backup_key_is_not_deployed_again(plan: Plan, tmp_path: Path) -> None:
     """An older cluster.toml, as after a conflict in git, is refused until the key's record is deleted."""

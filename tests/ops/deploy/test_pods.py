@@ -15,7 +15,7 @@ from raftkv_ops.deploy import pods
 from raftkv_ops.init.cluster import Cluster
 from tests.ops.init.folders import contents, init
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.long]
+pytestmark = [pytest.mark.sidecar, pytest.mark.long]
 
 
 class Kubernetes:
@@ -157,7 +157,6 @@ def test_the_checking_pod_passes_a_limit_range(site, monkeypatch, resources):
     assert kubernetes.file("credentials", "admin.token") == new
 
 
-@pytest.mark.backup
 def test_a_folder_from_before_a_rotation_is_refused(site, tmp_path):
     """The pods would encrypt backups for the retired key again. A rotation of its own lets the folder pass."""
     kubernetes, first, _second = site
@@ -173,7 +172,6 @@ def test_a_folder_from_before_a_rotation_is_refused(site, tmp_path):
     deploy(stale)
 
 
-@pytest.mark.backup
 def test_an_older_recipient_is_refused(site):
     """As after a conflict in git, before the rotation has reached Kubernetes."""
     _kubernetes, first, _second = site

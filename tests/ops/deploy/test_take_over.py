@@ -23,7 +23,7 @@ from raftkv_ops.init.draft import Draft
 from tests.ops.init.folders import init
 from tests.support.admin_env import read_admin_env
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.etcd]
+pytestmark = pytest.mark.sidecar
 
 WEST = ("node2", "node3", "node4")
 

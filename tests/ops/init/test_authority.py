@@ -15,7 +15,7 @@ from raftkv_ops.init import certificates
 from raftkv_ops.init.certificates import Authority
 from tests.support.commands import said_here
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar]
+pytestmark = pytest.mark.sidecar
 
 HOSTS = "kv1.example.org,kv2.example.org,kv3.example.org"
 STRICT = ("basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign", "subjectKeyIdentifier=hash")

@@ -20,7 +20,7 @@ from tests.ops.init.folders import BACKUP, configuration, contents, init
 from tests.support.commands import said_here
 from tools.docs.check import ROOT
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.backup]
+pytestmark = pytest.mark.sidecar
 
 
 def recipients(node: Path) -> list[str]:

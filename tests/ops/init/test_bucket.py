@@ -23,7 +23,7 @@ from tests.support.admin_env import read_admin_env
 from tests.support.commands import run_here
 from tests.support.machines import PATIENT
 
-pytestmark = [pytest.mark.http, pytest.mark.pysyncobj, pytest.mark.lmdb, pytest.mark.backup, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 ADDRESS = "s3://bucket/prod"
 

@@ -10,7 +10,7 @@ from cryptography import x509
 from tests.ops.init.folders import init, mounted, objects
 from tests.support.commands import said_here
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar]
+pytestmark = pytest.mark.sidecar
 
 
 def names_in(chain: str) -> set[str]:

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from raftkv_ops.init.certificates import Authority
 from tests.support.commands import said_here
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.pysyncobj, pytest.mark.lmdb]
+pytestmark = pytest.mark.sidecar
 
 
 @pytest.mark.parametrize("kind", ["brainpool", pytest.param("ed448", marks=pytest.mark.long)])

@@ -15,7 +15,7 @@ from raftkv_ops.init.hosts import parse_hosts
 from tests.ops.init.folders import configuration, contents
 from tests.support.commands import said_here
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.sidecar, pytest.mark.lmdb]
+pytestmark = pytest.mark.sidecar
 
 HOSTS = "kv1.example.org,10.0.0.2,2001:db8::3"
 

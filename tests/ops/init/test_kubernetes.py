@@ -23,7 +23,7 @@ from tests.support.machines import PATIENT, Machine, empty_machines
 from tools.docs.check import ROOT
 
 BACKUP = ROOT / "tests/released/format-5/backup"
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.sidecar, pytest.mark.lmdb]
+pytestmark = pytest.mark.sidecar
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from tests.server.fsm.harness import Node, Storages
 from tests.support.admin_env import read_admin_env
 from tests.support.commands import run_here, said_here
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.backup]
+pytestmark = pytest.mark.sidecar
 
 HOSTS = "kv1,kv2,kv3"
 
@@ -80,7 +80,6 @@ def test_a_folder_that_was_not_restored_stays_marked(tmp_path: Path) -> None:
     assert (tmp_path / "c/node1/data/unrestored").exists()
 
 
-@pytest.mark.etcd
 def test_a_snapshot_of_etcd_is_converted_on_the_way(tmp_path: Path) -> None:
     """Where that cannot be done, the error names the command. A member's folder stands for its file."""
     packed = Path(__file__).parents[3] / "plugins/transport_etcd/tests/snapshots/etcd-3.7.db.xz"

@@ -14,7 +14,7 @@ from tests.released.archives import unpack
 from tests.support.commands import said_here
 from tests.support.old_code import RELEASED
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.backup]
+pytestmark = pytest.mark.sidecar
 
 SIGN_IN = '\n[sign_in]\nuse = ["jwt"]\n[sign_in.jwt]\nkeys_file = "issuer.pem"\nnames = { "repo:a.b" = "red" }\n'
 LEVEL = ("logging", "level")

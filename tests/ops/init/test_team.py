@@ -15,7 +15,7 @@ from tests.ops.init.folders import contents, init
 from tests.support.admin_env import read_admin_env
 from tests.support.commands import said_here
 
-pytestmark = [pytest.mark.http, pytest.mark.sidecar, pytest.mark.lmdb, pytest.mark.backup]
+pytestmark = pytest.mark.sidecar
 
 
 @pytest.fixture

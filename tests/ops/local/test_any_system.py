@@ -20,7 +20,6 @@ from raftkv_client import AsyncClient, Client, Held, Unavailable
 from raftkv_core.system import IS_LINUX
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]
 RAFTKV = ("-m", "raftkv_server.cli")
 SESSION = """if True:
     import sys, raftkv_client
@@ -195,7 +194,6 @@ def test_commands_take_a_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.console
 def test_up_serves_the_folder(tmp_path: Path) -> None:
     """It has the keys and the console, and ends on SIGTERM. Off Linux it needs no option."""
     port, options = free_port(), ["--single-process"] * IS_LINUX

@@ -14,8 +14,6 @@ from raftkv_core import system
 from raftkv_server.node import closed_time
 from raftkv_server.node.environment import SystemClock
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]
-
 HOUR_S, DAY_S = 3_600, 86_400
 
 

@@ -14,8 +14,6 @@ from raftkv_server.fsm.storage import checksums
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import python
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]
-
 
 def direct(db: Client, key: bytes) -> tuple[Entry | None] | None:
     local: Any = db._operations.nodes.local

@@ -6,8 +6,6 @@ import pytest
 
 from tests.ops.local.programs import python
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]
-
 SLOW_EXIT = """
 import atexit, ctypes, gc, sys
 

@@ -12,8 +12,6 @@ import pytest
 from raftkv_client import Client
 from raftkv_testing.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.solo]
-
 
 def interrupt_after_mutex(number, function):
     """Raise KeyboardInterrupt just after the function has taken so many mutexes. Returns False if it takes fewer."""

@@ -13,8 +13,6 @@ from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import RAFTKV, python
 from tests.support.commands import run_here
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.solo]
-
 
 @pytest.mark.parametrize("command", ["backup night.backup", "export", "status", "doctor"])
 def test_a_folder_without_a_store_is_refused(tmp_path, monkeypatch, command):

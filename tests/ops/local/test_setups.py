@@ -17,7 +17,7 @@ from raftkv_client import Client
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import RAFTKV, SESSION, python, started
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.solo, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 WEB_APP = """
 import os

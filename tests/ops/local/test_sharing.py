@@ -33,7 +33,7 @@ from raftkv_server.process.datadir import DirectoryLock, Layout
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import RAFTKV, SESSION, python, server_pid, started
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.solo, pytest.mark.long]
+pytestmark = pytest.mark.long
 NOBODY = 65534
 
 

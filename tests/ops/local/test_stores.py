@@ -24,8 +24,6 @@ from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import RAFTKV, python, started
 from tests.support.commands import run_here
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.memory, pytest.mark.solo]
-
 
 def test_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     """A number is still a port, and the errors say what to give or to install."""
@@ -67,7 +65,6 @@ def test_a_failed_node_starts_again(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert db.add("count") == 2
 
 
-@pytest.mark.pysyncobj
 def test_other_folders_are_refused(tmp_path: Path) -> None:
     """A member of a cluster does not start alone, and no store is made inside a node's own directory."""
     lay_out(tmp_path / "cluster", ClusterOptions(nodes=3, http_port=free_http_port(3)), Registry.discover(), {})
@@ -78,7 +75,6 @@ def test_other_folders_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.schema
 def test_write_checks_apply(tmp_path: Path) -> None:
     """A folder's rules hold inside a program, as they do when it is served."""
     url = f"file:{tmp_path / 'store'}"
@@ -237,7 +233,6 @@ def test_green_threads(patching: str, raftkv: Any) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.pysyncobj
 def test_a_folder_becomes_a_cluster(tmp_path: Path) -> None:
     """`raftkv up` serves it with workers, and its backup starts three nodes."""
     url, backup = f"file:{tmp_path / 'store'}", tmp_path / "backup"

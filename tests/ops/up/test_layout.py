@@ -126,7 +126,6 @@ def test_the_management_port_is_chosen_apart(tmp_path: Path, replicated: Registr
     assert then == {**there, "management": [9280, 9281, 9282]}
 
 
-@pytest.mark.etcd
 def test_the_etcd_port_adds_its_transport(tmp_path: Path) -> None:
     """It can be set at the first run or later. Later runs keep it, even when they move all other ports."""
     from raftkv_transport_etcd.plugin import ETCD
@@ -144,7 +143,6 @@ def test_the_etcd_port_adds_its_transport(tmp_path: Path) -> None:
     }
 
 
-@pytest.mark.etcd
 def test_a_taken_etcd_port_names_its_own_option(tmp_path: Path) -> None:
     """--http-port would not move it, and a real etcd is often there."""
     from raftkv_transport_etcd.plugin import ETCD
@@ -544,8 +542,6 @@ def test_a_unix_socket_needs_no_port() -> None:
 
 
 @pytest.mark.sidecar
-@pytest.mark.lmdb
-@pytest.mark.http
 def test_moving_the_ports_lists_observers_that_have_joined(tmp_path: Path) -> None:
     """Until then they stay unlisted, as they would begin the cluster as voters."""
     registry = Registry.discover()

@@ -320,7 +320,6 @@ def test_the_others_go_on_when_one_is_killed(up: Callable[..., Up]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.http
 def test_http_is_there_when_up_says_so(up: Callable[..., Up]) -> None:
     """The URLs in the `ready` line answer at once, and the example to paste uses them."""
     port = free_http_port(1)
@@ -340,9 +339,8 @@ def test_http_is_there_when_up_says_so(up: Callable[..., Up]) -> None:
 
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+    ["pysyncobj", "sidecar"],
 )
-@pytest.mark.http
 @pytest.mark.timeout(240)
 @pytest.mark.long
 def test_a_cluster_goes_on_at_other_ports(up: Callable[..., Up], engine: str) -> None:
@@ -370,8 +368,6 @@ def answer(port: int, method: str = "GET") -> tuple[int, bytes]:
         return 0, b""
 
 
-@pytest.mark.pysyncobj
-@pytest.mark.http
 @pytest.mark.timeout(240)
 @pytest.mark.long
 def test_a_cluster_begins_with_a_backup(up: Callable[..., Up], tmp_path: Path) -> None:
@@ -466,12 +462,10 @@ def in_step(rows: dict[str, dict[str, str]]) -> bool:
 @pytest.mark.parametrize(
     ("engine", "options"),
     [
-        pytest.param("pysyncobj", (), marks=pytest.mark.pysyncobj),
-        pytest.param("sidecar", ("--consensus", "sidecar"), marks=pytest.mark.sidecar),
+        ("pysyncobj", ()),
+        ("sidecar", ("--consensus", "sidecar")),
     ],
 )
-@pytest.mark.lmdb
-@pytest.mark.http
 @pytest.mark.timeout(240)
 @pytest.mark.long
 def test_a_killed_node_is_seen_to_come_back(tmp_path: Path, engine: str, options: tuple[str, ...]) -> None:

@@ -60,8 +60,6 @@ def test_a_transport_that_only_knows_token_files_cannot_be_left_open_by_names():
         Settings(bind="127.0.0.1:1", access="names").tokens()
 
 
-@pytest.mark.http
-@pytest.mark.etcd
 def test_one_open_transport_would_undo_the_names_of_another():
     """A configuration is refused if one transport requires names and another is open."""
     options = {"transport.use": ["http", "etcd"], "transport.http.access": "names"}

@@ -262,7 +262,6 @@ async def test_a_merge_checks_its_result(node, store, tmp_path):
         merged(tmp_path, other, await take_increment(follower))
 
 
-@pytest.mark.lmdb
 async def test_verify_restores_and_finds_the_position(node, store, tmp_path):
     """The restored rows have the digests that were recorded at the cut; a damaged file has none."""
     follower, full = await begin(store)

@@ -10,12 +10,10 @@ from raftkv_server.frontend.worker import connect
 from raftkv_testing.deployment import Deployment
 from tests.server.backups.following import promised, take_full, take_increment
 
-pytestmark = [pytest.mark.http, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize(
-    "storage", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("lmdb", "memory")]
-)
+@pytest.mark.parametrize("storage", ["lmdb", "memory"])
 async def test_following_goes_on_during_a_full_backup(tmp_path, storage):
     """Shared readers and the node socket both serve increments, with long keys and large values too."""
     with Deployment(tmp_path / "node", storage=storage, extra="workers = 1").started() as node:

@@ -168,7 +168,6 @@ def test_help_lists_every_command_without_importing_it(outside: Outside) -> None
     assert outside.run().stdout == result.stdout
 
 
-@pytest.mark.http
 def test_help_groups_commands_by_job(outside: Outside) -> None:
     """Everyday commands come first, and a plugin's command can join a group."""
     text = outside.run("--help").stdout
@@ -182,7 +181,6 @@ def test_help_groups_commands_by_job(outside: Outside) -> None:
     assert len(listed) == len(set(listed))
 
 
-@pytest.mark.http
 @pytest.mark.parametrize("words", ["", "up", "put", "put key value", "token", "token add", "plugins new", "help"])
 def test_help_as_a_command_shows_what_the_option_shows(words: str) -> None:
     """`raftkv help COMMAND` prints the help, and does not run the command."""
@@ -190,7 +188,6 @@ def test_help_as_a_command_shows_what_the_option_shows(words: str) -> None:
     assert (done.returncode, done.stdout) == (0, run_here(*words.split(), "--help", environ={}).stdout)
 
 
-@pytest.mark.http
 @pytest.mark.parametrize(
     ("words", "said"),
     [("start", "Did you mean 'up'?"), ("help start", "Did you mean 'up'?"), ("help token x", "No such command 'x'")],
@@ -202,7 +199,6 @@ def test_unknown_command_is_refused_with_advice(words: str, said: str) -> None:
     assert said in done.stderr.decode()
 
 
-@pytest.mark.http
 @pytest.mark.parametrize("words", [(), ("import",), ("token",), ("token", "add"), ("init",), ("config", "new")])
 def test_help_fills_80_columns(words: tuple[str, ...]) -> None:
     """No line is longer, no summary is cut off, and no box takes the room of descriptions."""
@@ -470,7 +466,6 @@ def test_an_engine_that_cannot_be_loaded_gets_no_directory(outside: Outside) -> 
     assert not (outside.folder / "data" / "identity.json").exists()
 
 
-@pytest.mark.pysyncobj
 def test_a_new_node_of_a_cluster_has_a_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

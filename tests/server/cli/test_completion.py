@@ -13,8 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from tools.testing.needs import EXAMPLES
-
 SCRIPTS = Path(sys.executable).parent
 FILES = {
     "bash": ".bash_completions/raftkv.sh",
@@ -136,8 +134,6 @@ def test_fish_completes_words_options_and_engines(tmp_path: Path) -> None:
     assert completed(tmp_path, "raftkv config new --consensus so") == ["solo"]
 
 
-@pytest.mark.http
-@pytest.mark.lmdb
 @pytest.mark.long
 @pytest.mark.needs("fish")
 def test_what_plugins_bring_is_completed(tmp_path: Path) -> None:
@@ -145,7 +141,7 @@ def test_what_plugins_bring_is_completed(tmp_path: Path) -> None:
     install(tmp_path, "fish")
     assert completed(tmp_path, "raftkv ge") == ["get"]
     assert completed(tmp_path, "raftkv put --idem") == ["--idempotency-key"]
-    assert set(completed(tmp_path, "raftkv up --storage ")) - set(EXAMPLES) == {"lmdb", "memory"}
+    assert set(completed(tmp_path, "raftkv up --storage ")) - {"sqlite"} == {"lmdb", "memory"}
 
 
 @pytest.mark.long
@@ -156,8 +152,6 @@ def test_a_long_description_stays_on_the_line_of_its_word(tmp_path: Path) -> Non
     assert sorted(line.partition("\t")[0] for line in lines) == ["check", "new", "secret", "show"]
 
 
-@pytest.mark.http
-@pytest.mark.lmdb
 @pytest.mark.parametrize("line", ["raftkv g", "raftkv up --storage l", "raftkv config sh"])
 @pytest.mark.long
 def test_no_plugins_library_is_imported(line: str, tmp_path: Path) -> None:

@@ -76,8 +76,6 @@ def test_consensus_project_explains_every_capability() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.lmdb
-@pytest.mark.http
 @pytest.mark.parametrize(("kind", "name"), [*((kind, "my-own_2") for kind in EXAMPLES), ("write-check", "test")])
 def test_a_renamed_project_passes_its_tests(kind: str, name: str) -> None:
     """Its configuration is accepted too. The slow tests of storage are left to the guide, which runs them all."""

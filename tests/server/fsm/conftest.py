@@ -9,7 +9,7 @@ import pytest
 from tests.server.fsm.harness import Node, Storages
 
 
-@pytest.fixture(scope="module", params=["memory", pytest.param("lmdb", marks=pytest.mark.lmdb)])
+@pytest.fixture(scope="module", params=["memory", "lmdb"])
 def storages(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Storages]:
     """Make storages of each kind."""
     made = Storages(request.param, tmp_path_factory.mktemp("storages"))
@@ -32,10 +32,7 @@ def begun(node: Node) -> Node:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give failed random tests some more minutes to shrink. Mark those on LMDB `long`, because its contract has
-    its own random tests."""
+    """Give failed random tests some more minutes to shrink."""
     for item in items:
         if getattr(getattr(item, "obj", None), "is_hypothesis_test", False):
             item.add_marker(pytest.mark.timeout(1_800))
-            if item.get_closest_marker("lmdb"):
-                item.add_marker(pytest.mark.long)

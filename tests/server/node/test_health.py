@@ -32,8 +32,6 @@ from raftkv_server.process.incidents import WINDOW_S
 from raftkv_server.tls.monitor import TlsMonitor
 from tests.support.certificates import Authority
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb]
-
 Findings = dict[tuple[str, str], str]
 """The summaries by check and severity, without notes."""
 Examine = Callable[..., Findings]
@@ -138,7 +136,6 @@ def test_an_insecure_listener(examine: Examine) -> None:
     assert list(found) == [("open_listener", "critical"), ("clear_text", "warning")]
 
 
-@pytest.mark.pysyncobj
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_the_listener_for_members(tmp_path: Path, has_tls: bool) -> None:
     """Without a secret and TLS it is open and unencrypted; certificates cure both."""
@@ -150,7 +147,6 @@ def test_the_listener_for_members(tmp_path: Path, has_tls: bool) -> None:
     assert list(found) == ([] if has_tls else [("open_listener", "critical"), ("clear_text", "warning")])
 
 
-@pytest.mark.pysyncobj
 def test_members_that_accept_clear_text(tmp_path: Path) -> None:
     """Some of their connections may be in clear text until the setting goes, even if all of them have TLS."""
     lines = 'consensus.use = "pysyncobj"\nconsensus.pysyncobj.tls_accept_clear_text = true\n'

@@ -9,8 +9,6 @@ from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_server.node.history_reach import HistoryReach
 from tests.server.fsm.harness import Node, Storages
 
-pytestmark = pytest.mark.memory
-
 RED, BLUE = (principal_head(encode_principal(*each)) for each in (("red", 1), ("blue", 2)))
 
 

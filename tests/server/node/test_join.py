@@ -118,7 +118,6 @@ def test_it_is_asked_for_until_it_is_in(run: Run, config_of: Any, logger: Any, t
     run(work())
 
 
-@pytest.mark.pysyncobj
 @pytest.mark.long
 def test_a_node_that_was_fed_and_does_not_count_asks_again(
     run: Run,
@@ -246,7 +245,6 @@ def test_a_proxy_that_hangs_up_is_asked_again(
     uvloop.run(asyncio.wait_for(work(), 60.0))
 
 
-@pytest.mark.pysyncobj
 def test_a_node_whose_admission_was_lost_asks_again(
     run: Run,
     config_of: Any,
@@ -315,7 +313,6 @@ def test_a_listener_without_its_node_may_be_a_member(
     run(work())
 
 
-@pytest.mark.pysyncobj
 def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, eventually: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -340,7 +337,6 @@ def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
     run(work())
 
 
-@pytest.mark.pysyncobj
 def test_a_member_shows_itself_while_its_engine_knows_no_members(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -363,7 +359,6 @@ def test_a_member_shows_itself_while_its_engine_knows_no_members(
     run(work())
 
 
-@pytest.mark.pysyncobj
 def test_a_begin_during_the_start_is_kept(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

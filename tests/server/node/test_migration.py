@@ -31,7 +31,6 @@ from raftkv_testing.simulation.context import recorded_logger
 from tests.integration.recovering import running
 
 MakeConfig = Callable[..., Config]
-LMDB, PYSYNCOBJ, SIDECAR = pytest.mark.lmdb, pytest.mark.pysyncobj, pytest.mark.sidecar
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -99,13 +98,13 @@ def do_migrate(config: Config, to: str, asked: list[SealedNode] | None = None) -
     ("engine", "to", "storage"),
     [
         ("solo", "solo", "memory"),
-        pytest.param("solo", "solo", "lmdb", marks=[LMDB, pytest.mark.long]),
-        pytest.param("solo", "pysyncobj", "memory", marks=PYSYNCOBJ),
-        pytest.param("pysyncobj", "pysyncobj", "lmdb", marks=[PYSYNCOBJ, LMDB, pytest.mark.long]),
-        pytest.param("pysyncobj", "solo", "memory", marks=[PYSYNCOBJ, pytest.mark.long]),
-        pytest.param("pysyncobj", "sidecar", "memory", marks=[PYSYNCOBJ, SIDECAR]),
-        pytest.param("sidecar", "pysyncobj", "lmdb", marks=[PYSYNCOBJ, SIDECAR, LMDB, pytest.mark.long]),
-        pytest.param("sidecar", "sidecar", "memory", marks=[SIDECAR, pytest.mark.long]),
+        pytest.param("solo", "solo", "lmdb", marks=pytest.mark.long),
+        ("solo", "pysyncobj", "memory"),
+        pytest.param("pysyncobj", "pysyncobj", "lmdb", marks=pytest.mark.long),
+        pytest.param("pysyncobj", "solo", "memory", marks=pytest.mark.long),
+        ("pysyncobj", "sidecar", "memory"),
+        pytest.param("sidecar", "pysyncobj", "lmdb", marks=pytest.mark.long),
+        pytest.param("sidecar", "sidecar", "memory", marks=pytest.mark.long),
     ],
 )
 @pytest.mark.long
@@ -145,9 +144,9 @@ CRASHES = {
 }
 
 
-@pytest.mark.parametrize("storage", ["memory", pytest.param("lmdb", marks=LMDB)])
+@pytest.mark.parametrize("storage", ["memory", "lmdb"])
 @pytest.mark.parametrize("crash", CRASHES)
-@pytest.mark.parametrize("to", ["solo", pytest.param("pysyncobj", marks=PYSYNCOBJ)])
+@pytest.mark.parametrize("to", ["solo", "pysyncobj"])
 @pytest.mark.long
 def test_a_crash_leaves_a_node_that_starts_or_one_that_can_be_finished(
     config: Config, monkeypatch: pytest.MonkeyPatch, to: str, crash: str, storage: str
@@ -203,7 +202,6 @@ def test_what_is_not_migrated(config: Config) -> None:
     asyncio.run(while_it_runs())
 
 
-@pytest.mark.pysyncobj
 def test_a_store_that_is_not_sealed_stays_what_it_is(config: Config) -> None:
     """This holds even if the log is ahead of the store: an entry that may be uncommitted ends no history."""
     before = asyncio.run(fill(config, seal=False))
@@ -240,7 +238,6 @@ def test_faulty_data_is_not_migrated(config: Config) -> None:
         do_migrate(config, "solo")
 
 
-@pytest.mark.lmdb
 @pytest.mark.parametrize("storage", ["lmdb"])
 def test_a_store_that_contradicts_itself_is_not_migrated(config: Config, storage: str) -> None:
     """The stored digest does not match a recount of the data."""
@@ -269,7 +266,7 @@ def test_who_cannot_go_on_is_told_before_anything_changes(config: Config) -> Non
         migration._plan(alone, config, "solo", Registry.discover())
 
 
-@SIDECAR
+@pytest.mark.sidecar
 def test_a_missing_program_is_told_before_anything_changes(config: Config) -> None:
     """The store stays sealed under its old engine, and can still move to any other."""
     asyncio.run(fill(config))
@@ -283,7 +280,6 @@ def test_a_missing_program_is_told_before_anything_changes(config: Config) -> No
     assert do_migrate(config, "solo")
 
 
-@pytest.mark.pysyncobj
 def test_a_configuration_that_names_the_old_engine_is_refused(config: Config) -> None:
     """The error names both remedies."""
     asyncio.run(fill(config))
@@ -313,7 +309,6 @@ def test_a_restore_of_a_sealed_store_is_not_sealed(config: Config, tmp_path: Pat
     asyncio.run(write())
 
 
-@LMDB
 @pytest.mark.long
 @pytest.mark.parametrize("storage", ["lmdb"])
 @pytest.mark.parametrize(

@@ -19,8 +19,6 @@ from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.preflight import ORIGIN, Origin
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb]
-
 COMMON = 'node.bootstrap = true\nlog.segment_bytes = "16MiB"\ntransport.http.token_file = "tokens"\n'
 ENGINE_FILE = "data/consensus/state"
 Look = Callable[[], Awaitable[str]]

@@ -61,7 +61,6 @@ def test_the_last_lines_are_written() -> None:
         assert [line.split()[-1] for line in process.stderr] == ["one", "two", "three"]
 
 
-@pytest.mark.http
 @pytest.mark.long
 def test_a_node_serves_and_stops_while_nobody_reads_its_log(tmp_path: Path) -> None:
     """The node works even if nobody has read a single line."""

@@ -235,7 +235,6 @@ def test_damaged_data_is_refused_for_good(serve: Serve) -> None:
     assert "state.stream" in serve.said
 
 
-@pytest.mark.http
 @pytest.mark.needs("root", "namespaces")
 @pytest.mark.long
 def test_an_address_that_comes_later_is_waited_for(serve: Serve) -> None:
@@ -261,7 +260,6 @@ def test_a_wrong_configuration_is_refused(serve: Serve) -> None:
     assert not serve.data.path.exists()
 
 
-@pytest.mark.pysyncobj
 @pytest.mark.parametrize("key", ["join_token_file", "join_ca_file"])
 @pytest.mark.long
 def test_a_missing_file_of_who_joins_is_told_before_anything_is_written(serve: Serve, key: str) -> None:

@@ -69,7 +69,7 @@ cd "$1" && shift && exec "$@"
 
 
 @pytest.mark.needs("root", "mount")
-@pytest.mark.parametrize("engine", ["solo", pytest.param("sidecar", marks=[pytest.mark.sidecar, pytest.mark.long])])
+@pytest.mark.parametrize("engine", ["solo", pytest.param("sidecar", marks=pytest.mark.long)])
 @pytest.mark.long
 def test_a_cluster_runs_where_only_its_data_can_be_written(engine: str, until: Callable[..., object]) -> None:
     """`raftkv up` gets ready and exits with 0 on a read-only root without a folder for temporary files."""

@@ -602,7 +602,6 @@ def test_a_small_range_does_not_wait_for_a_large_one(
     run(work())
 
 
-@pytest.mark.pysyncobj
 def test_a_node_without_the_clusters_data_answers_no_stale_read(run: Run, tmp_path: Path, eventually: Any) -> None:
     """It waits to be added. "No such key" would be wrong, and "a future revision" would keep the client there."""
 

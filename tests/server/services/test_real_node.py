@@ -7,8 +7,6 @@ import pytest
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.support.nodes import Nodes
 
-pytestmark = [pytest.mark.http, pytest.mark.memory]
-
 ENGINES = ("pysyncobj", "sidecar")
 PLUGIN = """
 import asyncio, os, time
@@ -59,8 +57,7 @@ def test_a_service_publishes_and_comes_back_after_a_kill(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.lmdb
-@pytest.mark.parametrize("engine", [pytest.param(each, marks=getattr(pytest.mark, each)) for each in ENGINES])
+@pytest.mark.parametrize("engine", ENGINES)
 def test_leader_only_moves_with_the_leadership(tmp_path, engine):
     """Afterwards only the new leader shows the service's finding, and nobody a failure."""
     (tmp_path / "jobs.py").write_text(PLUGIN)

@@ -17,8 +17,6 @@ from raftkv_server.node.findings import summaries
 from raftkv_server.tls.monitor import LOG_INTERVAL_S, TlsMonitor
 from tests.support.certificates import Authority
 
-pytestmark = [pytest.mark.pysyncobj, pytest.mark.http]
-
 DAY_S = 86_400
 AUTHORITY = Authority()
 LISTENER, MEMBER = "transport.http.tls_cert_file", "consensus.pysyncobj.tls_certificate_file"

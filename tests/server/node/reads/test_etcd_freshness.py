@@ -14,8 +14,6 @@ from raftkv_core.errors import Compacted
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_testing.ports import free_ports
 
-pytestmark = pytest.mark.etcd
-
 
 @pytest.mark.parametrize("question", ["serializable read", "progress", "older watch"])
 def test_nothing_goes_back_behind_an_event(run, connected, question):

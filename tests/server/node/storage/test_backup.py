@@ -92,7 +92,7 @@ def test_two_backups_to_one_name_leave_a_whole_one(tmp_path: Path, replace: bool
 
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+    ["pysyncobj", "sidecar"],
 )
 @pytest.mark.long
 def test_a_member_that_is_cut_off_gives_no_backup_unless_asked(
@@ -146,7 +146,6 @@ def test_a_backup_that_is_restored_twice_gives_no_token_twice(
     assert asyncio.run(write(second)) > ahead
 
 
-@pytest.mark.pysyncobj
 @pytest.mark.long
 def test_a_recovery_by_a_clock_that_is_behind_is_refused(tmp_path: Path) -> None:
     """The data was restored at a later clock time, so another recovery could reuse the same revisions."""
@@ -170,7 +169,7 @@ def test_a_recovery_by_a_clock_that_is_behind_is_refused(tmp_path: Path) -> None
 
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+    ["pysyncobj", "sidecar"],
 )
 @pytest.mark.long
 def test_short_revisions_stay_short_and_rise(tmp_path: Path, engine: str) -> None:

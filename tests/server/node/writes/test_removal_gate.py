@@ -13,8 +13,6 @@ from raftkv_server.node.runtime import NodeFailed
 from raftkv_server.node.storage.removal_space import encode_budget
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.lmdb
-
 SIZE_MAX = 24 << 20
 SMALL = Selected(name="lmdb", settings={"size_max": SIZE_MAX, "reserve_bytes": 1 << 20})
 VALUE = bytes(250_000)
