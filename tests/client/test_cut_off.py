@@ -17,7 +17,7 @@ from plugins.transport_http_falcon.tests.conftest import run_at
 from raftkv_client import AsyncClient, Client
 from raftkv_core.values import LeaderState
 from raftkv_testing.deployment import DEADLINE_S, wait_for
-from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
+from tests.support.cluster import PATIENCE_S, ClusterNode, Nodes
 
 
 def url_of(*nodes: Any) -> str:

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv_client import Client
 from raftkv_testing.deployment import wait_for
-from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
+from tests.support.cluster import PATIENCE_S, ClusterNode, Nodes
 
 WRITERS = 4
 CALLS = 20

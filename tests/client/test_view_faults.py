@@ -23,8 +23,8 @@ from raftkv_client import AsyncClient, Client
 from raftkv_client import transactions as t
 from raftkv_client.connections.attempts import clock
 from raftkv_testing.deployment import Deployment, wait_for
+from tests.support.cluster import PATIENCE_S, Nodes
 from tests.support.commands import said_here
-from tests.support.nodes import PATIENCE_S, Nodes
 
 pytestmark = pytest.mark.long
 

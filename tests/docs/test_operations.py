@@ -19,7 +19,7 @@ from raftkv_ops.init.cluster import template
 from raftkv_server.cli.errors import ExitCode
 from raftkv_server.cli.plugin import COMMANDS
 from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
-from raftkv_testing.ports import free_ports
+from tests.support.cluster import ClusterNode
 from tools.docs.check import ROOT
 from tools.docs.generated import built
 
@@ -59,9 +59,7 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
     shown = {"raftkv_node_behind_s": "gauge"}  # only a node with peers shows it
     shown["raftkv_node_move_revision"] = "gauge"  # only after a move from etcd
     shown |= {"raftkv_node_observer_lag": "gauge", "raftkv_node_observer_reachable": "gauge"}
-    etcd = f'[transport.etcd]\nbind = "127.0.0.1:{free_ports(1)[0]}"\nworkers = 1'
-    both = {"RAFTKV_TRANSPORT__USE": "http,etcd"}
-    with Deployment(tmp_path, storage="lmdb", extra=etcd, environ=both).started() as node:
+    with ClusterNode(tmp_path, etcd=True, options={"transport.http.workers": None}).started() as node:
         node.request("PUT", "/v1/kv/a", b"1")
         quota = ("PUT", "/v1/quotas?prefix=a", b'{"keys_max": 5}', {"Content-Type": "application/json"})
         wait_for(lambda: node.request(*quota).status == 204, "a quota")

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd.servers import EtcdNode, three_nodes
 from tests.etcd.third_party import python_clients
+from tests.support.cluster import EtcdNode, three_nodes
 
 
 @pytest.fixture(scope="session")

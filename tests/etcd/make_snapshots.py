@@ -12,7 +12,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.support.apiserver import real_etcd
+from tests.support.real_etcd import real_etcd
 
 SNAPSHOTS = Path(__file__).parents[2] / "plugins/transport_etcd/tests/snapshots"
 FILL = r"""

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from tests.etcd.servers import text
+from tests.etcd.gateway import text
 
 KEYS = [text(key) for key in (b"a", b"a\0", b"ab", b"b", b"c", b"\xff")]
 EDGE = text(b"\0")

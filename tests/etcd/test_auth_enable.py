@@ -9,7 +9,9 @@ from raftkv_transport_etcd.moving.credentials import Credentials
 from raftkv_transport_etcd.moving.server import Server
 
 from raftkv_testing.waiting import wait_for
-from tests.etcd.servers import Gateway, three_nodes
+from tests.etcd.gateway import Gateway
+from tests.support.cluster import three_nodes
+from tests.support.options import both_transports, set_options
 
 pytestmark = pytest.mark.long
 
@@ -19,8 +21,8 @@ TOKEN = "the-token-of-the-admin"
 def test_auth_enable_fails_while_another_member_asks_for_no_login(tmp_path):
     """A token file protects that member as well as `access` does; loopback does not."""
     (tmp_path / "token").write_text(TOKEN)
-    names, token_file = 'access = "names"\n', f'token_file = "{tmp_path}/token"\n'
-    with three_nodes(tmp_path, both=names + token_file, headers={"Authorization": TOKEN}) as (asked, _, other):
+    options = both_transports(access="names", token_file=tmp_path / "token")
+    with three_nodes(tmp_path, options=options, headers={"Authorization": TOKEN}) as (asked, _, other):
 
         def enable():
             with closing(Gateway(asked.url)) as gateway:
@@ -32,14 +34,14 @@ def test_auth_enable_fails_while_another_member_asks_for_no_login(tmp_path):
 
         def restart_without(option):
             other.stop()
-            other.config.write_text(other.config.read_text().replace(option, ""))
+            set_options(other, both_transports(**{option: None}))
             other.start()
 
         assert not enable()
         assert not check_move()
-        restart_without(names)
+        restart_without("access")
         assert not enable()
-        restart_without(token_file)
+        restart_without("token_file")
         assert "transport.http of node3, transport.etcd of node3" in wait_for(enable, "the refusal")
         assert "transport.etcd of node3" in wait_for(check_move, "the difference")
 
@@ -47,9 +49,9 @@ def test_auth_enable_fails_while_another_member_asks_for_no_login(tmp_path):
 def test_the_check_of_a_move_names_a_member_that_does_not_answer(tmp_path, capsys):
     """It gets a warning, which does not stop the move."""
     (tmp_path / "token").write_text(TOKEN)
-    options = f'access = "names"\ntoken_file = "{tmp_path}/token"\n'
+    options = both_transports(access="names", token_file=tmp_path / "token")
     with (
-        three_nodes(tmp_path, both=options, headers={"Authorization": TOKEN}) as (asked, _, other),
+        three_nodes(tmp_path, options=options, headers={"Authorization": TOKEN}) as (asked, _, other),
         closing(Server("RaftKV", asked.url, Credentials(token=TOKEN))) as raftkv,
     ):
 

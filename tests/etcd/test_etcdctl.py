@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -15,8 +14,10 @@ import pytest
 
 from benchmarks.rig.peers import etcd
 from raftkv_testing.deployment import wait_for
-from tests.etcd.servers import EtcdNode, Gateway, leader_of, text, three_nodes
+from tests.etcd.gateway import Gateway, text
 from tests.etcd.third_party import ETCDCTL
+from tests.support.cluster import EtcdNode, leader_of, three_nodes
+from tests.support.commands import raftkv
 from tools.go.programs import build
 
 pytestmark = [pytest.mark.install, pytest.mark.timeout(1_200)]
@@ -200,8 +201,7 @@ def test_a_saved_snapshot_is_restored(etcdctl: Etcdctl, tmp_path: Path) -> None:
     etcdctl.at(leader.url)("put", "saved", "1")
     follower = next(node for node in etcdctl.nodes if node is not leader)
     assert "Snapshot saved" in etcdctl.at(follower.url)("snapshot", "save", str(file))
-    restore = [sys.executable, "-m", "raftkv_server.cli", "restore", file, "--config", restored.config]
-    subprocess.run(restore, check=True)
+    raftkv("restore", file, "--config", restored.config, check=True)
     with restored.started():
         assert etcdctl.at(restored.url)("get", "saved") == "saved\n1\n"
 
@@ -211,7 +211,7 @@ def test_a_token_is_the_password(etcdctl: Etcdctl, tmp_path: Path) -> None:
     token = "a-token-of-sufficient-length-0123456789"
     (tmp_path / "token").write_text(token)
     (tmp_path / "token").chmod(0o600)
-    with EtcdNode(tmp_path, extra=f'token_file = "{tmp_path}/token"\n').started() as node:
+    with EtcdNode(tmp_path, options={"transport.etcd.token_file": tmp_path / "token"}).started() as node:
         guarded = etcdctl.at(node.url)
         assert "user name is empty" in guarded("put", "a", "1", fails=True)
         assert "authentication failed" in guarded("--user=me:wrong", "put", "a", "1", fails=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -20,13 +19,14 @@ from raftkv_transport_etcd.moving.credentials import Credentials
 from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
 
 from raftkv_core import commands
-from raftkv_testing.deployment import free_ports, wait_for
+from raftkv_testing.deployment import wait_for
 from tests.etcd.patroni import check_replication, pair_at
 from tests.etcd.proxy import CUT, switching_proxy
-from tests.etcd.servers import three_nodes
 from tests.etcd.third_party import GO
-from tests.support.apiserver import real_etcd
 from tests.support.certificates import Authority
+from tests.support.cluster import three_nodes
+from tests.support.options import Options, both_transports
+from tests.support.real_etcd import RealEtcd, real_etcd
 from tools.go.programs import GoProgram, build
 
 pytestmark = [pytest.mark.install, pytest.mark.needs("etcd", "etcdctl", "go"), pytest.mark.timeout(900)]
@@ -41,16 +41,24 @@ class Site:
     """etcd, and three nodes of RaftKV."""
 
     def __init__(
-        self, folder: Path, stack: ExitStack, *, has_users: bool, options: tuple[str, ...] = (), extra: str = ""
+        self,
+        folder: Path,
+        stack: ExitStack,
+        *,
+        has_users: bool,
+        flags: tuple[str, ...] = (),
+        options: Options | None = None,
     ) -> None:
-        """`options` are for etcd, and `extra` is added to the nodes' files."""
+        """`flags` are for etcd, and `options` for the nodes."""
         self.folder, self._stack = folder, stack
         (folder / "token").write_text(TOKEN)
-        names = f'access = "names"\ntoken_file = "{folder}/token"\n' * has_users
+        names = both_transports(access="names", token_file=folder / "token") if has_users else {}
         self.nodes = stack.enter_context(
-            three_nodes(folder, options=extra, both=names, headers={"Authorization": TOKEN})
+            three_nodes(folder, options={**names, **(options or {})}, headers={"Authorization": TOKEN})
         )
-        self.url = stack.enter_context(real_etcd(folder / "old", *options, program=ETCD))
+        self._first_member = RealEtcd(folder / "old", program=ETCD)
+        stack.enter_context(self._first_member.started(*flags))
+        self.url = self._first_member.url
         self.environ = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             **{f"ETCDCTL_{name}_TIMEOUT": "60s" for name in ("DIAL", "COMMAND")},
@@ -107,15 +115,12 @@ class Site:
 
     def add_learner(self) -> str:
         """Give etcd a second member, and return its URL."""
-        url, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
-        added = self.shell(f"etcdctl member add second --learner --peer-urls={peer}")
-        environ = self.environ | dict(re.findall(r'(ETCD_\w+)="(.*)"', added))
-        options = [f"--listen-peer-urls={peer}", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
-        learner = subprocess.Popen([ETCD, *options], cwd=self.folder, env=environ, stderr=subprocess.DEVNULL)
-        self._stack.enter_context(learner)
-        self._stack.callback(learner.kill)
-        wait_for(lambda: url in self.shell("etcdctl member list"), "the learner")
-        return url
+        learner = RealEtcd(self.folder / "second", program=ETCD)
+        self.shell(f"etcdctl member add second --learner --peer-urls={learner.peer}")
+        members = [self._first_member, learner]
+        self._stack.enter_context(learner.started("--initial-cluster-state=existing", members=members))
+        wait_for(lambda: learner.url in self.shell("etcdctl member list"), "the learner")
+        return learner.url
 
     def switch_by_proxy(self) -> tuple[str, list[str]]:
         """Return the proxy's address, and the options that switch it."""
@@ -365,7 +370,13 @@ def test_a_repeated_command_switches_the_clients(tmp_path: Path, stack: ExitStac
 
 def test_a_large_newest_revision_is_converted_and_its_move_has_a_remedy(tmp_path: Path, stack: ExitStack) -> None:
     """It puts more keys than one command holds."""
-    site = Site(tmp_path, stack, has_users=False, options=("--max-txn-ops=2000",), extra="txn_operations_max = 200\n")
+    site = Site(
+        tmp_path,
+        stack,
+        has_users=False,
+        flags=("--max-txn-ops=2000",),
+        options={"transport.etcd.txn_operations_max": 200},
+    )
     puts = [{"request_put": {"key": b"%d" % n}} for n in range(1_500)]
     site.etcd.call("KV/Txn", pb.TxnRequest(success=puts), pb.TxnResponse)
     assert "1,500 keys" in site.shell("etcdctl snapshot save snapshot.db; raftkv etcd convert snapshot.db backup")
@@ -425,7 +436,7 @@ def test_the_cut_reads_leases_and_users_again(tmp_path: Path, stack: ExitStack) 
 
 def test_the_check_refuses_what_cannot_come_along(tmp_path: Path, stack: ExitStack) -> None:
     """It names the key, and RaftKV stays as it was."""
-    site = Site(tmp_path, stack, has_users=False, options=("--max-request-bytes=2000000",))
+    site = Site(tmp_path, stack, has_users=False, flags=("--max-request-bytes=2000000",))
     site.shell("head -c 1600000 /dev/zero | etcdctl put huge")
     assert "cannot come along: the key 'huge'" in site.move("--accept", "--cut=true", status=2)
     assert site.nodes[0].status()["move"] is None
@@ -433,8 +444,8 @@ def test_the_check_refuses_what_cannot_come_along(tmp_path: Path, stack: ExitSta
 
 def test_the_check_tries_the_guards_of_the_new_cluster(tmp_path: Path, stack: ExitStack) -> None:
     """A quota, a write check and a lowered limit are all listed before anything is copied."""
-    guards = '[limits]\nvalue_bytes = 100\n[write_check]\nuse = ["schema"]\n'
-    site = Site(tmp_path, stack, has_users=False, extra=guards)
+    guards = {"limits.value_bytes": 100, "write_check.use": ["schema"]}
+    site = Site(tmp_path, stack, has_users=False, options=guards)
     site.environ["RAFTKV_URL"] = f"http://127.0.0.1:{site.nodes[0].port}"
     site.shell(
         "raftkv quota set a/ --keys 3 --bytes 500; raftkv quota set a/1 --keys 1; etcdctl put raftkv/schemas/b {"
@@ -450,19 +461,11 @@ def test_the_check_tries_the_guards_of_the_new_cluster(tmp_path: Path, stack: Ex
 
 def test_a_move_outlasts_etcds_leader_over_tls(tmp_path: Path, stack: ExitStack) -> None:
     """etcd has three members, and asks for a client certificate. The check lists that RaftKV does not."""
-    site, ports = Site(tmp_path, stack, has_users=False), free_ports(6)
+    site = Site(tmp_path, stack, has_users=False)
     Authority().issue(tmp_path)
-    peers = {f"m{n}": f"http://127.0.0.1:{ports[n]}" for n in range(3)}
-    urls, members = [f"https://127.0.0.1:{port}" for port in ports[3:]], []
-    for (name, peer), url in zip(peers.items(), urls, strict=True):
-        options = f"""--name={name} --initial-cluster={",".join(map("=".join, peers.items()))}
-        --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}
-        --listen-client-urls={url} --advertise-client-urls={url}
-        --cert-file=certificate.pem --key-file=key.pem --client-cert-auth --trusted-ca-file=authority.pem"""
-        members.append(
-            stack.enter_context(subprocess.Popen([ETCD, *options.split()], cwd=tmp_path, stderr=subprocess.DEVNULL))
-        )
-        stack.callback(members[-1].kill)
+    cluster = [RealEtcd(tmp_path / f"m{number}", program=ETCD, certificates=tmp_path) for number in range(3)]
+    members = [stack.enter_context(each.started("--client-cert-auth", members=cluster)) for each in cluster]
+    urls = [each.url for each in cluster]
     files = {"ETCDCTL_CACERT": "authority.pem", "ETCDCTL_CERT": "certificate.pem", "ETCDCTL_KEY": "key.pem"}
     site.environ |= {"ETCDCTL_ENDPOINTS": ",".join(urls), **files}
     site.shell("etcdctl put a 1")

@@ -8,8 +8,8 @@ from http.client import HTTPConnection
 import pytest
 
 from raftkv_testing.deployment import DEADLINE_S, wait_for
-from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import ETCDCTL
+from tests.support.cluster import EtcdNode
 from tools.go.programs import build
 
 pytestmark = [pytest.mark.install, pytest.mark.timeout(900)]
@@ -29,14 +29,14 @@ asyncio.run(main())
 
 def watch_while_history_passes(tmp_path, command_for, *, crashes):
     """Run a client that watches `idle`, and check that it prints the value that is put after two whole histories."""
-    node = EtcdNode(tmp_path / "node", extra="[cluster.settings]\nhistory_revisions = 20\n")
+    node = EtcdNode(tmp_path / "node", options={"cluster.settings.history_revisions": 20})
     environ = {"PATH": os.environ["PATH"], "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}
     output = tmp_path / "output"
     with node.started(), output.open("wb") as file, ExitStack() as stack:
         client = stack.enter_context(subprocess.Popen(command_for(node), env=environ, stdout=file, stderr=file))
         stack.callback(client.kill)
         wait_for(lambda: node.status()["figures"]["transports"].get("etcd", {}).get("watches"), "the watch")
-        witness = stack.enter_context(closing(HTTPConnection(node.address, timeout=DEADLINE_S)))
+        witness = stack.enter_context(closing(HTTPConnection(node.etcd_address, timeout=DEADLINE_S)))
         witness.request("POST", "/v3/watch", '{"create_request": {"key": "eA=="}}')
         responses = stack.enter_context(witness.getresponse())
         assert b"created" in responses.readline()

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import DEADLINE_S, wait_for
-from tests.etcd.servers import EtcdNode, Gateway, leader_of, text, three_nodes
+from tests.etcd.gateway import Gateway, text
 from tests.etcd.third_party import ETCDCTL
+from tests.support.cluster import EtcdNode, leader_of, three_nodes
 from tools.go.programs import build
 
 pytestmark = [pytest.mark.install, pytest.mark.needs("go"), pytest.mark.timeout(1_200)]

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import wait_for
-from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import ETCDCTL
 from tests.etcd.way_back import MIRROR
-from tests.support.apiserver import real_etcd
+from tests.support.cluster import EtcdNode, start_all
+from tests.support.real_etcd import real_etcd
 from tools.go.programs import build
 
 pytestmark = [pytest.mark.install, pytest.mark.needs("etcd", "go"), pytest.mark.timeout(900)]
@@ -56,10 +56,7 @@ def test_tokens_rise_watches_are_told_and_there_is_a_way_back(shell: Shell, clus
     imported = shell(f"{EXPORT}; {IMPORT}").split()[-1]
     for node in cluster:
         node.kill_all()
-    for node in cluster:
-        node.start(wait=False)
-    for node in cluster:
-        node.wait_ready()
+    start_all(*cluster)
     assert int(shell(token, "$RAFTKV")) > int(imported) > before
     assert "compacted" in shell(f"etcdctl watch a --rev {before + 2} || true", "$RAFTKV")
 

@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import wait_for
+from tests.etcd.gateway import Gateway, text
 from tests.etcd.patroni import Postgres, check_replication, pair_at
-from tests.etcd.servers import EtcdNode, Gateway, leader_of, text
+from tests.support.cluster import EtcdNode, leader_of
+from tests.support.options import both_transports, set_options
 
 pytestmark = [
     pytest.mark.install,
@@ -21,7 +23,7 @@ pytestmark = [
 
 @pytest.fixture
 def pair(tmp_path: Path, clients: Path, cluster: list[EtcdNode]) -> Iterator[tuple[Postgres, Postgres]]:
-    with pair_at(tmp_path, clients, [node.address for node in cluster]) as both:
+    with pair_at(tmp_path, clients, [node.etcd_address for node in cluster]) as both:
         yield both
 
 
@@ -103,7 +105,7 @@ def test_primary_survives_enabling_logins_and_rotating_credentials(
     switch_to("db1")
     for node in cluster:
         node.stop()
-        node.config.write_text(node.config.read_text().replace("workers = 1\n", 'workers = 1\naccess = "names"\n'))
+        set_options(node, both_transports(access="names"))
         node.start()
     token = call("auth/authenticate", name="root", password="secret")["token"]
     await_takeover("db1")

@@ -4,7 +4,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv_testing.waiting import wait_for
-from tests.etcd.servers import leader_of, three_nodes
+from tests.support.cluster import leader_of, three_nodes
 
 pytestmark = pytest.mark.long
 

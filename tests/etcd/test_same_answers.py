@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from benchmarks.rig.peers import etcd
+from tests.etcd.gateway import Gateway
 from tests.etcd.random_requests import EDGE, Requests
-from tests.etcd.servers import EtcdNode, Gateway, leader_of, three_nodes
+from tests.support.cluster import EtcdNode, leader_of, three_nodes
 
 pytestmark = pytest.mark.needs("go")
 

@@ -10,7 +10,9 @@ from random import Random
 import pytest
 
 from benchmarks.rig.peers import etcd
-from tests.etcd.servers import EtcdNode, Gateway, text
+from tests.etcd.gateway import Gateway, text
+from tests.support.cluster import EtcdNode
+from tests.support.options import both_transports
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("go")]
 
@@ -126,7 +128,9 @@ def test_random_calls_get_the_same_answers(tmp_path, seed):
     token_file.chmod(0o600)
     with (
         etcd(tmp_path) as (url,),
-        EtcdNode(tmp_path / "raftkv", both=f'access = "names"\ntoken_file = "{token_file}"\n').started() as node,
+        EtcdNode(
+            tmp_path / "raftkv", options=both_transports(access="names", token_file=token_file)
+        ).started() as node,
         closing(Gateway(url)) as theirs,
         closing(Gateway(node.url)) as ours,
     ):

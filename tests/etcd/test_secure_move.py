@@ -11,11 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_testing.deployment import Deployment, free_ports, wait_for
-from tests.etcd.servers import EtcdNode
+from raftkv_testing.deployment import wait_for
 from tests.etcd.third_party import ETCDCTL
 from tests.etcd.way_back import MIRROR
 from tests.support.certificates import Authority
+from tests.support.cluster import ClusterNode
+from tests.support.options import both_transports
+from tests.support.real_etcd import real_etcd
 from tools.go.programs import build
 
 pytestmark = [pytest.mark.install, pytest.mark.needs("etcd", "go"), pytest.mark.timeout(900)]
@@ -29,28 +31,23 @@ Shell = Callable[[str], str]
 
 def start_etcd(folder: Path, stack: ExitStack, etcd_options: str) -> str:
     Authority("old").issue(folder, ["127.0.0.1", "proxy.example.org"])
-    port, peer_port = free_ports(2)
-    url, peer = f"https://127.0.0.1:{port}", f"http://127.0.0.1:{peer_port}"
-    options = f"""--initial-cluster=default={peer} --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}
-    --listen-client-urls={url} --advertise-client-urls={url} --bcrypt-cost=4
-    --cert-file=certificate.pem --key-file=key.pem --trusted-ca-file=authority.pem {etcd_options}"""
-    command = [os.environ.get("ETCD", "etcd"), *options.split()]
-    etcd = stack.enter_context(subprocess.Popen(command, cwd=folder, stderr=subprocess.DEVNULL))
-    stack.callback(etcd.kill)
-    return url
+    flags, program = ["--bcrypt-cost=4", *etcd_options.split()], os.environ.get("ETCD", "etcd")
+    return stack.enter_context(real_etcd(folder, *flags, program=program, certificates=folder))
 
 
 def start_raftkv(folder: Path, stack: ExitStack, clients_authority: Path) -> str:
     Authority("new").issue(folder)
     (folder / "token").write_text("the-token-of-the-admin")
-    names = f'access = "names"\ntoken_file = "{folder}/token"\n'
-    options = f"""tls_client_ca_file = "{clients_authority}"
-    tls_cert_file = "{folder}/certificate.pem"\ntls_key_file = "{folder}/key.pem"\n"""
-    node = EtcdNode(folder / "node", extra=options, both=names)
+    options = {
+        **both_transports(access="names", token_file=folder / "token"),
+        "transport.etcd.tls_client_ca_file": clients_authority,
+        "transport.etcd.tls_cert_file": folder / "certificate.pem",
+        "transport.etcd.tls_key_file": folder / "key.pem",
+    }
+    node = ClusterNode(folder / "node", etcd=True, options=options)
     stack.callback(node.clean_up)
-    node.start(wait=False)
-    Deployment.wait_ready(node)
-    return f"https://{node.address}"
+    node.start()
+    return f"https://{node.etcd_address}"
 
 
 @pytest.fixture

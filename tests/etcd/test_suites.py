@@ -17,8 +17,8 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from raftkv_testing.namespaces import Network
-from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import HERE, concurrency_tests
+from tests.support.cluster import EtcdNode
 
 pytestmark = [pytest.mark.install, pytest.mark.timeout(1_200)]
 
@@ -86,8 +86,8 @@ def test_the_suite_of_a_python_client_passes(tmp_path: Path, clients: Path, name
     command += [f"--deselect=tests/{test}" for test in suite.left_out]
     with Network(["host"]) as network:
         host = network.hosts["host"]
-        extra = "[cluster.settings]\ntick_ms = 250\n"  # the suites expect leases to end within half a second
-        with EtcdNode(tmp_path / "node", etcd_port=2379, netns=host.netns, extra=extra).started():
+        options = {"cluster.settings.tick_ms": 250}  # the suites expect leases to end within half a second
+        with EtcdNode(tmp_path / "node", etcd_port=2379, netns=host.netns, options=options).started():
             environ = {"PATH": os.environ["PATH"], **ENVIRON}
             subprocess.run([*host.enter, *command], cwd=clients / suite.folder, env=environ, check=False)
     cases = list(ET.parse(report).iter("testcase"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftkv_testing.deployment import wait_for
-from tests.support.nodes import PATIENCE_S, ClusterNode
+from tests.support.cluster import PATIENCE_S, ClusterNode
 
 
 def lead(node: ClusterNode) -> None:

@@ -24,7 +24,9 @@ from raftkv_server.cli.errors import ExitCode
 from raftkv_server.fsm.storage.checksums import CheckedStorage
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, STATE_KEY, read_state
 from raftkv_testing.deployment import wait_for
-from tests.support.nodes import ClusterNode, Nodes, raftkv
+from tests.support.cluster import ClusterNode, Nodes
+from tests.support.commands import raftkv
+from tests.support.options import set_options
 
 __all__ = ["Operations"]
 
@@ -118,10 +120,9 @@ class Operations:
         one, two, three = nodes.make("node1", "node2", "node3")
         token = one.folder / "token"
         token.write_text("secret-of-operators\n")
-        more = f'join_token_file = "{token}"'
-        one.configure(bootstrap=True)
-        one.config.write_text(one.config.read_text() + f'join_token_file = "{token}"\n')
-        two.configure(join=one.management, more=more)
+        with_token = {"node.join_token_file": token}
+        one.configure(bootstrap=True, options={"transport.http.join_token_file": token})
+        two.configure(join=one.management, options=with_token)
         three.configure(join=one.management)
         two.start(wait=False)
         two.wait_for_output("not let in yet")
@@ -133,7 +134,7 @@ class Operations:
         wait_for(lambda: three.ready_status() == 503, "it serves nothing")
         assert "requires a token" in " ".join(three.status()["reasons"])
         assert three.stop() == 0, three.output()
-        three.configure(join=one.management, more=more)
+        three.configure(join=one.management, options=with_token)
         three.start(wait=False)
         three.wait_for_output("this node is a member now")
         for node in (two, three):
@@ -153,7 +154,7 @@ class Operations:
         for node in (one, joining, added):
             secret = node.folder / "secret"
             secret.write_text(f"the secret of {node.node_id} alone")
-            node.config.write_text(node.config.read_text().replace("[node]", f'secret_file = "{secret}"\n[node]'))
+            set_options(node, {"cluster.secret_file": secret})
         one.start()
         for node in (added, joining):
             node.start(wait=False)
@@ -322,12 +323,7 @@ class Operations:
         next comparison names that node. It then serves nothing that may be wrong, never leads and says why, also
         after a restart.
         """
-        made = nodes.make("node1", "node2", "node3")
-        for node in made:
-            node.configure(nodes.addresses(), bootstrap=node.node_id == "node1")
-            node.start(wait=False)
-        for node in made:
-            node.wait_ready()
+        made = nodes.start_cluster("node1", "node2", "node3")
         made[0].put("victim", b"as it was")
         bad = nodes.all[made[0].leader()]
         sound, other = [node for node in made if node is not bad]

@@ -11,8 +11,9 @@ import pytest
 from raftkv_backup.api import make_key
 
 from raftkv_testing.deployment import wait_for
-from tests.support.commands import said_here
-from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes, raftkv
+from tests.support.cluster import PATIENCE_S, ClusterNode, Nodes, start_all
+from tests.support.commands import raftkv, said_here
+from tests.support.options import section, set_options
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -26,27 +27,18 @@ def three(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[list[Clust
     with closing(Nodes(tmp_path, getattr(request, "param", "pysyncobj"))) as nodes:
         made = nodes.make("a", "b", "c")
         for node in made:
-            more = f'auto_join = true\n[security]\naudit_file = "{node.folder}/audit"'
-            node.configure(join=", ".join(each.management for each in made), more=more)
-            edit(node, f'id = "{node.node_id}"\n', "")
-            edit(node, "[cluster]\n", f'[cluster]\nsecret_file = "{secret}"\n')
+            options = {
+                "node.id": None,
+                "node.auto_join": True,
+                "cluster.secret_file": secret,
+                "security.audit_file": node.folder / "audit",
+            }
+            node.configure(join=", ".join(each.management for each in made), options=options)
         yield made
-
-
-def edit(node: ClusterNode, old: str, new: str) -> None:
-    node.config.write_text(node.config.read_text().replace(old, new))
 
 
 def begin(node: ClusterNode, *options: str):
     return raftkv("begin", "--config", node.config, "--yes", *options)
-
-
-def start(*nodes: ClusterNode) -> None:
-    for node in nodes:
-        if node.process is None:
-            node.start(wait=False)
-    for node in nodes:
-        node.wait_ready(PATIENCE_S)
 
 
 def lose(*nodes: ClusterNode) -> None:
@@ -81,11 +73,11 @@ def test_a_node_with_a_lost_disk_replaces_its_predecessor(three: list[ClusterNod
     first, *others = three
     start_waiting(first)
     assert begin(first).returncode == 0
-    start(*three)
+    start_all(*three)
     first.put("kept", b"1")
     old = first.status()["node_id"]
     lose(first)
-    start(first)
+    start_all(first)
     check_members(*three)
     assert first.get("kept") == b"1"
     wait_for(lambda: audited(three, "remove_member") == {old}, "the audit log")
@@ -98,7 +90,7 @@ def test_a_lost_majority_waits_for_a_recovery(three: list[ClusterNode]) -> None:
     """Empty nodes neither join the survivor nor begin beside it, until it has been recovered."""
     survivor, *lost = three
     assert begin(survivor).returncode == 0
-    start(*three)
+    start_all(*three)
     survivor.put("kept", b"1")
     members = survivor.members().keys()
     lose(*lost)
@@ -109,7 +101,7 @@ def test_a_lost_majority_waits_for_a_recovery(three: list[ClusterNode]) -> None:
     assert "has the data of a cluster" in begin(survivor).stderr
     survivor.stop()
     assert raftkv("recover", "--config", survivor.config, "--force-new-cluster", "--yes").returncode == 0
-    start(*three)
+    start_all(*three)
     check_members(*three)
     assert lost[1].get("kept") == b"1"
 
@@ -119,19 +111,19 @@ def test_a_lost_majority_waits_for_a_recovery(three: list[ClusterNode]) -> None:
 def test_a_total_loss_is_restored_on_one_node(three: list[ClusterNode], tmp_path: Path) -> None:
     """That node has already waited, and needs no `begin`; a restart does not repeat the restore."""
     assert begin(three[0]).returncode == 0
-    start(three[0])
+    start_all(three[0])
     three[0].put("kept", b"1")
     assert raftkv("backup", file := tmp_path / "backup", "--config", three[0].config).returncode == 0
     lose(three[0])
     start_waiting(*three)
     three[1].stop()
     assert "it begins the cluster" in raftkv("restore", file, "--config", three[1].config).stdout
-    start(*three)
+    start_all(*three)
     check_members(*three)
     three[0].put("later", b"2")
     three[1].stop()
     assert "holds data" in raftkv("restore", file, "--config", three[1].config).stderr
-    start(three[1])
+    start_all(three[1])
     assert (three[1].get("kept"), three[1].get("later")) == (b"1", b"2")
 
 
@@ -141,13 +133,13 @@ def test_only_the_node_at_the_address_with_the_secret_replaces(three: list[Clust
     """Neither a node that claims a living member's address nor one with another secret changes the members."""
     first, second, third = three
     assert begin(first).returncode == 0
-    start(*three)
+    start_all(*three)
     members = first.members().keys()
     claim = f"/join?peerID=other&peerAddress={second.raft}&replace=true"
     assert first.request("GET", claim, port=first.management_port).status != 200
     lose(third)
     (wrong := tmp_path / "wrong").write_text("the secret of another cluster\n")
-    edit(third, str(tmp_path / "secret"), str(wrong))
+    set_options(third, {"cluster.secret_file": wrong})
     third.start(wait=False)
     third.wait_for_output("the secrets differ")
     assert {node_id for node_id, each in first.members().items() if each["role"] != "learner"} == members
@@ -159,13 +151,13 @@ def test_a_stopped_node_begins_no_second_cluster(three: list[ClusterNode], tmp_p
     """Another node has begun meanwhile. After `raftkv begin` the stopped one joins it; after a restore it ends."""
     first, told, restored = three
     assert begin(told).returncode == begin(first).returncode == 0
-    start(first)
+    start_all(first)
     assert raftkv("backup", file := tmp_path / "backup", "--config", first.config).returncode == 0
     assert raftkv("restore", file, "--config", restored.config).returncode == 0
     restored.start(wait=False)
     assert restored.ended()
     assert "begins no second one" in restored.output()
-    start(told)
+    start_all(told)
     check_members(first, told)
 
 
@@ -174,7 +166,7 @@ def test_a_refused_restore_stays_refused(three: list[ClusterNode], tmp_path: Pat
     """A restored node that has met a cluster begins none while that is down, until its mark is deleted."""
     first, restored, _ = three
     assert begin(first).returncode == 0
-    start(first)
+    start_all(first)
     assert raftkv("backup", file := tmp_path / "backup", "--config", first.config).returncode == 0
     assert raftkv("restore", file, "--config", restored.config).returncode == 0
     restored.start(wait=False)
@@ -183,7 +175,7 @@ def test_a_refused_restore_stays_refused(three: list[ClusterNode], tmp_path: Pat
     restored.start(wait=False)
     assert restored.ended() == 3
     (restored.data / "overtaken").unlink()
-    start(restored)
+    start_all(restored)
 
 
 @pytest.mark.long
@@ -193,7 +185,7 @@ def test_a_removed_node_asks_for_an_empty_directory(three: list[ClusterNode]) ->
     """Its status names that remedy, as its id cannot be configured."""
     first, removed, _ = three
     assert begin(first).returncode == 0
-    start(*three)
+    start_all(*three)
     path = f"/v1/members?node_id={removed.status()['node_id']}"
     assert first.request("DELETE", path, port=first.management_port).status == 204
     wait_for(lambda: "it needs an empty data directory" in str(removed.status()["reasons"]), "the remedy", PATIENCE_S)
@@ -203,7 +195,7 @@ def return_to_old_volume(node: ClusterNode, tmp_path: Path) -> None:
     """Let a node replace itself without its volume, and then start it on that volume."""
     node.stop()
     volume = node.data.rename(tmp_path / "volume")
-    start(node)
+    start_all(node)
     lose(node)
     volume.rename(node.data)
     node.start(wait=False)
@@ -225,7 +217,7 @@ def test_a_returned_volume_is_known_as_removed(three: list[ClusterNode], tmp_pat
     """The node has replaced itself without its volume. Back on it, the doctor says so, there and at a member."""
     first, node, _ = three
     assert begin(first).returncode == 0
-    start(*three)
+    start_all(*three)
     return_to_old_volume(node, tmp_path)
     for asked in (node, first):
         report = wait_for_doctor(asked, "was removed")
@@ -240,13 +232,13 @@ def test_a_returned_volume_that_knows_no_member(three: list[ClusterNode], tmp_pa
     leader, the doctor does not advise emptying the members' volumes."""
     node, *others = three
     assert begin(node).returncode == 0
-    start(*three)
+    start_all(*three)
     node.stop()
     volume = node.data.rename(tmp_path / "volume")
-    start(node)
+    start_all(node)
     for each in others:
         lose(each)
-        start(each)
+        start_all(each)
     lose(node)
     volume.rename(node.data)
     node.start(wait=False)
@@ -261,8 +253,8 @@ def test_nodes_with_swapped_volumes_wait_until_they_are_listed(three: list[Clust
     """Both name the remedy, and `cluster.members` carries it out without a leader."""
     first, one, other = three
     assert begin(first).returncode == 0
-    start(*three)
-    listed = f'"{one.status()["node_id"]}" = "{other.raft}", "{other.status()["node_id"]}" = "{one.raft}"'
+    start_all(*three)
+    listed = {one.status()["node_id"]: other.raft, other.status()["node_id"]: one.raft}
     for node in (one, other):
         node.stop()
     volume = one.data.rename(tmp_path / "volume")
@@ -273,8 +265,8 @@ def test_nodes_with_swapped_volumes_wait_until_they_are_listed(three: list[Clust
         wait_for_doctor(node, "give it its own volume")
     for node in three:
         node.stop()
-        edit(node, "members = {", f"members = {{ {listed}")
-    start(*three)
+        set_options(node, {"cluster.members": listed})
+    start_all(*three)
     check_members(*three)
 
 
@@ -282,9 +274,8 @@ def test_nodes_with_swapped_volumes_wait_until_they_are_listed(three: list[Clust
 def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) -> None:
     """A target that cannot be read, or has an epoch, leaves the directory empty; `--anew` overrules the epoch."""
     node, target = three[0], tmp_path / "target"
-    with node.config.open("a") as file:
-        file.write(f'[service]\nuse = ["backup"]\n[service.backup]\ntarget = "{target}"\n')
-        file.write(f'recipients = ["{make_key()[1]}"]\n')
+    service = section("service.backup", target=target, recipients=[make_key()[1]])
+    set_options(node, {"service.use": ["backup"], **service})
     assert "does not exist" in begin(node).stderr
     (target / ("ab" * 16)).mkdir(parents=True)
     assert "backups of an earlier cluster (epoch abababab)" in begin(node).stderr
@@ -305,9 +296,9 @@ def test_begin_without_the_file_asks_for_it() -> None:
 def test_an_observers_returned_volume_is_known_as_removed(three: list[ClusterNode], tmp_path: Path) -> None:
     """The doctor says so once, there and at a voter, and holds back no restart for it."""
     voter, observer, _ = three
-    edit(observer, "auto_join = true", "auto_join = true\njoin_as_observer = true")
+    set_options(observer, {"node.join_as_observer": True})
     assert begin(voter).returncode == 0
-    start(voter, observer)
+    start_all(voter, observer)
     return_to_old_volume(observer, tmp_path)
     for asked in (observer, voter):
         report = wait_for_doctor(asked, "empty data directory")

@@ -12,8 +12,7 @@ import pytest
 
 from raftkv_server.node.storage.backup import read_backup
 from raftkv_testing.deployment import Deployment
-from tests.support.commands import run_here, said_here
-from tests.support.nodes import raftkv
+from tests.support.commands import raftkv, run_here, said_here
 
 KEYS = 100
 

@@ -18,12 +18,13 @@ from raftkv_server.fsm.storage.meta import read_meta, read_state
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.verify import contradictions
 from tests.integration.killing import killed_at
-from tests.support.nodes import PATIENT, ClusterNode, Nodes, raftkv
+from tests.support.cluster import PATIENT, ClusterNode, Nodes
+from tests.support.commands import raftkv
 
 pytestmark = [pytest.mark.long, pytest.mark.sidecar]
 
 KEYS = 60
-SETTINGS = f"[log]\nsegment_bytes = 16777216{PATIENT}"
+SETTINGS = {"log.segment_bytes": 16 << 20, **PATIENT}
 """A new log prepares its segments, and each killed `migrate` begins one."""
 STEPS_MAX = 120
 """Upper bound on the steps of one `migrate`. The test ends earlier, once a run completes without a kill."""
@@ -145,7 +146,7 @@ def goes_on(made: list[ClusterNode], before: dict[str, Any], engine: str, round_
     """Start the nodes, and check that their state is unchanged and that they accept writes."""
     for node in made:
         node.engine = engine
-        node.configure(more=SETTINGS)
+        node.configure(options=SETTINGS)
         node.start(wait=False)
     for node in made:
         node.wait_ready()
@@ -170,7 +171,7 @@ def goes_on(made: list[ClusterNode], before: dict[str, Any], engine: str, round_
 def joins(newcomer: ClusterNode, made: list[ClusterNode], before: dict[str, Any], round_: str) -> None:
     """Add a newcomer. It gets everything below the seal as a stream, so its log begins above."""
     newcomer.engine = made[0].engine
-    newcomer.configure(join=made[1].management, more=SETTINGS)
+    newcomer.configure(join=made[1].management, options=SETTINGS)
     newcomer.start(wait=False)
     newcomer.wait_for_output("this node is a member now")
     newcomer.wait_ready()
@@ -197,12 +198,7 @@ def test_there_and_back(nodes: Nodes) -> None:
     """Same digest, same revisions, the same rows of history; indexes continue, writes go on, and a newcomer gets a
     stream. `migrate` is killed at its steps and the next run finishes the job.
     """
-    made = nodes.make("node1", "node2", "node3")
-    for node in made:
-        node.configure(nodes.addresses(), bootstrap=node.node_id == "node1", more=SETTINGS)
-        node.start(wait=False)
-    for node in made:
-        node.wait_ready()
+    made = nodes.start_cluster("node1", "node2", "node3", options=SETTINGS)
     before = change_engine(made, "sidecar")
     goes_on(made, before, "sidecar", "sidecar")
     (newcomer,) = nodes.make("node4")
@@ -226,12 +222,7 @@ def test_a_node_that_was_left_behind(tmp_path: Path, engine: str) -> None:
     """
     nodes = Nodes(tmp_path, engine)
     try:
-        made = one, two, late = nodes.make("node1", "node2", "node3")
-        for node in made:
-            node.configure(nodes.addresses(), bootstrap=node is one, more=SETTINGS)
-            node.start(wait=False)
-        for node in made:
-            node.wait_ready()
+        made = one, two, late = nodes.start_cluster("node1", "node2", "node3", options=SETTINGS)
         one.put("key", b"before")
         assert late.stop() == 0, late.output()
         sealed = raftkv("seal", "--config", one.config, "--yes")
@@ -255,7 +246,7 @@ def test_a_node_that_was_left_behind(tmp_path: Path, engine: str) -> None:
             done = raftkv("migrate", "--config", node.config, *words)
             assert done.returncode == 0, done.stderr
         for node in made:
-            node.configure(more=SETTINGS)
+            node.configure(options=SETTINGS)
             node.start(wait=False)
         for node in (one, two):
             node.wait_ready()

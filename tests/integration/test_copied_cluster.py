@@ -13,19 +13,13 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import wait_for
-from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes, raftkv
+from tests.support.cluster import PATIENCE_S, ClusterNode, Nodes, start_all
+from tests.support.commands import raftkv
 from tests.support.old_code import released
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 Clusters = tuple[list[ClusterNode], list[ClusterNode], tuple[str, ...]]
-
-
-def start(*nodes: ClusterNode) -> None:
-    for node in nodes:
-        node.start(wait=False)
-    for node in nodes:
-        node.wait_ready(PATIENCE_S)
 
 
 def stop(*nodes: ClusterNode) -> None:
@@ -45,10 +39,10 @@ def clusters(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster
     with closing(Nodes(tmp_path / "a", request.param)) as real, closing(Nodes(tmp_path / "b", request.param)) as test:
         originals, copies = (each.make("node1", "node2", "node3") for each in (real, test))
         for node in originals:
-            audit = f'[security]\naudit_file = "{node.folder}/audit"'
-            node.configure(real.addresses(), bootstrap=node is originals[0], more=audit)
+            audit = {"security.audit_file": node.folder / "audit"}
+            node.configure(real.addresses(), bootstrap=node is originals[0], options=audit)
             node.enter = then
-        start(*originals)
+        start_all(*originals)
         originals[0].put("key", b"real")
         stop(*originals)
         with ExitStack() as stack:
@@ -59,7 +53,7 @@ def clusters(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster
                 copy.configure(test.addresses())
                 address = "127.0.0.1", int(node.raft.rpartition(":")[2])
                 listeners.append(stack.enter_context(socket.create_server(address)))
-            start(*copies)
+            start_all(*copies)
             moved = raftkv("members", "transfer", "node1", "--url", f"http://{copies[0].management}")
             assert moved.returncode == 0, moved.stderr
             for copy in copies * 20:
@@ -72,13 +66,13 @@ def clusters(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster
 def test_a_copy_of_the_last_release_stops_no_member(clusters: Clusters) -> None:
     """A copy that calls the stored addresses while its original is down is reported, and changes nothing."""
     (one, two, three), (copy, *_), copy_release = clusters
-    start(two, three)
+    start_all(two, three)
     copy.enter = copy_release
     copy.start(wait=False)
     wait_for(lambda: "contradicts" in two.output() + three.output(), "a call of the copy", PATIENCE_S)
     two.put("later", b"real")
     stop(two, three)
-    start(one, two, three)
+    start_all(one, two, three)
     assert [node.get("key") for node in (one, two, three)] == [b"real"] * 3
 
 
@@ -109,12 +103,12 @@ def test_a_refusal_that_the_last_release_stored_is_forgotten(clusters: Clusters)
     two.start(wait=False)
     three.start(wait=False)
     wait_for(lambda: awaits_witness(two), "the finding", PATIENCE_S)
-    start(one)
+    start_all(one)
     three.wait_ready(PATIENCE_S)
     assert [node.get("key") for node in (one, two, three)] == [b"real"] * 3
     wait_for(lambda: not awaits_witness(two), "the end of the finding", PATIENCE_S)
     stop(one, two)
-    start(two)
+    start_all(two)
     two.put("later", b"real")
 
 
@@ -130,5 +124,5 @@ def test_a_refusal_is_forgotten_while_the_store_is_set_aside(clusters: Clusters)
     (two.data / "storage").rename(two.data / "damaged")
     done = raftkv("forget-witness", "--config", two.config, "--yes")
     assert (done.returncode, "forgotten" in done.stdout) == (0, True), done.stderr
-    start(one, three, two)
+    start_all(one, three, two)
     assert two.get("key") == b"real"

@@ -12,15 +12,15 @@ import pytest
 
 from raftkv_client import Client
 from raftkv_testing.deployment import Deployment, wait_for
-from tests.support.commands import said_here
+from tests.support.cluster import PATIENCE_S, Nodes
+from tests.support.commands import raftkv, said_here
 from tests.support.doctor import findings_of
-from tests.support.nodes import PATIENCE_S, Nodes, raftkv
 
 GOOD = b"limit=1000;" + b"x" * 40
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-PYSYNCOBJ = "pysyncobj"
+SHORT_LOG = {"log.keep_entries": 0, "log.keep_bytes": 0}
 SIDECAR = pytest.param("sidecar", marks=pytest.mark.long)
-on_both_engines = pytest.mark.parametrize("nodes", [PYSYNCOBJ, SIDECAR], indirect=True)
+on_both_engines = pytest.mark.parametrize("nodes", ["pysyncobj", SIDECAR], indirect=True)
 
 PLANTED = """
 import os, signal
@@ -53,12 +53,12 @@ def nodes(request, tmp_path):
         yield made
 
 
-def start(nodes, *, storage="lmdb", more=""):
+def start(nodes, *, storage="lmdb", options=None):
     """Return three members that have stored the key, the leader first."""
     made = nodes.make("node1", "node2", "node3", storage=storage)
     for node in made:
-        settings = f'{more}\n[security]\naudit_file = "{node.folder / "audit"}"'
-        node.configure(nodes.addresses(), bootstrap=node is made[0], more=settings)
+        settings = {**(options or {}), "security.audit_file": node.folder / "audit"}
+        node.configure(nodes.addresses(), bootstrap=node is made[0], options=settings)
         node.start(wait=False)
     for node in made:
         node.wait_ready(PATIENCE_S)
@@ -167,7 +167,7 @@ def test_a_leader_refuses_a_flipped_bit_and_repairs_itself_once_a_day(nodes):
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
 def test_a_member_starts_on_a_damaged_file_and_repairs_it(nodes, storage):
     """Also if its log no longer begins with the members, and if it has missed entries that the others trimmed."""
-    leader, _other, sick = start(nodes, storage=storage, more="[log]\nkeep_entries = 0\nkeep_bytes = 0")
+    leader, _other, sick = start(nodes, storage=storage, options=SHORT_LOG)
     for damage in (flip, zero, cut):
         sick.stop()
         for _ in range(80 * (damage is zero)):
@@ -272,10 +272,10 @@ def test_two_damaged_members_are_repaired_but_three_keep_serving(nodes):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("nodes", [PYSYNCOBJ], indirect=True)
+@pytest.mark.parametrize("nodes", ["pysyncobj"], indirect=True)
 def test_without_self_repair_the_scrub_only_reports(nodes):
     """The member serves its other keys."""
-    sick = start(nodes, more="self_repair = false")[2]
+    sick = start(nodes, options={"node.self_repair": False})[2]
     flip(sick)
     assert "self_repair is off" in said_here("doctor", "--scrub", "--config", sick.config).stdout
     assert (sick.get("other"), sick.request("GET", "/v1/kv/limit").status) == (b"whole", 503)
@@ -297,7 +297,7 @@ def test_a_damaged_snapshot_file_is_written_anew_from_memory(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("nodes", ["solo", PYSYNCOBJ, SIDECAR], indirect=True)
+@pytest.mark.parametrize("nodes", ["solo", "pysyncobj", SIDECAR], indirect=True)
 def test_a_lone_node_names_the_remedy_and_its_keys_can_be_salvaged(nodes, tmp_path):
     """The export has every key outside the damaged pages, and a new store takes it. The node serves them too, for as
     long as it can open its store."""
@@ -450,8 +450,7 @@ def test_quiet_members_find_a_difference_and_agree_after_the_repair(nodes):
 @on_both_engines
 def test_a_member_that_lost_its_storage_folder_repairs_itself_without_a_leader(nodes):
     """No file lists the members, and its log is trimmed. A folder that the operator puts back meanwhile is used."""
-    short_log = "[log]\nkeep_entries = 0\nkeep_bytes = 0"
-    sick, other, away = start(nodes, more=short_log)
+    sick, other, away = start(nodes, options=SHORT_LOG)
     for _ in range(80):
         sick.put("large", bytes(1 << 20))
         sick.get("other")
@@ -460,7 +459,7 @@ def test_a_member_that_lost_its_storage_folder_repairs_itself_without_a_leader(n
     other.stop()
     sick.request("PUT", "/v1/kv/unanswered?timeout_s=1", b"makes this log the longest")
     sick.stop()
-    sick.configure(bootstrap=True, more=short_log)
+    sick.configure(bootstrap=True, options=SHORT_LOG)
     folder = sick.data / "storage"
     kept = folder.rename(sick.folder / "kept")
     sick.start(wait=False)
@@ -504,7 +503,7 @@ def test_a_member_of_a_restored_cluster_repairs_a_lost_storage_folder(nodes, tmp
 def test_a_lone_node_without_its_storage_folder_asks_for_it(nodes):
     """Its log is trimmed. `forget-witness` opens the directory too, and the folder that is put back serves."""
     (node,) = nodes.make("node1", storage="lmdb")
-    node.configure(bootstrap=True, more="[log]\nkeep_entries = 0\nkeep_bytes = 0")
+    node.configure(bootstrap=True, options=SHORT_LOG)
     node.start()
     for _ in range(80):
         node.put("large", bytes(1 << 20))

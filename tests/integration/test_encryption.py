@@ -16,10 +16,12 @@ from typing import Any, Literal
 import pytest
 
 from raftkv_core.addresses import Address
-from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment, free_ports, wait_for
+from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
 from raftkv_testing.namespaces import Network, entered
 from tests.support.capture import capturing
 from tests.support.certificates import Authority
+from tests.support.cluster import ClusterNode
+from tests.support.options import both_transports, section
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("root", "packet_filters")]
 
@@ -31,23 +33,22 @@ WRITES = 20
 Step = Literal["clear", "both", "tls"]
 
 
-class Member(Deployment):
+class Member(ClusterNode):
     """A node with both transports, at one step of the change. Its client follows that step."""
 
     def __init__(self, root: Path, node_id: str, engine: str, netns: Path, authority: Authority) -> None:
-        super().__init__(root / node_id, storage="lmdb", node_id=node_id, netns=netns)
-        self.engine = engine
+        headers = {"Authorization": f"Bearer {TOKEN.decode()}"}
+        super().__init__(root / node_id, node_id=node_id, consensus=engine, etcd=True, headers=headers, netns=netns)
         self.files = authority.issue(self.folder)
         self.raft_port = Address.parse(self.raft).port
-        (self.etcd_port,) = free_ports(1)
         self.step: Step = "clear"
         for name, content in (("tokens", TOKEN), ("old.secret", OLD_SECRET), ("new.secret", NEW_SECRET)):
             (self.folder / name).write_bytes(content)
 
-    def configure(self, step: Step, members: list[Member]) -> None:
+    def configure_step(self, step: Step, members: list[Member]) -> None:
         """A node that is not among `members` joins the first of them."""
         self.step = step
-        listener: dict[str, Any] = {"token_file": "tokens", "workers": 1}
+        listener: dict[str, Any] = {"token_file": "tokens"}
         engine: dict[str, Any] = {}
         if step != "clear":
             listener |= {"tls_cert_file": "certificate.pem", "tls_key_file": "key.pem"}
@@ -55,27 +56,15 @@ class Member(Deployment):
         cluster = {"secret_file": "old.secret" if step == "clear" else "new.secret"}
         if step == "both":
             cluster["previous_secret_file"] = "old.secret"
-        node = {"id": self.node_id, "data_dir": str(self.data), "raft_bind": self.raft}
-        if self not in members:
-            join = f"127.0.0.1:{members[0].management_port}"
-            node |= {"join_addr": join, "join_token_file": "tokens", "join_ca_file": "authority.pem"}
-        management = {"management_bind": f"127.0.0.1:{self.management_port}"}
-        tables = {
-            "cluster": cluster,
-            "cluster.members": {each.node_id: each.raft for each in members if self in members},
-            "node": {**node, "bootstrap": self is members[0]},
-            "consensus": {"use": self.engine},
-            f"consensus.{self.engine}": engine,
-            "transport": {"use": ["http", "etcd"]},
-            "transport.http": {"bind": f"127.0.0.1:{self.port}", **management, **listener},
-            "transport.etcd": {"bind": f"127.0.0.1:{self.etcd_port}", **listener},
-        }
-        self.config.write_text(
-            "".join(
-                f"[{name}]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in table.items())
-                for name, table in tables.items()
+        options = section("cluster", **cluster) | section(f"consensus.{self.engine}", **engine)
+        options |= both_transports(**listener)
+        if self in members:
+            self.configure(
+                {each.node_id: each.raft for each in members}, bootstrap=self is members[0], options=options
             )
-        )
+        else:
+            options |= section("node", join_token_file="tokens", join_ca_file="authority.pem")
+            self.configure(join=members[0].management, options=options)
 
     def open_socket(self) -> socket.socket:
         plain = super().open_socket()
@@ -84,17 +73,14 @@ class Member(Deployment):
         context = ssl.create_default_context(cafile=self.files["tls_authority_file"])
         return context.wrap_socket(plain, server_hostname="127.0.0.1")
 
-    def request(self, method: str, path: str, body: bytes | None = None, headers: Any = None, **more: Any) -> Answer:
-        return super().request(method, path, body, {"Authorization": f"Bearer {TOKEN.decode()}"}, **more)
-
-    def put(self, suffix: str) -> None:
+    def put_large(self, suffix: str) -> None:
         answer = self.served("PUT", f"/v1/kv/{KEY.decode()}-{suffix}", LARGE)
         assert answer.status == 204, answer
 
     def load(self) -> None:
         """Write and read at both transports."""
         for number in range(WRITES):
-            self.put(f"{self.node_id}-{number}")
+            self.put_large(f"{self.node_id}-{number}")
         assert self.served("GET", f"/v1/kv/{KEY.decode()}-{self.node_id}-0").body == LARGE
         body = json.dumps({"key": base64.b64encode(KEY).decode(), "value": base64.b64encode(VALUE).decode()}).encode()
         wait_for(lambda: self.request("POST", "/v3/kv/put", body, port=self.etcd_port).status == 200, "a put")
@@ -137,8 +123,8 @@ def restart_one_by_one(members: list[Member], step: Step) -> None:
     """While each node is down, the two others must talk to each other, or the write would never end."""
     for node in members:
         assert node.stop() == 0, node.output()
-        next(other for other in members if other is not node).put(f"{step}-{node.node_id}")
-        node.configure(step, members)
+        next(other for other in members if other is not node).put_large(f"{step}-{node.node_id}")
+        node.configure_step(step, members)
         node.start()
 
 
@@ -148,7 +134,7 @@ def test_a_running_cluster_changes_to_tls_and_its_traffic_then_shows_nothing(
     """The first capture is the control: in clear text it finds what the second one must not."""
     *members, newcomer = nodes
     for node in members:
-        node.configure("clear", members)
+        node.configure_step("clear", members)
         node.start(wait=False)
     for node in members:
         node.wait_ready()
@@ -167,7 +153,7 @@ def test_a_running_cluster_changes_to_tls_and_its_traffic_then_shows_nothing(
     renew_under_another_authority(nodes)
 
     with capturing(netns) as encrypted:
-        newcomer.configure("tls", members)
+        newcomer.configure_step("tls", members)
         newcomer.start(wait=False)
         load(members)
         newcomer.wait_ready()

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import wait_for
-from tests.support.commands import said_here
-from tests.support.nodes import PATIENT, ClusterNode, Nodes, raftkv
+from tests.support.cluster import PATIENT, ClusterNode, Nodes, start_all
+from tests.support.commands import raftkv, said_here
 
 pytestmark = pytest.mark.long
 
@@ -20,13 +20,6 @@ def holders(folder: Path) -> set[str]:
     """Return the node and the folder of its data directory, for each file that has the secret."""
     files = [file for file in folder.rglob("*") if file.is_file() and SECRET in file.read_bytes()]
     return {"/".join(file.relative_to(folder).parts[0:3:2]) for file in files}
-
-
-def start(cluster: list[ClusterNode]) -> None:
-    for node in cluster:
-        node.start(wait=False)
-    for node in cluster:
-        node.wait_ready()
 
 
 @pytest.mark.timeout(300)
@@ -40,8 +33,8 @@ def test_an_erased_secret_is_in_no_file(tmp_path: Path, engine: str) -> None:
     with closing(Nodes(tmp_path, engine)) as nodes:
         one, two, three = cluster = [*nodes.make("node1", "node2"), *nodes.make("node3", storage="memory")]
         for node in cluster:
-            node.configure(nodes.addresses(), bootstrap=node is one, more=PATIENT)
-        start(cluster)
+            node.configure(nodes.addresses(), bootstrap=node is one, options=PATIENT)
+        start_all(*cluster)
         one.put("kept", b"value")
         for key, value in (("a", SECRET), ("b", SECRET * 4_000), (SECRET.decode(), b"")):
             one.put(f"oops/{key}", value)
@@ -67,7 +60,7 @@ def test_an_erased_secret_is_in_no_file(tmp_path: Path, engine: str) -> None:
         again = raftkv("migrate", "--config", one.config, "--erase", "--yes")
         assert (again.returncode, "erased nothing" in again.stderr) == (2, True), again.stderr
 
-        start(cluster)
+        start_all(*cluster)
         assert {(each["digest"], each["revision"]) for each in map(ClusterNode.status, cluster)} == {
             (before["digest"], before["revision"])
         }

@@ -13,10 +13,10 @@ import pytest
 
 from raftkv_server.process.heartbeat_table import STACK_BYTES_MAX, STACK_SIGNAL
 from raftkv_testing.deployment import DEADLINE_S, wait_for
-from tests.etcd.servers import EtcdNode
 from tests.robustness.cluster import Cluster
 from tests.robustness.engines import ALL
 from tests.robustness.hangs import SERVICE
+from tests.support.cluster import EtcdNode
 
 TIMEOUT = "RAFTKV_NODE__HANG_TIMEOUT_S"
 

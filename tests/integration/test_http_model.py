@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from raftkv_testing.deployment import wait_for
 from tests.integration.http_model import ROUTES, Answer, Api, Request
 from tests.server.fsm.strategies import examples, weighted
-from tests.support.nodes import PATIENT, ClusterNode, Nodes
+from tests.support.cluster import PATIENT, ClusterNode, Nodes
 
 HOUR_S = 3_600
 MSGPACK = "application/msgpack"
@@ -33,12 +33,9 @@ def nodes(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReque
     engine, count = request.param
     cluster = Nodes(tmp_path_factory.mktemp(engine), engine)
     try:
-        made = cluster.make(*(f"node{number}" for number in range(1, count + 1)))
-        for node in made:
-            node.configure(cluster.addresses(), bootstrap=node is made[0], more=PATIENT if count > 1 else "")
-            node.start(wait=False)
-        for node in made:
-            node.wait_ready()
+        made = cluster.start_cluster(
+            *(f"node{number}" for number in range(1, count + 1)), options=PATIENT if count > 1 else {}
+        )
         granted = Request("grant", query={"ttl_s": HOUR_S})  # refused until every node has said that it knows leases
         wait_for(lambda: ask(made[0], granted).status == 200, "leases")
         yield made

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from raftkv_testing.deployment import Deployment
+from tests.support.commands import raftkv
 
 
 @pytest.mark.long
@@ -21,8 +20,7 @@ def test_a_path_of_200_characters_works_throughout(tmp_path: Path) -> None:
         assert node.request("PUT", "/v1/kv/a", b"1").status == 204
         node.kill_all()
         node.start()
-        command = [sys.executable, "-m", "raftkv_server.cli", "backup", str(backup), "--config", str(node.config)]
-        subprocess.run(command, check=True, timeout=60)
+        raftkv("backup", str(backup), "--config", str(node.config), check=True)
         assert b"a" in backup.read_bytes()
         assert node.request("GET", "/v1/kv/a").body == b"1"
         assert node.stop() == 0

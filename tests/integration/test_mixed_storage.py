@@ -13,7 +13,7 @@ from raftkv_testing.deployment import wait_for
 from tests.integration.members import compare, lead
 from tests.robustness.invariants import rows
 from tests.robustness.load import Ledger, Load
-from tests.support.nodes import PATIENCE_S, PATIENT, ClusterNode, Nodes
+from tests.support.cluster import PATIENCE_S, PATIENT, ClusterNode, Nodes
 
 pytestmark = [pytest.mark.sidecar, pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -34,7 +34,7 @@ def members(nodes: Nodes) -> list[ClusterNode]:
     """Three nodes, each with a different storage engine."""
     made = [node for storage in STORAGES for node in nodes.make(storage, storage=storage)]
     for node in made:
-        node.configure(nodes.addresses(), bootstrap=node is made[0], more=PATIENT)
+        node.configure(nodes.addresses(), bootstrap=node is made[0], options=PATIENT)
         node.start(wait=False)
     for node in made:
         node.wait_ready(PATIENCE_S)
@@ -93,7 +93,7 @@ def test_a_stream_goes_from_any_storage_to_another(nodes: Nodes, members: list[C
         for leader, storage in zip(members, [*STORAGES[1:], STORAGES[0]], strict=True):
             lead(leader)
             (newcomer,) = nodes.make(f"{storage}-of-{leader.storage}", storage=storage)
-            newcomer.configure(join=leader.management, more=PATIENT)
+            newcomer.configure(join=leader.management, options=PATIENT)
             newcomer.start(wait=False)
             newcomer.wait_ready(PATIENCE_S)
             assert newcomer.status()["storage"] == storage

@@ -11,7 +11,7 @@ import pytest
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_ports
 from tests.robustness.engines import ALL
-from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
+from tests.support.cluster import PATIENCE_S, ClusterNode, Nodes
 from tests.support.old_code import released
 
 pytestmark = [pytest.mark.long, pytest.mark.parametrize("engine", ALL)]

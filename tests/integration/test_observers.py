@@ -12,7 +12,8 @@ import pytest
 
 from raftkv_client import Client, Unavailable
 from raftkv_testing.deployment import wait_for
-from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes, raftkv
+from tests.support.cluster import PATIENCE_S, ClusterNode, Nodes
+from tests.support.commands import raftkv
 
 pytestmark = [pytest.mark.sidecar, pytest.mark.timeout(600)]
 
@@ -25,7 +26,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 def join_observer(nodes: Nodes, node_id: str, member: ClusterNode) -> ClusterNode:
     (node,) = nodes.make(node_id)
-    node.configure(join=member.management, more="join_as_observer = true")
+    node.configure(join=member.management, options={"node.join_as_observer": True})
     node.start(wait=False)
     node.wait_for_output("this node is a member now")
     node.wait_ready(PATIENCE_S)

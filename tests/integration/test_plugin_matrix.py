@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_client import Client
-from tests.support.nodes import PATIENCE_S, Nodes
+from tests.support.cluster import PATIENCE_S, Nodes
 
 QUICK = {("lmdb", "pysyncobj"), ("lmdb", "sidecar")}
 

@@ -22,7 +22,7 @@ from raftkv_testing.consensus.cluster import until
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.simulation.context import recorded_logger
 from tests.integration.recovering import do_recover, make_config, running
-from tests.support.nodes import PATIENCE_S, Nodes
+from tests.support.cluster import PATIENCE_S, Nodes
 
 pytestmark = pytest.mark.long
 KEYS = 60_000

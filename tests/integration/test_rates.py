@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 
 from raftkv_client import Client
-from raftkv_testing.deployment import Deployment, free_ports, wait_for
+from raftkv_testing.deployment import wait_for
+from tests.support.cluster import ClusterNode
 from tests.support.commands import run_here
 
 pytestmark = pytest.mark.long
 
 
-class RatedNode(Deployment):
-    etcd_port: int
+class RatedNode(ClusterNode):
     red: dict[str, str]
 
     def run(self, *words: str) -> str:
@@ -39,19 +39,14 @@ class RatedNode(Deployment):
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[RatedNode]:
     (tmp_path / "admin").write_text("boss")
-    [port] = free_ports(1)
-    extra = f"""workers = 2
-token_file = "admin"
-[transport.etcd]
-bind = "127.0.0.1:{port}"
-workers = 1
-access = "names"
-[security]
-audit_file = "{tmp_path / "audit"}"
-"""
-    made = RatedNode(tmp_path, storage="lmdb", extra=extra, environ={"RAFTKV_TRANSPORT__USE": "http,etcd"})
+    options = {
+        "transport.http.workers": 2,
+        "transport.http.token_file": "admin",
+        "transport.etcd.access": "names",
+        "security.audit_file": tmp_path / "audit",
+    }
+    made = RatedNode(tmp_path, etcd=True, options=options)
     with made.started():
-        made.etcd_port = port
         made.red = {"Authorization": "Bearer " + made.run("token", "add", "red", "--team", "red").strip()}
         yield made
 

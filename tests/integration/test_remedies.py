@@ -10,7 +10,6 @@ import shlex
 import shutil
 import ssl
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -29,9 +28,10 @@ from tests.integration.planted import PLANTED
 from tests.robustness.cluster import NAMES, Cluster
 from tests.support.admin_env import read_admin_env
 from tests.support.certificates import Authority
-from tests.support.commands import run_here, said_here
+from tests.support.commands import RAFTKV, run_here, said_here
 from tests.support.doctor import findings_of
 from tests.support.machines import PATIENT
+from tests.support.options import section, set_options
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -52,12 +52,6 @@ def doctor(node: Deployment, *checks: str) -> dict[str, Any]:
 def reaches_all_members(node: Deployment) -> bool:
     """A node that has just joined may not list any member yet."""
     return [member["reachable"] for member in node.status()["members"]] == [True] * len(NAMES)
-
-
-def edit(node: Deployment, pattern: str, new: str) -> None:
-    text, count = re.subn(pattern, lambda _found: new, node.config.read_text(), count=1, flags=re.MULTILINE)
-    assert count, pattern
-    node.config.write_text(text)
 
 
 def restart(cluster: Cluster, *nodes: Deployment) -> None:
@@ -104,11 +98,10 @@ def losing_no_write(cluster: Cluster) -> Iterator[None]:
     assert [key for key in acknowledged if leader.served("GET", f"/v1/kv/{key}").status != 200] == []
 
 
-def with_certificates(cluster: Cluster, authority: Authority, more: str = "") -> None:
+def with_certificates(cluster: Cluster, authority: Authority, **more: bool) -> None:
     for node in cluster.nodes.values():
         files = authority.issue(node.folder / "tls", [node.raft.rpartition(":")[0]])
-        table = f"[consensus.{cluster.engine}]"
-        edit(node, re.escape(table), "\n".join([table, *(f'{key} = "{path}"' for key, path in files.items()), more]))
+        set_options(node, section(f"consensus.{cluster.engine}", **files, **more))
 
 
 def test_files_that_a_restart_would_trip_over(tmp_path: Path, engine: str) -> None:
@@ -134,11 +127,11 @@ def test_files_that_a_restart_would_trip_over(tmp_path: Path, engine: str) -> No
         doctor(leader)
 
         (tmp_path / "next").write_text("the next secret of the cluster")
-        edit(one, r"^secret_file = .*", f'secret_file = "{tmp_path}/next"')
+        set_options(one, {"cluster.secret_file": tmp_path / "next"})
         assert "two rounds" in doctor(other, "links")["links"]["remedy"]
-        edit(one, r"^\[cluster\]", f'[cluster]\nprevious_secret_file = "{tmp_path}/secret"')
+        set_options(one, {"cluster.previous_secret_file": tmp_path / "secret"})
         doctor(other)
-        edit(one, r"^previous_secret_file = .*\nsecret_file = .*", f'secret_file = "{tmp_path}/secret"')
+        set_options(one, section("cluster", previous_secret_file=None, secret_file=tmp_path / "secret"))
 
         (other.folder / "tls/key.pem").rename(tmp_path / "key")
         assert "tls_key_file cannot be read" in doctor(one, "restart", "certificates")["restart"]["summary"]
@@ -214,24 +207,23 @@ def test_an_open_network(tmp_path: Path, engine: str) -> None:
         cluster = Cluster(tmp_path, engine=engine, network=network, environ=ENVIRON)
         first, *_others = nodes = list(cluster.nodes.values())
         for node in nodes:
-            edit(node, r"^secret_file = .*", "")
-            edit(node, r"^\[node\]", "[node]\nraft_insecure = true")
+            set_options(node, {"cluster.secret_file": None, "node.raft_insecure": True})
         with cluster.started(), losing_no_write(cluster):
             found = doctor(first, "open_listener", "clear_text")
             assert "restart all nodes together" in found["open_listener"]["remedy"]
             assert said_here(*found["open_listener"]["command"].split()[1:], tmp_path / "first").returncode == 0
             for node in nodes:
-                edit(node, r"^\[cluster\]", f'[cluster]\nsecret_file = "{tmp_path}/first"')
+                set_options(node, {"cluster.secret_file": tmp_path / "first"})
             assert "all nodes together" in doctor(first, "open_listener", "clear_text", "links")["links"]["remedy"]
             restart(cluster, *nodes)
 
             assert "tls_accept_clear_text = true" in doctor(first, "clear_text")["clear_text"]["remedy"]
-            with_certificates(cluster, Authority(), "tls_accept_clear_text = true")
+            with_certificates(cluster, Authority(), tls_accept_clear_text=True)
             for node in nodes:
                 restart(cluster, node)
             doctor(first, "configuration")
             for node in nodes:
-                edit(node, "tls_accept_clear_text = true", "")
+                set_options(node, {f"consensus.{engine}.tls_accept_clear_text": None})
                 restart(cluster, node)
             doctor(first)
 
@@ -271,9 +263,10 @@ def test_members_restored_from_different_backups(tmp_path: Path, engine: str) ->
 def test_a_single_node(tmp_path: Path) -> None:
     """An open listener, clear text, the ends of a certificate and a token, and a risky setting. Its note stays."""
     with Network(["host"]) as network:
-        extra = "insecure = true\n[log]\nsync = false"
-        node = Deployment(tmp_path, storage="lmdb", extra=extra, netns=network.hosts["host"].netns, environ=ENVIRON)
-        edit(node, r'^bind = "127.0.0.1', 'bind = "0.0.0.0')
+        node = Deployment(tmp_path, storage="lmdb", netns=network.hosts["host"].netns, environ=ENVIRON)
+        set_options(
+            node, {**section("transport.http", bind=f"0.0.0.0:{node.port}", insecure=True), "log.sync": False}
+        )
         local = ("--config", str(node.config))
         with node.started():
             assert node.served("PUT", "/v1/kv/key", b"kept").status == 204
@@ -282,8 +275,8 @@ def test_a_single_node(tmp_path: Path) -> None:
             assert said_here(*add_admin, "--expires", "2d", *local).returncode == 0
             authority, hosts = Authority(), ["127.0.0.1", "localhost"]
             files = authority.issue(tmp_path / "tls", hosts, days=3)
-            tls = f'tls_cert_file = "{files["tls_certificate_file"]}"\ntls_key_file = "{files["tls_key_file"]}"'
-            edit(node, r"insecure = true\n\[log\]\nsync = false", f'access = "names"\n{tls}')
+            tls = {"tls_cert_file": files["tls_certificate_file"], "tls_key_file": files["tls_key_file"]}
+            set_options(node, {**section("transport.http", insecure=None, access="names", **tls), "log.sync": None})
             node.stop()
             node.start(wait=False)
 
@@ -307,7 +300,7 @@ def test_certificates_from_init_that_end_soon(tmp_path: Path, engine: str, monke
 
     with ExitStack() as stack:
         for name in NAMES:
-            serve = [sys.executable, "-m", "raftkv_server.cli", "serve", folder / name / "raftkv.toml"]
+            serve = [*RAFTKV, "serve", folder / name / "raftkv.toml"]
             stack.callback(stack.enter_context(subprocess.Popen(serve, env=os.environ | PATIENT)).terminate)
         command = findings_of(["certificates"], environ=admin, with_notes=False)["certificates"]["command"]
         assert run_here("put", "key", "kept", environ=admin).returncode == 0

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_testing.deployment import Deployment, wait_for
-from raftkv_testing.ports import free_ports
+from raftkv_testing.deployment import wait_for
 from tests.support.certificates import Authority
+from tests.support.cluster import ClusterNode
 from tests.support.doctor import findings_of
+from tests.support.options import both_transports
 
 pytestmark = pytest.mark.long
 
@@ -25,11 +26,8 @@ def test_new_workers_serve_with_the_last_usable_certificate(tmp_path: Path) -> N
     context = ssl.create_default_context(cafile=files["tls_authority_file"])
     tokens, key = tmp_path / "tokens", Path(files["tls_key_file"])
     tokens.write_text("a-token\n")
-    table = f'workers = 1\ntoken_file = "{tokens}"\ntls_cert_file = "{files["tls_certificate_file"]}"\n'
-    table += f'tls_key_file = "{key}"\n'
-    (etcd_port,) = free_ports(1)
-    extra = f'{table}[transport.etcd]\nbind = "127.0.0.1:{etcd_port}"\n{table}'
-    node = Deployment(tmp_path, storage="lmdb", extra=extra, environ={"RAFTKV_TRANSPORT__USE": "http,etcd"})
+    options = both_transports(token_file=tokens, tls_cert_file=files["tls_certificate_file"], tls_key_file=key)
+    node = ClusterNode(tmp_path, etcd=True, options=options)
     local = ("--config", str(node.config))
 
     def answers(port: int, path: str, status: int) -> bool:
@@ -43,7 +41,9 @@ def test_new_workers_serve_with_the_last_usable_certificate(tmp_path: Path) -> N
         return False
 
     def both_serve() -> None:
-        wait_for(lambda: answers(node.port, "/livez", 200) and answers(etcd_port, "/livez", 200), "both listeners")
+        wait_for(
+            lambda: answers(node.port, "/livez", 200) and answers(node.etcd_port, "/livez", 200), "both listeners"
+        )
 
     node.start(wait=False)
     try:

@@ -9,8 +9,8 @@ import pytest
 
 from raftkv_testing.deployment import wait_for
 from tests.robustness.engines import ALL
+from tests.support.cluster import PATIENCE_S, ClusterNode, Nodes
 from tests.support.commands import said_here
-from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
 
 pytestmark = pytest.mark.long
 

@@ -15,8 +15,8 @@ from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.storage.checksums import CheckedRead
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.integration.killing import killed_at
+from tests.support.cluster import Nodes
 from tests.support.commands import said_here
-from tests.support.nodes import Nodes
 
 
 def bloat(node: Deployment) -> None:

@@ -13,8 +13,8 @@ from raftkv_client import Client, InvalidRequest
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
 from raftkv_testing.deployment import wait_for
 from tests.integration.members import compare, lead
+from tests.support.cluster import PATIENCE_S, PATIENT, ClusterNode, Nodes
 from tests.support.commands import run_here, said_here
-from tests.support.nodes import PATIENCE_S, PATIENT, ClusterNode, Nodes
 
 pytestmark = [pytest.mark.sidecar, pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -45,7 +45,7 @@ def check_data(node: ClusterNode) -> None:
 def check_adding_fails(nodes: Nodes, member: ClusterNode) -> None:
     """An operator adds a node that has not said what it holds. It stops before it gets a vote."""
     (added,) = nodes.make("added", storage="sqlite")
-    added.configure(more=PATIENT)
+    added.configure(options=PATIENT)
     added.start(wait=False)
 
     def has_refused() -> bool:
@@ -63,7 +63,7 @@ def test_from_the_refusal_to_a_restore(nodes: Nodes, tmp_path: Path) -> None:
     a snapshot and a backup, and it cannot come back."""
     lmdb, memory, sqlite = (nodes.make(storage, storage=storage)[0] for storage in ("lmdb", "memory", "sqlite"))
     for node in (lmdb, memory, sqlite):
-        node.configure(nodes.addresses(), bootstrap=node is lmdb, more=PATIENT)
+        node.configure(nodes.addresses(), bootstrap=node is lmdb, options=PATIENT)
         node.start(wait=False)
     for node in (lmdb, memory, sqlite):
         node.wait_ready(PATIENCE_S)
@@ -94,7 +94,7 @@ def test_from_the_refusal_to_a_restore(nodes: Nodes, tmp_path: Path) -> None:
 
     (able,), (unable,) = nodes.make("able"), nodes.make("unable", storage="sqlite")
     for node in (able, unable):
-        node.configure(join=lmdb.management, more=PATIENT)
+        node.configure(join=lmdb.management, options=PATIENT)
         node.start(wait=False)
     unable.wait_for_output("this cluster takes keys of 4096 bytes, but unable holds at most 480")
     unable.kill_all()
@@ -110,7 +110,7 @@ def test_from_the_refusal_to_a_restore(nodes: Nodes, tmp_path: Path) -> None:
     for node in (lmdb, memory, able):
         node.kill_all()
     for node in (restored, too_small):
-        node.configure(bootstrap=True, more=PATIENT)
+        node.configure(bootstrap=True, options=PATIENT)
     refused = said_here("restore", tmp_path / "backup", "--config", too_small.config)
     assert (refused.returncode, CANNOT_HOLD in " ".join(refused.stderr.split())) == (2, True), refused.stderr
     assert said_here("restore", tmp_path / "backup", "--config", restored.config).returncode == 0

@@ -12,14 +12,15 @@ from urllib.request import Request, urlopen
 import pytest
 
 from raftkv_client import Client, Forbidden, InvalidRequest, QuotaExceeded
-from raftkv_testing.deployment import DEADLINE_S, Deployment, free_ports, wait_for
+from raftkv_testing.deployment import DEADLINE_S, wait_for
+from tests.support.cluster import ClusterNode
 from tests.support.commands import run_here
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 CONNECTIONS_MAX = 40
 
 
-class TeamsNode(Deployment):
+class TeamsNode(ClusterNode):
     def run(self, *words, team="admin"):
         environ = {"RAFTKV_URL": f"http://127.0.0.1:{self.port}", "RAFTKV_TOKEN_FILE": str(self.folder / team)}
         environ["RAFTKV_MANAGEMENT_URL"] = f"http://127.0.0.1:{self.management_port}"
@@ -44,26 +45,18 @@ class TeamsNode(Deployment):
 def node(tmp_path_factory):
     folder = tmp_path_factory.mktemp("teams")
     (folder / "admin").write_text("boss")
-    [port] = free_ports(1)
     with HTTPServer(("127.0.0.1", 0), runpy.run_path(str(EXAMPLES / "stand_in.py"))["Handler"]) as issuer:
         threading.Thread(target=issuer.serve_forever, args=(0.01,), daemon=True).start()
-        extra = f"""workers = 1
-token_file = "admin"
-connections_max = {CONNECTIONS_MAX}
-[transport.etcd]
-bind = "127.0.0.1:{port}"
-workers = 1
-access = "names"
-[plugins]
-files = ["{EXAMPLES}/raftkv-freeze/raftkv_freeze.py", "{EXAMPLES}/raftkv-introspect/raftkv_introspect.py"]
-[write_check]
-use = ["freeze"]
-[sign_in]
-use = ["introspect"]
-introspect.url = "http://127.0.0.1:{issuer.server_port}/introspect"
-"""
-        made = TeamsNode(folder, storage="lmdb", extra=extra, environ={"RAFTKV_TRANSPORT__USE": "http,etcd"})
-        made.etcd_port = port
+        options = {
+            "transport.http.connections_max": CONNECTIONS_MAX,
+            "transport.http.token_file": "admin",
+            "transport.etcd.access": "names",
+            "plugins.files": [f"{EXAMPLES}/raftkv-{name}/raftkv_{name}.py" for name in ("freeze", "introspect")],
+            "write_check.use": ["freeze"],
+            "sign_in.use": ["introspect"],
+            "sign_in.introspect.url": f"http://127.0.0.1:{issuer.server_port}/introspect",
+        }
+        made = TeamsNode(folder, etcd=True, options=options)
         with made.started():
             yield made
         issuer.shutdown()

@@ -5,8 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -14,6 +12,7 @@ import pytest
 from raftkv_server.wal.disk import RealDisk
 from raftkv_server.wal.pointer import PointerFile
 from raftkv_testing.deployment import Deployment
+from tests.support.commands import raftkv
 
 pytestmark = pytest.mark.long
 
@@ -30,15 +29,11 @@ def lives(tmp_path_factory: pytest.TempPathFactory) -> Path:
     backup = folder / "backup"
     with first.started() as node:
         assert node.request("PUT", "/v1/kv/whose", b"the first's").status == 204
-        raftkv("backup", backup, "--config", node.config)
-    raftkv("restore", backup, "--config", second.config)
+        raftkv("backup", backup, "--config", node.config, check=True)
+    raftkv("restore", backup, "--config", second.config, check=True)
     with second.started() as node:
         assert node.request("PUT", "/v1/kv/whose", b"the second's").status == 204
     return folder
-
-
-def raftkv(*words: str | Path) -> None:
-    subprocess.run([sys.executable, "-m", "raftkv_server.cli", *map(str, words)], check=True, timeout=60)
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from contextlib import closing
 from http.client import HTTPResponse, HTTPSConnection
 from typing import Any
 
-from raftkv_testing.deployment import DEADLINE_S
+from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.support.apiserver import Apiserver
 
 CONFIGMAPS = "/api/v1/namespaces/default/configmaps"
@@ -113,7 +113,4 @@ class Api:
 
 def poll_slowly(condition: Callable[[], Any], what: str) -> None:
     """Wait for something that takes Kubernetes seconds."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"{what} did not come within {PATIENCE_S:.0f} s"
-        time.sleep(PAUSE_S)
+    wait_for(condition, what, PATIENCE_S, interval_s=PAUSE_S)

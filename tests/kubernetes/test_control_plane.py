@@ -11,11 +11,11 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.etcd.servers import three_nodes
 from tests.kubernetes.api import CONFIGMAPS, Api, ApiError, poll_slowly
 from tests.kubernetes.controllers import controllers
 from tests.kubernetes.marks import ENGINES, MARKS
 from tests.support.apiserver import Apiserver
+from tests.support.cluster import three_nodes
 
 pytestmark = [*MARKS, pytest.mark.needs("kubernetes")]
 

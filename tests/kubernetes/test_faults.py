@@ -7,26 +7,24 @@ import itertools
 import secrets
 import shutil
 import ssl
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from raftkv_ops.init.certificates import Authority, new_key
-from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
-from raftkv_testing.ports import free_ports
-from tests.etcd.servers import EtcdNode, leader_of
+from raftkv_testing.deployment import DEADLINE_S
 from tests.kubernetes.api import CONFIGMAPS, Api, ApiError, poll_slowly
 from tests.kubernetes.marks import ENGINES, MARKS
 from tests.support.apiserver import Apiserver
+from tests.support.cluster import EtcdNode, form_cluster, leader_of, start_all
+from tests.support.commands import raftkv
 from tests.support.old_code import THEN, released
+from tests.support.options import both_transports
 
 pytestmark = [*MARKS, pytest.mark.needs("kubernetes", "go")]
 
@@ -37,24 +35,19 @@ EVENTS = "/api/v1/namespaces/default/events"
 class SecureNode(EtcdNode):
     """It admits only names, and the test's token over HTTP. `folder`'s parent has the credentials."""
 
-    def __init__(self, folder: Path, engine: str, peers: dict[str, str]) -> None:
-        files = {"cert": "node.pem", "key": "node.key", "client_ca": "ca.pem"}
-        extra = "".join(f'tls_{option}_file = "{folder.parent / name}"\n' for option, name in files.items())
-        extra += 'access = "names"\n[cluster.members]\n'
-        extra += "".join(f'{name} = "{peer}"\n' for name, peer in peers.items())
-        name = folder.name
-        super().__init__(
-            folder, node_id=name, consensus=engine, raft=peers[name], bootstrap=name == "node1", extra=extra
-        )
-        self.url = f"https://{self.address}"
-        self.token_file = folder.parent / "admin.token"
-        self.management = f"--url=http://127.0.0.1:{self.management_port}", f"--token-file={self.token_file}"
-        http = f'[transport.http]\naccess = "names"\ntoken_file = "{self.token_file}"\n'
-        self.config.write_text(self.config.read_text().replace("[transport.http]\n", http))
-
-    def request(self, method: str, path: str, body: Any = None, headers: Any = None, **options: Any) -> Answer:
-        headers = {"Authorization": f"Bearer {self.token_file.read_text()}", **(headers or {})}
-        return super().request(method, path, body, headers, **options)
+    def __init__(self, folder: Path, engine: str) -> None:
+        token_file = folder.parent / "admin.token"
+        options = {
+            **both_transports(access="names"),
+            "transport.http.token_file": token_file,
+            "transport.etcd.tls_cert_file": folder.parent / "node.pem",
+            "transport.etcd.tls_key_file": folder.parent / "node.key",
+            "transport.etcd.tls_client_ca_file": folder.parent / "ca.pem",
+        }
+        headers = {"Authorization": f"Bearer {token_file.read_text()}"}
+        super().__init__(folder, node_id=folder.name, consensus=engine, options=options, headers=headers)
+        self.url = f"https://{self.etcd_address}"
+        self.admin_flags = f"--url=http://{self.management}", f"--token-file={token_file}"
 
     def status_for(self, holder: str, path: str, body: bytes | None = None) -> int:
         """Return the status that the holder of a certificate gets; 0 if there is no answer."""
@@ -62,20 +55,14 @@ class SecureNode(EtcdNode):
         context = ssl.create_default_context(cafile=files / "ca.pem")
         context.load_cert_chain(files / f"{holder}.pem", files / f"{holder}.key")
         try:
-            with closing(HTTPSConnection(self.address, context=context, timeout=DEADLINE_S)) as connection:
+            with closing(HTTPSConnection(self.etcd_address, context=context, timeout=DEADLINE_S)) as connection:
                 connection.request("GET" if body is None else "POST", path, body)
                 return connection.getresponse().status
         except (OSError, HTTPException):
             return 0
 
-    def wait_ready(self, deadline_s: float = DEADLINE_S) -> None:
-        Deployment.wait_ready(self, deadline_s)
-        wait_for(lambda: self.status_for("apiserver", "/health") == 200, "health at etcd's port", deadline_s)
-
-    def raftkv(self, *words: str | Path) -> None:
-        command = [sys.executable, "-m", "raftkv_server.cli", *words]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
+    def is_etcd_ready(self) -> bool:
+        return self.status_for("apiserver", "/health") == 200
 
 
 @contextmanager
@@ -87,24 +74,17 @@ def released_cluster(folder: Path, engine: str) -> Iterator[list[SecureNode]]:
     for holder in ("node", "apiserver", "stranger"):
         (folder / f"{holder}.key").write_bytes(key := new_key())
         (folder / f"{holder}.pem").write_bytes(authority.issue(holder, ["127.0.0.1"], key))
-    peers = {f"node{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
-    nodes = [SecureNode(folder / name, engine, peers) for name in peers]
+    nodes = [SecureNode(folder / name, engine) for name in ("node1", "node2", "node3")]
+    form_cluster(*nodes)
     enter = released("code-4", folder / "released", engine)
     with ExitStack() as stack:
         for node in nodes:
             stack.callback(node.clean_up)
             node.enter = enter
-        start(nodes)
+        start_all(*nodes)
         rights = "--subject=apiserver", "--admin", "--no-token"
-        nodes[0].raftkv("token", "add", "kubernetes", *rights, *nodes[0].management)
+        raftkv("token", "add", "kubernetes", *rights, *nodes[0].admin_flags, check=True)
         yield nodes
-
-
-def start(nodes: Sequence[SecureNode]) -> None:
-    for node in nodes:
-        node.start(wait=False)
-    for node in nodes:
-        node.wait_ready()
 
 
 class Traffic:
@@ -183,7 +163,7 @@ def restore(nodes: Sequence[SecureNode], apis: Sequence[Api], backup: Path) -> N
     expires."""
     first, second = apis
     first.create(EVENTS, "old", involvedObject={"kind": "Pod", "namespace": "default", "name": "p"}, reason="Test")
-    nodes[0].raftkv("backup", backup, "--config", nodes[0].config)
+    raftkv("backup", backup, "--config", nodes[0].config, check=True)
     before = first.names(CONFIGMAPS)
     first.create(CONFIGMAPS, "lost")
     poll_slowly(lambda: all("lost" in api.names(f"{CONFIGMAPS}?resourceVersion=0") for api in apis), "fresh caches")
@@ -192,8 +172,8 @@ def restore(nodes: Sequence[SecureNode], apis: Sequence[Api], backup: Path) -> N
     for node in nodes:
         node.clean_up()
         shutil.rmtree(node.data)
-        node.raftkv("restore", backup, "--config", node.config)
-    start(nodes)
+        raftkv("restore", backup, "--config", node.config, check=True)
+    start_all(*nodes)
 
     def shows_the_backup(api: Api) -> bool:
         return api.server.is_ready() and api.cached_names(CONFIGMAPS) == before
@@ -231,8 +211,12 @@ def test_through_an_upgrade_kills_and_a_restore(tmp_path: Path, engine: str) -> 
                 node.start()
                 forth.goes_on()
                 back.goes_on()
-            nodes[0].raftkv(
-                "settings", "history_revisions=unlimited", "history_bytes=unlimited", *nodes[0].management
+            raftkv(
+                "settings",
+                "history_revisions=unlimited",
+                "history_bytes=unlimited",
+                *nodes[0].admin_flags,
+                check=True,
             )
             for _ in range(KILLS):
                 leader = leader_of(nodes)

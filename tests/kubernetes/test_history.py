@@ -7,8 +7,9 @@ from contextlib import closing
 from pathlib import Path
 
 from raftkv_testing.deployment import wait_for
-from tests.etcd.servers import EtcdNode, Gateway, text
+from tests.etcd.gateway import Gateway, text
 from tests.kubernetes.marks import MARKS
+from tests.support.cluster import EtcdNode
 from tests.support.commands import run_here
 
 pytestmark = MARKS

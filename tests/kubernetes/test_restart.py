@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd.servers import EtcdNode
 from tests.kubernetes.api import Api, poll_slowly
 from tests.kubernetes.marks import ENGINES, MARKS
 from tests.support.apiserver import Apiserver
+from tests.support.cluster import EtcdNode
 
 pytestmark = [*MARKS, pytest.mark.needs("kubernetes")]
 

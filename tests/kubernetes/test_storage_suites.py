@@ -18,9 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd.servers import EtcdNode
 from tests.etcd.third_party import GO
 from tests.kubernetes.marks import ENGINES, MARKS
+from tests.support.cluster import EtcdNode
 from tools.go.programs import BUILT, find_go, run_go
 
 pytestmark = [*MARKS, pytest.mark.needs("go")]
@@ -65,9 +65,9 @@ class Store(EtcdNode):
     """A node that starts at once, and sooner for lack of the HTTP transport."""
 
     def __init__(self, parent: Path, engine: str, progress_ms: int = 0) -> None:
-        extra = f"progress_s = {progress_ms / 1_000}\n" if progress_ms else ""
+        options = {"transport.use": ["etcd"], "transport.etcd.progress_s": progress_ms / 1_000 or None}
         folder = Path(tempfile.mkdtemp(dir=parent))
-        super().__init__(folder, consensus=engine, extra=extra, environ={"RAFTKV_TRANSPORT__USE": "etcd"})
+        super().__init__(folder, consensus=engine, options=options)
         self.port = self.etcd_port  # it has /readyz too
         self.start(wait=False)
 

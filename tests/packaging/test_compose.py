@@ -16,6 +16,7 @@ from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_testing.deployment import Deployment, wait_for
 from raftkv_testing.ports import free_ports
+from tests.support.commands import RAFTKV
 from tests.support.containers import COMPOSE, Image
 
 pytestmark = pytest.mark.timeout(240)
@@ -130,7 +131,7 @@ class Containers:
         assert IMAGE.entrypoint == ["raftkv"]
         words = SERVICES[service].get("command", IMAGE.command)
         moved = {"/secret": str(self._volume("secret"))}
-        return [sys.executable, "-m", "raftkv_server.cli", *(self._moved(word, moved) for word in words)]
+        return [*RAFTKV, *(self._moved(word, moved) for word in words)]
 
     def run(self, service: str, **more: str) -> subprocess.CompletedProcess[str]:
         """Run a service until it exits."""

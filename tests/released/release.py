@@ -23,20 +23,19 @@ from typing import Any
 from raftkv_core import commands
 from raftkv_core.commands.typed.moves import MovedKey, MovedName
 from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
-from raftkv_testing.ports import free_ports
+from tests.support.cluster import EtcdNode
+from tests.support.commands import raftkv
+from tests.support.options import Options, section, set_options
 
-SETTINGS = """
-[log]
-segment_bytes = 16777216
-[cluster.settings]
-history_revisions = 40
-tick_ms = 100
-dedupe_ttl_ms = 86400000
-dedupe_bytes = 1000000
-"""
+SETTINGS = {
+    "log.segment_bytes": 16 << 20,
+    **section(
+        "cluster.settings", history_revisions=40, tick_ms=100, dedupe_ttl_ms=86_400_000, dedupe_bytes=1_000_000
+    ),
+}
 """Little history, so that some is compacted; a clock that ticks often, so that the log has ticks."""
 
-LAZY = "[limits]\ncommit_delay_ms = 10000\n"
+LAZY = {"limits.commit_delay_ms": 10_000}
 """What is written and not read stays in the log alone."""
 
 JSON = {"Content-Type": "application/json"}
@@ -54,35 +53,23 @@ def for_gateway(message: Any) -> bytes:
     return json.dumps(message, default=lambda data: base64.b64encode(data).decode()).encode()
 
 
-class ReleaseNode(Deployment):
+class ReleaseNode(EtcdNode):
     """Also serves etcd's port, which asks for a token, so that names can write there. HTTP is open."""
 
-    def __init__(self, folder: Path, *, extra: str = "", **options: Any) -> None:
-        (self.etcd_port,) = free_ports(1)
+    def __init__(self, folder: Path, *, options: Options | None = None, **arguments: Any) -> None:
         self.tokens: dict[str, dict[str, str]] = {}
         """By round of `write`: the token of its name, and one that was removed. The store has only their hashes."""
         tokens = folder / "tokens"
-        etcd = f'''workers = 1
-[transport.etcd]
-bind = "127.0.0.1:{self.etcd_port}"
-advertise = "node1.example:2379"
-token_file = "{tokens}"
-workers = 1
-'''
-        super().__init__(folder, extra=etcd + extra, **options)
+        etcd = section("transport.etcd", advertise="node1.example:2379", token_file=tokens)
+        super().__init__(folder, options={**etcd, **(options or {})}, **arguments)
         tokens.touch(0o600)
         tokens.write_text(ADMIN)
-        self.config.write_text(self.config.read_text().replace('use = ["http"]', 'use = ["http", "etcd"]'))
 
-    def wait_ready(self, deadline_s: float = DEADLINE_S) -> None:
-        def healthy() -> bool:
-            try:
-                return b"node1.example" in self.call("cluster/member/list", {}).body
-            except OSError:
-                return False
-
-        super().wait_ready(deadline_s)
-        wait_for(healthy, "the advertised URL at etcd's port", deadline_s)
+    def is_etcd_ready(self) -> bool:
+        try:
+            return b"node1.example" in self.call("cluster/member/list", {}).body
+        except OSError:
+            return False
 
     def call(self, method: str, message: Any, token: str = ADMIN) -> Answer:
         """Calls the JSON gateway."""
@@ -731,10 +718,6 @@ def comparable_message(message: dict[str, Any]) -> dict[str, Any]:
 # ---------------------------------------------------------------- making the files
 
 
-def raftkv(*words: str | Path) -> None:
-    subprocess.run([sys.executable, "-m", "raftkv_server.cli", *map(str, words)], check=True)
-
-
 def pack(folder: Path, archive: Path) -> None:
     nobody = ("--owner=0", "--group=0", "--numeric-owner")
     subprocess.run(["tar", "-cJf", archive, *nobody, "--exclude=./run", "-C", folder, "."], check=True)
@@ -754,11 +737,13 @@ def back_up_to_target(folder: Path, archive: Path) -> dict[str, Any]:
     key, target = x25519.Identity.generate(), folder / "packed/target"
     target.mkdir(parents=True)
     target.with_name("backup.key").write_text(f"{key}\n")
-    node = ReleaseNode(folder / "node", storage="lmdb", extra=SETTINGS.replace("history_revisions = 40\n", ""))
+    node = ReleaseNode(
+        folder / "node", storage="lmdb", options=SETTINGS | {"cluster.settings.history_revisions": None}
+    )
     with node.started():
         write(node, "one")
-    service = f'[service.backup]\ntarget = "{target}"\nrecipients = ["{key.to_public()}"]\ninterval_s = 1\n'
-    node.config.write_text(f'{node.config.read_text()}[service]\nuse = ["backup"]\n{service}')
+    service = section("service.backup", target=target, recipients=[str(key.to_public())], interval_s=1)
+    set_options(node, {"service.use": ["backup"], **service})
 
     def is_saved() -> bool:
         status = node.status()
@@ -793,39 +778,39 @@ def record(into: Path) -> None:
         folder = Path(name)
         told["target"] = back_up_to_target(folder / "target", into / "target.tar.xz")
         for storage, begin in (("lmdb", move_from_etcd), ("memory", skip_revisions)):
-            node = ReleaseNode(folder / storage, storage=storage, extra=SETTINGS + LAZY)
+            node = ReleaseNode(folder / storage, storage=storage, options=SETTINGS | LAZY)
             with node.started():
                 begin(node)
                 write(node, "one")
                 if storage == "lmdb":
-                    raftkv("backup", into / "backup", "--force", "--config", node.config)
+                    raftkv("backup", into / "backup", "--force", "--config", node.config, check=True)
                     told["backup"] = answers(node, ["one"])
             told[f"{storage}-stopped"] = noted(node, into / f"{storage}-stopped.tar.xz", ["one"])
             with node.started():
                 write(node, "two")
                 node.kill("supervisor")  # and with it all others
             told[f"{storage}-killed"] = noted(node, into / f"{storage}-killed.tar.xz", ["one", "two"])
-        node = ReleaseNode(folder / "restored", storage="memory", extra=SETTINGS)
+        node = ReleaseNode(folder / "restored", storage="memory", options=SETTINGS)
         node.tokens |= told["backup"]["tokens"]
-        raftkv("restore", into / "backup", "--config", node.config)
+        raftkv("restore", into / "backup", "--config", node.config, check=True)
         with node.started():
             write(node, "three")
             node.kill("supervisor")
         told["memory-restored"] = noted(node, into / "memory-restored.tar.xz", ["one", "three"])
         for engine in ("sidecar", "pysyncobj"):
-            node = ReleaseNode(folder / engine, storage="lmdb", consensus=engine, extra=SETTINGS + LAZY)
+            node = ReleaseNode(folder / engine, storage="lmdb", consensus=engine, options=SETTINGS | LAZY)
             with node.started():
                 move_from_etcd(node)
                 write(node, "one")
                 node.kill("supervisor")
             told[f"lmdb-{engine}"] = noted(node, into / f"lmdb-{engine}.tar.xz", ["one"])
         with node.started():
-            raftkv("seal", "--config", node.config, "--yes")
+            raftkv("seal", "--config", node.config, "--yes", check=True)
         told["lmdb-pysyncobj-sealed"] = noted(node, into / "lmdb-pysyncobj-sealed.tar.xz", ["one"])
         migrate = ["migrate", "--config", node.config, "--to", "pysyncobj", "--yes"]
         assert subprocess.run([sys.executable, "-c", INTERRUPTED, *migrate], check=False).returncode == 9
         pack(node.data, into / "lmdb-pysyncobj-migrating.tar.xz")
-        raftkv(*migrate)
+        raftkv(*migrate, check=True)
         with node.started():
             told["lmdb-pysyncobj-migrating"] = answers(node, ["one"])
         with Deployment(folder / "talk", storage="memory").started() as node:

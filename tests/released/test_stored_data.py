@@ -26,6 +26,7 @@ from tests.released.release import (
 )
 from tests.robustness.invariants import unsound
 from tests.support.commands import said_here
+from tests.support.options import set_options
 
 HERE = Path(__file__).parent
 RELEASES = sorted(folder.name for folder in HERE.glob("format-*"))
@@ -38,11 +39,6 @@ ENGINES = ("pysyncobj", "sidecar")
 SEALED = "lmdb-pysyncobj-sealed"
 MIGRATING = "lmdb-pysyncobj-migrating"
 QUICK = {"format-9/lmdb-pysyncobj"}
-
-
-def raftkv(*words: str | Path) -> None:
-    done = said_here(*words)
-    assert done.returncode == 0, done.stderr
 
 
 def answers_as(name: str, node: ReleaseNode) -> dict[str, Any]:
@@ -74,7 +70,7 @@ def test_a_data_directory_goes_on(name: str, tmp_path: Path) -> None:
     node = unpacked(name, tmp_path)
     identity = json.loads((node.data / "identity.json").read_text())
     if name.endswith(MIGRATING):
-        raftkv("migrate", "--config", node.config, "--to", "pysyncobj", "--yes")
+        said_here("migrate", "--config", node.config, "--to", "pysyncobj", "--yes", check=True)
     with node.started():
         assert within(noted, answers_as(name, node))
         assert node.request("PUT", "/v1/kv/new", b"today", {"Idempotency-Key": "new"}).status == 204
@@ -99,7 +95,7 @@ def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> Non
     name = f"{release}/backup"
     noted = NOTED[name]
     node = ReleaseNode(tmp_path, storage=storage)
-    raftkv("restore", HERE / release / "backup", "--config", node.config)
+    said_here("restore", HERE / release / "backup", "--config", node.config, check=True)
     with node.started():
         (newest,) = (answer for path, answer in noted["reads"].items() if "count=true" in path)
         assert read(node, "/v1/kv?limit=1000")["rows"] == newest["rows"]
@@ -115,9 +111,11 @@ def test_a_backup_target_is_restored(name: str, tmp_path: Path) -> None:
     """The full backup and the changes after it give the keys, names and quotas that the release had."""
     noted, file = NOTED[name], tmp_path / "fetched"
     unpack(HERE / f"{name}.tar.xz", tmp_path)
-    raftkv("backups", "fetch", file, "--target", tmp_path / "target", "--key-file", tmp_path / "backup.key")
+    said_here(
+        "backups", "fetch", file, "--target", tmp_path / "target", "--key-file", tmp_path / "backup.key", check=True
+    )
     node = ReleaseNode(tmp_path / "node", storage="lmdb")
-    raftkv("restore", file, "--config", node.config)
+    said_here("restore", file, "--config", node.config, check=True)
     with node.started():
         assert read(node, "/v1/kv?limit=1000")["rows"] == noted["reads"]["/v1/kv?limit=1000&count=true"]["rows"]
         node.tokens = noted["tokens"]
@@ -133,9 +131,9 @@ def test_another_engine_goes_on_with_it(tmp_path: Path) -> None:
     noted = NOTED[name]
     node = unpacked(name, tmp_path)
     with node.started():
-        raftkv("seal", "--config", node.config, "--yes")
-    raftkv("migrate", "--config", node.config, "--to", "pysyncobj", "--yes")
-    node.config.write_text(node.config.read_text().replace('use = "solo"', 'use = "pysyncobj"'))
+        said_here("seal", "--config", node.config, "--yes", check=True)
+    said_here("migrate", "--config", node.config, "--to", "pysyncobj", "--yes", check=True)
+    set_options(node, {"consensus.use": "pysyncobj"})
     with node.started():
         there = answers_as(name, node)
         assert there["status"].pop("history_id") != noted["status"]["history_id"]
@@ -152,7 +150,7 @@ def test_a_sealed_store_stays_sealed_and_goes_on_as_it_was_to(release: str, tmp_
     with node.started():
         assert within(NOTED[sealed], answers_as(sealed, node))
         assert node.request("PUT", "/v1/kv/new", b"today").status == 409
-    raftkv("migrate", "--config", node.config, "--to", "pysyncobj", "--yes")
+    said_here("migrate", "--config", node.config, "--to", "pysyncobj", "--yes", check=True)
     with node.started():
         assert within(NOTED[migrating], answers_as(migrating, node))
         assert node.served("PUT", "/v1/kv/new", b"today").status == 204

@@ -1,4 +1,4 @@
-"""A cluster of real nodes with real gunicorn, on any consensus engine.
+"""The nodes of tests/support/cluster.py on machines that can fail, and the checks that they agree.
 
     with Cluster(tmp_path, engine="pysyncobj").started() as cluster:
         leader = cluster.leader()
@@ -22,14 +22,16 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
+from raftkv_testing.deployment import Deployment, wait_for
 from raftkv_testing.mounts import Image, Mounts
 from raftkv_testing.namespaces import Network
 from raftkv_testing.ports import free_ports
 from tests.robustness.client import ADMIN_TOKEN, AS_ADMIN
 from tests.robustness.invariants import LED, duplicate_leaders, rows, unsound
+from tests.support.cluster import ClusterNode, start_all
+from tests.support.options import Options, section
 
-__all__ = ["AUDITED", "KEEP_ENTRIES", "NAMES", "Cluster", "SoakNode", "output_tail"]
+__all__ = ["AUDITED", "KEEP_ENTRIES", "NAMES", "Cluster", "output_tail"]
 
 NAMES = ("node1", "node2", "node3")
 CLUSTER_ID = "c1" * 16
@@ -37,14 +39,11 @@ RAFT_PORT = 8088
 LAST_LINES = 30
 IMAGE_BYTES = 512 << 20
 """The image is sparse: only written blocks take space."""
-SMALL_DISK = """
-[limits]
-space_low_bytes = 16777216
-[log]
-segment_bytes = 16777216
-[storage.lmdb]
-reserve_bytes = 4194304
-"""
+SMALL_DISK = {
+    "limits.space_low_bytes": 16 << 20,
+    "log.segment_bytes": 16 << 20,
+    "storage.lmdb.reserve_bytes": 4 << 20,
+}
 PATIENCE_S = 600.0
 """Time for a cluster to recover, even on a machine ten times slower than ours."""
 CUT_OFF_S = 5.0
@@ -53,30 +52,6 @@ AUDITED = "heavy/"
 KEEP_ENTRIES = {"pysyncobj": "RAFTKV_LOG__KEEP_ENTRIES", "sidecar": "RAFTKV_CONSENSUS__SIDECAR__KEEP_ENTRIES"}
 """With little log, a member that was away gets a snapshot under writes."""
 ResultT = TypeVar("ResultT")
-
-
-class SoakNode(Deployment):
-    etcd_address = ""
-    etcd_port = 0
-
-    def serve_etcd(self) -> None:
-        """Add the transport to its configuration. Frequent progress reports let watchers resume from one."""
-        (self.etcd_port,) = free_ports(1)
-        self.etcd_address = f"127.0.0.1:{self.etcd_port}"
-        both = self.config.read_text().replace('use = ["http"]', 'use = ["http", "etcd"]')
-        self.config.write_text(f'{both}[transport.etcd]\nbind = "{self.etcd_address}"\nworkers = 1\nprogress_s = 1\n')
-
-    def request(self, method, path, body=None, headers=None, **options) -> Answer:
-        return super().request(method, path, body, {**AS_ADMIN, **(headers or {})}, **options)
-
-    def call_etcd(self, path: str, request: object, timeout_s: float = DEADLINE_S) -> tuple[int, dict[str, Any]]:
-        """Call the JSON gateway. Returns status and answer; the status is 0 if there is none."""
-        try:
-            body = json.dumps(request).encode()
-            answer = self.request("POST", f"/v3/{path}", body, port=self.etcd_port, timeout_s=timeout_s)
-        except OSError:
-            return 0, {}
-        return answer.status, answer.json()
 
 
 def output_tail(node: Deployment) -> str:
@@ -93,7 +68,7 @@ class Cluster:
         *,
         engine: str,
         storage: str = "lmdb",
-        extra: str = "",
+        options: Options | None = None,
         network: Network | None = None,
         mounts: Mounts | None = None,
         environ: Mapping[str, str] | None = None,
@@ -104,7 +79,7 @@ class Cluster:
         machines: tuple[str, ...] = NAMES,
         older: tuple[str, ...] = (),
     ) -> None:
-        """`extra` is TOML for all nodes. `environ` is added to their environment (see planted/sitecustomize.py), and
+        """`options` are for all nodes. `environ` is added to their environment (see planted/sitecustomize.py), and
         `enter` is a prefix for their commands. With `names`, the listeners ask for a token. With `etcd`, the nodes
         also serve etcd's clients. With `audited`, they log the changes of keys below `AUDITED`. `older` is a
         prefix for the last machine only, which makes it run an earlier release.
@@ -134,24 +109,26 @@ class Cluster:
             }
             if etcd:
                 self._environ["RAFTKV_TRANSPORT__ETCD__TOKEN_FILE"] = str(folder / "tokens")
-        self._cluster = f'[cluster]\nsecret_file = "{secret}"\n'
-        self._common = f"[consensus.{engine}]\n{extra}"
+        self._options = {"cluster.secret_file": secret, "transport.http.workers": None, **(options or {})}
+        if etcd:  # frequent progress reports let watchers resume from one
+            self._options["transport.etcd.progress_s"] = 1
         self.disks: dict[str, Image] = {}
         if mounts is not None:
             self.disks = {name: mounts.image(folder / name / "disk", IMAGE_BYTES) for name in machines}
-            self._common += SMALL_DISK
+            self._options |= SMALL_DISK
         addresses = self._addresses()
-        members = "\n".join(f'{name} = "{address}"' for name, address in addresses.items())
-        named = f'id = "{CLUSTER_ID}"\n[cluster.members]\n{members}\n'
+        named = section("cluster", id=CLUSTER_ID, members=addresses)
         self.nodes = {name: self._make(name, name, addresses[name], named) for name in machines}
         """The nodes, by machine."""
 
-    def _make(self, machine: str, node_id: str, address: str, named: str) -> SoakNode:
-        audit = f'[security]\naudit_file = "{self._folder / node_id}/audit.jsonl"\naudit_prefixes = ["{AUDITED}"]\n'
-        made = SoakNode(
+    def _make(self, machine: str, node_id: str, address: str, named: Options) -> ClusterNode:
+        audit = section("security", audit_file=self._folder / node_id / "audit.jsonl", audit_prefixes=[AUDITED])
+        made = ClusterNode(
             self._folder / node_id,
             storage=self._storage,
-            extra=self._cluster + named + audit * self._audited + self._common,
+            options={**self._options, **named, **(audit if self._audited else {})},
+            etcd=self._etcd,
+            headers=AS_ADMIN,
             node_id=node_id,
             data=self.disks[machine].path / node_id if self.disks else None,
             mounts=self._mounts,
@@ -162,8 +139,6 @@ class Cluster:
             environ=self._environ,
         )
         made.enter += self._enter + self._older * (machine == self._machines[-1])
-        if self._etcd:
-            made.serve_etcd()
         return made
 
     def _addresses(self) -> dict[str, str]:
@@ -176,7 +151,7 @@ class Cluster:
     def renew(self, machine: str) -> Deployment:
         """Give a machine a node with a new id that knows no members yet. The caller disposes of the old one."""
         self._lives += 1
-        made = self._make(machine, f"{machine}-{self._lives}", self._addresses()[machine], "")
+        made = self._make(machine, f"{machine}-{self._lives}", self._addresses()[machine], {})
         self.nodes[machine] = made
         return made
 
@@ -209,10 +184,7 @@ class Cluster:
 
     def start(self) -> None:
         """Start all stopped nodes, and wait until every node serves."""
-        for node in self.nodes.values():
-            if node.process is None:
-                node.start(wait=False)
-        self.wait_whole()
+        start_all(*self.nodes.values(), deadline_s=PATIENCE_S)
 
     def each(self, work: Callable[[Deployment], ResultT]) -> dict[str, ResultT]:
         """Run `work` on all nodes at once, in threads."""

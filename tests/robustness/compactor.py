@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
-from tests.robustness.cluster import SoakNode
+from tests.support.cluster import ClusterNode
 
 __all__ = ["compacting"]
 
@@ -19,7 +19,7 @@ ANSWER_S: Final = 2.0
 
 @contextmanager
 def compacting(
-    nodes: Mapping[str, SoakNode], revision: Callable[[], int], done: Callable[[], None]
+    nodes: Mapping[str, ClusterNode], revision: Callable[[], int], done: Callable[[], None]
 ) -> Iterator[None]:
     """Within the block, a thread compacts up to `revision()` at random nodes, and calls `done` after each success.
     A revision that is still ahead is asked for again and again, and so compacted as soon as it exists.

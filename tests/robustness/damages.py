@@ -32,7 +32,8 @@ from raftkv_testing.deployment import wait_for
 from tests.robustness.damage_model import Model, ask
 from tests.robustness.damaged_files import KINDS, damage_file
 from tests.robustness.invariants import duplicate_leaders
-from tests.support.nodes import PATIENCE_S, ClusterNode, raftkv
+from tests.support.cluster import PATIENCE_S, ClusterNode
+from tests.support.commands import raftkv
 
 __all__ = ["CYCLE", "Tally", "soak"]
 
@@ -108,7 +109,9 @@ class Rig:
 
     def _make(self, node_id: str = "") -> ClusterNode:
         name = f"node{next(self._numbers)}"
-        return ClusterNode(self._folder / name, node_id or name, self._engine, self._storage)
+        return ClusterNode(
+            self._folder / name, node_id=node_id or name, consensus=self._engine, storage=self._storage
+        )
 
     def run(self, case: Case) -> None:
         self._dice.seed(f"{self._storage} {case.seed}")
@@ -175,7 +178,7 @@ class Rig:
     def _clone(self, case: Case, victim: ClusterNode, others: list[ClusterNode]) -> str:
         """The remedy is to stop the clone."""
         clone = self._make(victim.node_id)
-        clone.configure(more=f'raft_advertise = "{victim.raft}"')
+        clone.configure(options={"node.raft_advertise": victim.raft})
         if boots_first := self._dice.random() < 0.5:
             case.place += ", which boots after its clone"
             victim.stop()

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.robustness.client import ADMIN_TOKEN, ANSWER_S, MOVE_EVERY, Changed, NotApplied, Row, Unanswered
-from tests.robustness.cluster import SoakNode
+from tests.support.cluster import ClusterNode
 from tools.go.programs import ROOT, GoProgram
 
 __all__ = ["RELAY", "EtcdSession", "Relay", "relay"]
@@ -35,7 +35,7 @@ class Relay:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
 
-    async def ask(self, node: SoakNode, op: str, **fields: Any) -> dict[str, Any]:
+    async def ask(self, node: ClusterNode, op: str, **fields: Any) -> dict[str, Any]:
         where = {"address": node.etcd_address, "netns": str(node.netns or ""), "token": ADMIN_TOKEN}
         self._process.stdin.write(json.dumps({"node": where, "op": op, **fields}).encode() + b"\n")
         line = await self._process.stdout.readline()
@@ -61,7 +61,7 @@ class EtcdSession:
     """A `Client` of the current `nodes`. It counts what happens in `happened`."""
 
     def __init__(
-        self, nodes: Mapping[str, SoakNode], choice: random.Random, through: Relay, happened: Counter[str]
+        self, nodes: Mapping[str, ClusterNode], choice: random.Random, through: Relay, happened: Counter[str]
     ) -> None:
         self._nodes = nodes
         self._choice = choice

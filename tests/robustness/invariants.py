@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import msgpack
@@ -18,17 +15,12 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.snapshots.snapshot import install
 from raftkv_testing.deployment import Answer, Deployment, wait_for
 from raftkv_testing.verify import contradictions
+from tests.support.commands import raftkv
 
 __all__ = ["duplicate_leaders", "raftkv", "rows", "unsound"]
 
 LED = re.compile(r" role node=(\S+) role=leader term=(\d+) ")
 """Matches the log line of a node that became leader."""
-
-
-def raftkv(node: Deployment, *words: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run the `raftkv` command where it sees the node's file systems."""
-    command = [*node.enter, sys.executable, "-m", "raftkv_server.cli", *map(str, words)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 def rows(node: Deployment) -> dict[bytes, bytes]:
@@ -90,7 +82,7 @@ def _transaction(node: Deployment) -> Iterator[ReadTransaction]:
         return
     # Other processes cannot read an in-memory store, but a backup copies it row by row.
     backup = node.folder / "examined"
-    made = raftkv(node, "backup", backup, "--config", node.config, "--force")
+    made = raftkv("backup", backup, "--config", node.config, "--force", enter=node.enter)
     assert made.returncode == 0, made.stderr
     storage = MemoryStorage(node.folder, None)
     try:

@@ -22,8 +22,10 @@ import pytest
 
 from raftkv_client.cli.cluster.newcomer import Newcomer
 from raftkv_testing.deployment import Deployment, wait_for
+from tests.support.cluster import ClusterNode
 from tests.support.commands import said_here
 from tests.support.old_code import THEN, released
+from tests.support.options import Options, set_options
 
 pytestmark = pytest.mark.long
 ENGINES = ["pysyncobj", "sidecar"]
@@ -81,23 +83,21 @@ def start(tmp_path: Path, engine: str) -> Iterator[Start]:
     numbers = itertools.count(1)
     with ExitStack() as running:
 
-        def make(*, is_released: bool = False, rate_bytes: int = 0, settings: str = "") -> Any:
+        def make(*, is_released: bool = False, rate_bytes: int = 0, options: Options | None = None) -> Any:
             name = f"node{next(numbers)}"
-            extra = f"workers = 1\n[limits]\npin_max_s = 0.5\n{settings}"
-            node: Any = Deployment(
+            node: Any = ClusterNode(
                 tmp_path / name,
                 storage="lmdb",
                 consensus=engine,
                 node_id=name,
                 bootstrap=name == "node1",
-                extra=extra,
+                options={"limits.pin_max_s": 0.5, **(options or {})},
             )
             if is_released:
                 node.enter = released("code-5", tmp_path / f"released-{name}", engine)
             if rate_bytes:
                 node.link = running.enter_context(closing(SlowLink(node.raft, rate_bytes)))
-                advertised = f'raft_advertise = "{node.link.address}"\nraft_bind'
-                node.config.write_text(node.config.read_text().replace("raft_bind", advertised))
+                set_options(node, {"node.raft_advertise": node.link.address})
             running.callback(node.clean_up)
             node.start(wait=name == "node1")
             return node
@@ -241,7 +241,7 @@ def test_the_log_grows_with_the_store_for_a_member_that_is_away(
         code = "from raftkv_server.node.storage import log_retention\nlog_retention.TAIL_ENTRIES = 10\n"
         (tmp_path / "sitecustomize.py").write_text(code)
         monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    leader, *others = (start(settings='[log]\nsegment_bytes = "16MiB"') for _ in range(3))
+    leader, *others = (start(options={"log.segment_bytes": "16MiB"}) for _ in range(3))
     for other in others:
         wait_for(partial(add, leader, other.node_id, other.raft, 20.0), "a new member", PATIENCE_S)
     away = others[-1]

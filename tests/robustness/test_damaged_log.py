@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.nodes import PATIENCE_S, PATIENT, Nodes
+from tests.support.cluster import PATIENCE_S, PATIENT, Nodes
 
 pytestmark = pytest.mark.long
 
@@ -17,12 +17,7 @@ MESSAGE_ENTRIES_MAX = 64
 def test_a_leader_with_a_damaged_entry_ends(tmp_path, engine):
     """It ends for good and names the remedy; the member that needs the entry gets it from the third."""
     with closing(Nodes(tmp_path, engine)) as nodes:
-        members = nodes.make("a", "b", "c")
-        for node in members:
-            node.configure(nodes.addresses(), bootstrap=node is members[0], more=PATIENT)
-            node.start(wait=False)
-        for node in members:
-            node.wait_ready(PATIENCE_S)
+        members = nodes.start_cluster("a", "b", "c", options=PATIENT)
         leader = nodes.all[members[0].leader()]
         away = next(node for node in members if node is not leader)
         away.stop()

@@ -107,7 +107,7 @@ def test_acknowledgement_before_sync_is_caught(
             tmp_path,
             schedule,
             engine=engine,
-            extra=f'program_file = "{build(UNSYNCED)}"\n' if engine == "sidecar" else "",
+            options={"consensus.sidecar.program_file": build(UNSYNCED)} if engine == "sidecar" else {},
             environ=planted("no_sync"),
             mounts=mounts,
             patience_s=UNLIKE_S,

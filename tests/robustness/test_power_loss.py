@@ -18,8 +18,10 @@ import pytest
 from raftkv_testing.deployment import DEADLINE_S, Deployment
 from raftkv_testing.mounts import Image, Mounts
 from tests.integration.killing import killed_at
-from tests.robustness.invariants import raftkv, rows, unsound
+from tests.robustness.invariants import rows, unsound
 from tests.robustness.load import Ledger, Load
+from tests.support.commands import raftkv
+from tests.support.options import set_options
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("root", "loop_devices", "mount"), pytest.mark.timeout(1_800)]
 
@@ -160,7 +162,7 @@ def test_power_loss_amid_a_change_of_engine(tmp_path: Path, mounts: Mounts) -> N
     with node.started():
         for number in range(50):
             assert node.request("PUT", f"/v1/kv/key{number % 40}", b"%d" % number).status == 204
-        sealed = raftkv(node, "seal", "--config", node.config, "--yes")
+        sealed = raftkv("seal", "--config", node.config, "--yes", enter=node.enter)
         assert sealed.returncode == 0, sealed.stderr
         before, held = node.status(), rows(node)
         assert node.stop() == 0
@@ -178,7 +180,7 @@ def test_power_loss_amid_a_change_of_engine(tmp_path: Path, mounts: Mounts) -> N
     else:
         raise AssertionError(f"more than {STEPS_MAX} steps")
     assert cut_short > 3
-    node.config.write_text(node.config.read_text().replace('use = "solo"', 'use = "pysyncobj"'))
+    set_options(node, {"consensus.use": "pysyncobj"})
     with node.started():
         after = node.status()
         assert after["history_id"] == before["sealed"]["next_history_id"]

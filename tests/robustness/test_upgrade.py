@@ -16,9 +16,10 @@ import pytest
 
 from raftkv_testing.deployment import Answer, Deployment, wait_for
 from tests.released.release import JSON, for_gateway
-from tests.robustness.cluster import PATIENCE_S, Cluster, SoakNode
+from tests.robustness.cluster import PATIENCE_S, Cluster
 from tests.robustness.faults import Run
 from tests.robustness.run import Outcome, run
+from tests.support.cluster import ClusterNode
 from tests.support.old_code import THEN, released
 
 pytestmark = pytest.mark.timeout(900)
@@ -83,21 +84,20 @@ def ask_for_what_is_corrected(run: Run) -> None:
             fill_a_quota(node)
 
 
-def fill_a_quota(node: SoakNode) -> None:
+def fill_a_quota(node: ClusterNode) -> None:
     """Members of both releases must refuse the same write, or their data differs."""
     assert node.served("PUT", "/v1/quotas?prefix=full/", b'{"keys_max": 1}', JSON).status < 300
     assert node.served("PUT", "/v1/kv/full/a", b"x").status == 204
     assert node.served("PUT", "/v1/kv/full/b", b"x").json()["code"] == "quota_exceeded"
 
 
-def call(node: SoakNode, method: str, message: Any) -> Answer:
+def call(node: ClusterNode, method: str, message: Any) -> Answer:
     """Call etcd's gateway, again for as long as the node is unavailable."""
     answers: list[Answer] = []
 
     def is_served() -> bool:
         with suppress(ConnectionRefusedError):
-            port = int(node.etcd_address.rpartition(":")[2])
-            answers.append(node.request("POST", f"/v3/{method}", for_gateway(message), port=port))
+            answers.append(node.request("POST", f"/v3/{method}", for_gateway(message), port=node.etcd_port))
         assert not answers or answers[-1].headers.get("raftkv-code") not in ("upgrade_first", "release_unknown")
         return bool(answers) and answers[-1].status not in (503, 504)
 
@@ -105,7 +105,7 @@ def call(node: SoakNode, method: str, message: Any) -> Answer:
     return answers[-1]
 
 
-def revoke_many_keys(node: SoakNode) -> int:
+def revoke_many_keys(node: ClusterNode) -> int:
     """Revoke a new lease with thousands of keys; return the number of revisions that deleted them."""
     lease = node.served("POST", "/v1/leases?ttl_s=3600").json()["lease"]
     prefix = f"revoked/{lease}/"

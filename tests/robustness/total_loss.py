@@ -15,7 +15,6 @@ import os
 import random
 import shutil
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -32,7 +31,8 @@ from raftkv_backup.api import make_key
 from benchmarks.rig.large_data import Data
 from benchmarks.rig.processes import own_memory_mib
 from raftkv_testing.deployment import Answer, wait_for
-from tests.support.nodes import PATIENCE_S, ClusterNode, Nodes
+from tests.support.cluster import PATIENCE_S, ClusterNode, Nodes
+from tests.support.commands import RAFTKV
 
 ITEMS = 7
 LOCK_TTL_S = 3
@@ -103,15 +103,13 @@ class Proof:
         (folder / "target").mkdir()
         self._source = "--target", str(folder / "target"), "--key-file", str(folder / "key"), "--json"
         self._interval_s = 10 if gigabytes else 0.5
-        self._table = f"""
-            [service]
-            use = ["backup"]
-            [service.backup]
-            target = "{folder / "target"}"
-            recipients = ["{recipient}"]
-            interval_s = {self._interval_s}
-            full_interval_s = {3_600 if gigabytes else 3}
-        """
+        self._options = {
+            "service.use": ["backup"],
+            "service.backup.target": folder / "target",
+            "service.backup.recipients": [recipient],
+            "service.backup.interval_s": self._interval_s,
+            "service.backup.full_interval_s": 3_600 if gigabytes else 3,
+        }
 
     def run(self, rounds: int) -> None:
         """Raises AssertionError."""
@@ -145,8 +143,7 @@ class Proof:
         with closing(Nodes(root, self._engine)) as nodes:
             self._nodes = nodes.make(*(f"{letter}{number}" for letter in "xyz"))
             for node in self._nodes:
-                node.configure(nodes.addresses(), bootstrap=node is self._nodes[0])
-                node.config.write_text(node.config.read_text() + self._table)
+                node.configure(nodes.addresses(), bootstrap=node is self._nodes[0], options=self._options)
                 if file.exists():
                     self._raftkv("restore", str(file), "--config", str(node.config))
             file.unlink(missing_ok=True)
@@ -159,7 +156,7 @@ class Proof:
 
     def _raftkv(self, *words: str) -> tuple[str, float]:
         """Return the output of a command, and the most memory that it took, in MiB."""
-        with subprocess.Popen([sys.executable, "-m", "raftkv_server.cli", *words], stdout=subprocess.PIPE) as command:
+        with subprocess.Popen([*RAFTKV, *words], stdout=subprocess.PIPE) as command:
             assert command.stdout is not None
             output = command.stdout.read().decode()
             _pid, status, used = os.wait4(command.pid, 0)

@@ -24,9 +24,9 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from tests.robustness.cluster import SoakNode
 from tests.robustness.history import Change
 from tests.robustness.watching import FIRST, QUIET, EtcdWatcher, Event, Gap, Plan, PythonWatcher, Watcher
+from tests.support.cluster import ClusterNode
 
 __all__ = ["Watchers", "differences", "event_faults", "needless_compactions"]
 
@@ -52,7 +52,7 @@ class Watchers:
     """`watch` runs until all watchers have come as far as `stop_at` says."""
 
     def __init__(
-        self, nodes: Mapping[str, SoakNode], program: Path, folder: Path, etcd: Counter[str], python: Counter[str]
+        self, nodes: Mapping[str, ClusterNode], program: Path, folder: Path, etcd: Counter[str], python: Counter[str]
     ) -> None:
         """The counters are for what happens to the watchers of each client."""
         self._program = program

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftkv_client import Change, ClientError, Compacted
-from tests.robustness.cluster import SoakNode
 from tests.robustness.etcd_client import Relay, relay
 from tests.robustness.python_client import add_new_members, client_of
+from tests.support.cluster import ClusterNode
 
 __all__ = ["FIRST", "QUIET", "EtcdWatcher", "Event", "Gap", "Plan", "PythonWatcher", "Watcher"]
 
@@ -69,7 +69,7 @@ class Gap(NamedTuple):
 class Watcher:
     """What one client got."""
 
-    def __init__(self, plan: Plan, nodes: Mapping[str, SoakNode], path: Path, happened: Counter[str]) -> None:
+    def __init__(self, plan: Plan, nodes: Mapping[str, ClusterNode], path: Path, happened: Counter[str]) -> None:
         self.plan = plan
         self.path = path
         self.reached = 0 if plan.is_python else FIRST - 1
@@ -121,7 +121,9 @@ class EtcdWatcher(Watcher):
             while goes_on() and not self.has_ended:
                 await self._watch(client, choice.choice(list(self._nodes.values())), choice, goes_on)
 
-    async def _watch(self, client: Relay, node: SoakNode, choice: random.Random, goes_on: Callable[[], bool]) -> None:
+    async def _watch(
+        self, client: Relay, node: ClusterNode, choice: random.Random, goes_on: Callable[[], bool]
+    ) -> None:
         plan = self.plan
         start = {"from": 0 if plan.is_from_now else self.reached + 1}
         await client.ask(node, "watch", key=plan.prefix, previous=plan.previous, leader=plan.needs_leader, **start)

@@ -24,13 +24,13 @@ from typing import TypeVar
 
 from raftkv_testing.deployment import wait_for
 from tests.robustness.client import Client, Session, Unanswered
-from tests.robustness.cluster import SoakNode
 from tests.robustness.compactor import compacting
 from tests.robustness.etcd_client import RELAY, EtcdSession, relay
 from tests.robustness.history import History
 from tests.robustness.objects import KINDS, SharedObject
 from tests.robustness.watchers import Watchers
 from tests.robustness.watching import Plan
+from tests.support.cluster import ClusterNode
 from tools.go.programs import build
 
 __all__ = ["Workload"]
@@ -54,7 +54,7 @@ class Workload:
 
     def __init__(
         self,
-        nodes: Mapping[str, SoakNode],
+        nodes: Mapping[str, ClusterNode],
         history: History,
         *,
         seed: int,

@@ -12,8 +12,7 @@ import json
 import secrets
 import ssl
 import subprocess
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 
@@ -21,7 +20,7 @@ from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 from raftkv_testing.ports import free_ports
 
-__all__ = ["Apiserver", "real_etcd"]
+__all__ = ["Apiserver"]
 
 
 class Apiserver:
@@ -102,20 +101,3 @@ class Apiserver:
             "current-context": "test",
         }
         self.kubeconfig.write_text(json.dumps(configuration))
-
-
-@contextmanager
-def real_etcd(folder: Path, *options: str, program: str = "etcd") -> Iterator[str]:
-    """Run etcd itself, for tests with `needs("etcd")`, and yield its URL."""
-    folder.mkdir(parents=True)
-    clients, peers = (f"http://127.0.0.1:{port}" for port in free_ports(2))
-    command = [
-        *(program, *options, f"--data-dir={folder / 'data'}", f"--initial-cluster=default={peers}"),
-        *(f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"),
-        *(f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"),
-    ]
-    with (folder / "etcd.log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
-        try:
-            yield clients
-        finally:
-            process.kill()

@@ -2,8 +2,6 @@
 
 import json
 import queue
-import subprocess
-import sys
 import time
 from base64 import b64encode
 from contextlib import closing
@@ -13,7 +11,10 @@ import pytest
 
 from plugins.auth_jwt.tests.issuer import NAME, SUBJECT, token
 from raftkv_client import Client
-from raftkv_testing.deployment import DEADLINE_S, Deployment, free_ports, wait_for
+from raftkv_testing.deployment import DEADLINE_S, wait_for
+from tests.support.cluster import ClusterNode
+from tests.support.commands import raftkv
+from tests.support.options import section
 
 pytestmark = pytest.mark.long
 
@@ -25,25 +26,15 @@ def bearer(credential):
 @pytest.fixture
 def node(tmp_path, issuer):
     (tmp_path / "admin").write_text("boss\n")
-    [port] = free_ports(1)
-    extra = f"""workers = 1
-token_file = "admin"
-[transport.etcd]
-bind = "127.0.0.1:{port}"
-workers = 1
-access = "names"
-[sign_in]
-use = ["jwt"]
-[sign_in.jwt]
-issuer = "{NAME}"
-audience = "raftkv"
-jwks_url = "{issuer.url}"
-refresh_s = 1
-names = {{ "{SUBJECT}" = "deploy" }}
-"""
-    deployment = Deployment(tmp_path, storage="memory", extra=extra, environ={"RAFTKV_TRANSPORT__USE": "http,etcd"})
+    options = {
+        "transport.http.token_file": "admin",
+        "transport.etcd.access": "names",
+        "sign_in.use": ["jwt"],
+        **section("sign_in.jwt", issuer=NAME, audience="raftkv", jwks_url=issuer.url, refresh_s=1),
+        "sign_in.jwt.names": {SUBJECT: "deploy"},
+    }
+    deployment = ClusterNode(tmp_path, storage="memory", etcd=True, options=options)
     with deployment.started():
-        deployment.etcd_port = port
         manage(deployment, "add", "deploy", "--write", "app/*", "--no-token")
         wait_for(lambda: whoami(deployment) == 200, "the keys of the HTTP worker")
         wait_for(lambda: etcd(deployment, "kv/range", key=b"app/a").status == 200, "the keys of the etcd worker")
@@ -51,8 +42,7 @@ names = {{ "{SUBJECT}" = "deploy" }}
 
 
 def manage(node, *arguments):
-    command = [sys.executable, "-m", "raftkv_server.cli", "token", *arguments, "--config", node.config]
-    subprocess.run(command, check=True, capture_output=True)
+    raftkv("token", *arguments, "--config", node.config, check=True)
 
 
 def whoami(node):

@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,12 +14,13 @@ import pytest
 from plugins.backup.tests.rig import Site
 from raftkv_testing.deployment import Deployment, wait_for
 from raftkv_testing.ports import free_ports
-from tests.support.nodes import PATIENCE_S
+from tests.support.cluster import PATIENCE_S
+from tests.support.options import section
 
 
-def table(site: Site, target: object, more: str = "") -> str:
-    settings = f'target = "{target}"\nrecipients = ["{site.recipient}"]\ninterval_s = 0.2\n{more}'
-    return f'\n[service]\nuse = ["backup"]\n[service.backup]\n{settings}\n'
+def backup_options(site: Site, target: Path | str, **more: Any) -> dict[str, Any]:
+    service = section("service.backup", target=target, recipients=[site.recipient], interval_s=0.2, **more)
+    return {"service.use": ["backup"], **service}
 
 
 def figure(node: Deployment, name: str) -> Any:

@@ -13,11 +13,13 @@ from typing import Any
 import pytest
 from raftkv_backup import api, restore
 
-from plugins.backup.tests.real_nodes import table, wait_saved
+from plugins.backup.tests.real_nodes import backup_options, wait_saved
 from plugins.backup.tests.rig import EPOCH, Site
 from raftkv_client import Client
 from raftkv_client.cli.keyspace import revert
 from raftkv_testing.deployment import Deployment, wait_for
+from tests.support.cluster import ClusterNode
+from tests.support.options import set_options
 
 Live = tuple[Site, Deployment, Client]
 
@@ -25,7 +27,7 @@ Live = tuple[Site, Deployment, Client]
 @pytest.fixture
 def live(tmp_path: Path) -> Iterator[Live]:
     site = Site(tmp_path)
-    node = Deployment(tmp_path / "node", storage="lmdb", extra=table(site, site.target))
+    node = ClusterNode(tmp_path / "node", options=backup_options(site, site.target))
     site.environ["RAFTKV_URL"] = url = f"http://127.0.0.1:{node.port}"
     with node.started(), Client(url) as db:
         yield site, node, db
@@ -109,7 +111,7 @@ def test_kept_backups_that_the_key_cannot_read_are_named(live: Live) -> None:
     before, old = saved_moment(node), site.key_file.read_text()
     private, public = api.make_key()
     node.stop()
-    node.config.write_text(node.config.read_text().replace(api.public_keys(site.key_file)[0], public))
+    set_options(node, {"service.backup.recipients": [public]})
     site.key_file.write_text(private)
     node.start()
     wait_for(lambda: site.command("backups", "now")[0] == 0, "a full backup")

@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 
 from plugins.backup.tests import real_nodes
-from plugins.backup.tests.real_nodes import figure, table, wait_saved
+from plugins.backup.tests.real_nodes import backup_options, figure, wait_saved
 from plugins.backup.tests.rig import SECRET, Site, write_credentials
 from raftkv_testing.deployment import Deployment, wait_for
-from tests.support.nodes import PATIENCE_S, PATIENT, Nodes
+from tests.support.cluster import PATIENCE_S, PATIENT, ClusterNode, Nodes
+from tests.support.options import set_options
 
 pytestmark = pytest.mark.long
 s3_port = real_nodes.s3_port
@@ -30,8 +31,8 @@ def checks(node: Deployment) -> set[str]:
 def test_a_bucket_from_its_first_failure_to_a_restore(s3_port: int, tmp_path: Path) -> None:
     """`doctor` fails while the bucket is missing, and nothing shows the credentials. Then every command works."""
     site, credentials = Site(tmp_path), write_credentials(tmp_path, s3_port)
-    more = f'credentials_file = "{credentials}"\nlate_after_s = 1\nkeep = "monthly for a year"'
-    node = Deployment(tmp_path / "node", storage="lmdb", extra=table(site, "s3://bucket/prod", more))
+    more = {"credentials_file": credentials, "late_after_s": 1, "keep": "monthly for a year"}
+    node = ClusterNode(tmp_path / "node", options=backup_options(site, "s3://bucket/prod", **more))
     site.environ |= {"RAFTKV_BACKUP_TARGET": "s3://bucket/prod", "RAFTKV_BACKUP_CREDENTIALS_FILE": str(credentials)}
     site.environ["RAFTKV_URL"] = f"http://127.0.0.1:{node.port}"
     values = {f"key{number}": os.urandom(1 << 20) for number in range(9)}
@@ -86,8 +87,9 @@ def test_backups_go_on_after_the_leader_is_killed(engine: str, tmp_path: Path) -
     (own := tmp_path / "own").mkdir()
     with closing(Nodes(tmp_path, engine)) as nodes:
         for node in (members := nodes.make("node1", "node2", "node3")):
-            node.configure(nodes.addresses(), bootstrap=node is members[0], more=PATIENT)
-            node.config.write_text(node.config.read_text() + table(site, site.target))
+            node.configure(
+                nodes.addresses(), bootstrap=node is members[0], options=PATIENT | backup_options(site, site.target)
+            )
             node.start(wait=False)
         for node in members:
             node.wait_ready(PATIENCE_S)
@@ -102,7 +104,7 @@ def test_backups_go_on_after_the_leader_is_killed(engine: str, tmp_path: Path) -
         wait_for(lambda: any(figure(node, "saved_revision") == revision for node in survivors), "it", PATIENCE_S)
         assert (site.answer("verify")["keys"], len(site.answer("list")[0]["backups"])) == (3, fulls)
 
-        first.config.write_text(first.config.read_text().replace(str(site.target), str(own)))
+        set_options(first, {"service.backup.target": own})
         first.start()
         wait_for(lambda: checks(first) == {"backup_target"}, "the finding", PATIENCE_S)
         assert [checks(node) for node in survivors] == [set(), set()]

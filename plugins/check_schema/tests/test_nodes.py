@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,13 +14,14 @@ import pytest
 from raftkv_client import Client, Forbidden, InvalidRequest
 from raftkv_client.transactions import put
 from raftkv_testing.deployment import Deployment, wait_for
-from raftkv_testing.ports import free_ports
+from tests.support.cluster import ClusterNode, Nodes, form_cluster, start_all
 from tests.support.commands import run_here, said_here
+from tests.support.options import both_transports, set_options
 
 SCHEMA = b'{"properties": {"on": {"type": "boolean"}}}\n'
 GOOD, BAD = '{"on": true}', '{"on": 1}'
 FAULT = 'at /on: 1 is not of type "boolean"'
-CHECKED = '[write_check]\nuse = ["schema"]'
+CHECKED = {"write_check.use": ["schema"]}
 
 
 def raftkv(node: Deployment, *words: str, token: Path | None = None, stdin: bytes = b"") -> tuple[int, str]:
@@ -58,14 +59,10 @@ class Site:
 
 @pytest.fixture(scope="module", params=["lmdb", pytest.param("memory", marks=pytest.mark.long)])
 def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    (port,) = free_ports(1)
-    names = 'access = "names"\nworkers = 1\n'
-    extra = f'{names}[transport.etcd]\nbind = "127.0.0.1:{port}"\n{names}{CHECKED}'
-    environ = {"RAFTKV_TRANSPORT__USE": "http,etcd"}
-    with Deployment(
-        tmp_path_factory.mktemp("n"), storage=request.param, extra=extra, environ=environ
-    ).started() as node:
-        site = Site(node, port)
+    options = both_transports(access="names") | CHECKED
+    node = ClusterNode(tmp_path_factory.mktemp("n"), storage=request.param, etcd=True, options=options)
+    with node.started():
+        site = Site(node, node.etcd_port)
         with site.client("team") as db:
             db.put_many({"flags/bad\x1b": BAD, "flags/good": GOOD, "flags/mended": BAD})
             site.before = db.put("other", BAD)
@@ -157,21 +154,11 @@ def test_only_an_admin_changes_a_schema(site: Site) -> None:
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_a_schema_needs_every_member_and_then_holds_at_each(engine: str, tmp_path: Path) -> None:
     """The doctor names the member that does not check."""
-    addresses = {f"node{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
-    members = "workers = 2\n[cluster.members]\n" + "".join(f'{name} = "{at}"\n' for name, at in addresses.items())
-    nodes = [
-        Deployment(tmp_path / name, storage="lmdb", consensus=engine, node_id=name, raft=at, extra=members + CHECKED)
-        for name, at in addresses.items()
-    ]
-    first, last = nodes[0], nodes[-1]
-    checking = last.config.read_text()
-    last.config.write_text(checking.replace(CHECKED, ""))
-    with ExitStack() as stack:
-        for node in nodes:
-            stack.callback(node.clean_up)
-            node.start(wait=False)
-        for node in nodes:
-            node.wait_ready()
+    with closing(Nodes(tmp_path, engine)) as cluster:
+        first, _second, last = nodes = cluster.make("node1", "node2", "node3")
+        form_cluster(*nodes, options={"transport.http.workers": 2, **CHECKED})
+        set_options(last, {"write_check": None})
+        start_all(*nodes)
         wait_for(lambda: "'schema' does not run on node3" in raftkv(first, "doctor")[1], "the doctor's warning")
         code, said = raftkv(last, "schema", "set", "flags/", "-", stdin=SCHEMA)
         assert (code, "do not check schemas: node3" in said) == (1, True), said
@@ -180,7 +167,7 @@ def test_a_schema_needs_every_member_and_then_holds_at_each(engine: str, tmp_pat
         assert first.request("DELETE", "/v1/kv/raftkv/schemas/x/").json()["code"] == "check_missing"
         assert "do not check schemas: node3" in raftkv(last, "schema", "remove", "x/")[1]
         last.stop()
-        last.config.write_text(checking)
+        set_options(last, CHECKED)
         last.start()
         wait_for(
             lambda: all(first.request("GET", "/v1/cluster").json()["members"][n]["answered"] for n in range(3)), "all"

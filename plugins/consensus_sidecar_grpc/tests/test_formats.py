@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftkv_core.limits import FORMATS_REPORTED
-from tests.etcd.servers import EtcdNode, Gateway, text
+from tests.etcd.gateway import Gateway, text
+from tests.support.cluster import EtcdNode
 
 SOURCE = Path(__file__).parents[1] / "sidecar" / "internal" / "entries" / "entries.go"
 

@@ -11,7 +11,8 @@ import pytest
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_ports
 from tests.integration.operations import Operations
-from tests.support.nodes import Nodes
+from tests.support.cluster import Nodes
+from tests.support.options import section
 
 DAY_S = 86_400
 AUTHORITY = """
@@ -70,13 +71,13 @@ class TestOperations(Operations):
         """Log and metrics warn first. After the end, a restarted member names the cause, and new files let it back
         in without another restart."""
         issue(tmp_path, 3)
-        tls = (
-            f'[consensus.sidecar]\ntls_key_file = "{tmp_path}/key.pem"\n'
-            f'tls_certificate_file = "{tmp_path}/certificate.pem"\ntls_authority_file = "{tmp_path}/certificate.pem"'
+        key, certificate = tmp_path / "key.pem", tmp_path / "certificate.pem"
+        tls = section(
+            "consensus.sidecar", tls_key_file=key, tls_certificate_file=certificate, tls_authority_file=certificate
         )
         one, two, three = cluster = nodes.make("node1", "node2", "node3")
         for node in cluster:
-            node.configure(nodes.addresses(), bootstrap=node is one, more=tls)
+            node.configure(nodes.addresses(), bootstrap=node is one, options=tls)
             node.start(wait=False)
         for node in cluster:
             node.wait_ready()

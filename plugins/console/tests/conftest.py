@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,6 +14,7 @@ import pytest
 from plugins.console.tests.driving import Store, Tab
 from raftkv_testing.deployment import DEADLINE_S, Deployment
 from raftkv_testing.local_cluster import FAST_SETTINGS, LocalCluster
+from tests.support.commands import raftkv
 
 QUIET = ("--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update")
 """Chromium then talks only to the store."""
@@ -35,8 +34,8 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     """`ops` is an admin, `deploy` may write every key, and `red` is a team that may also read `config/`."""
     folder = tmp_path_factory.mktemp("console")
     with Deployment(folder, storage="memory", extra='access = "names"\nworkers = 1').started() as node:
-        add = [sys.executable, "-m", "raftkv_server.cli", "token", "add", "ops", "--admin", "--config", node.config]
-        store = Store(node, subprocess.run(add, capture_output=True, text=True, check=True).stdout.strip())
+        added = raftkv("token", "add", "ops", "--admin", "--config", node.config, check=True)
+        store = Store(node, added.stdout.strip())
         store.add_name("deploy", write=["*"])
         store.add_name("red", write=["red/*", "locks/red%2F*"], read=["config/*"])
         yield store

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from plugins.console.tests.driving import IN_A_BROWSER, Store, Tab, expect
+from tests.support.commands import raftkv
 
 pytestmark = IN_A_BROWSER
 
@@ -223,8 +222,8 @@ def test_an_import_stores_what_the_command_stores(tab: Tab, store: Store, tmp_pa
     (tmp_path / "app.json").write_text(text)
     (tmp_path / "token").write_text(store.tokens["ops"])
     for name, options in (("plain", []), ("typed", ["--typed"])):
-        command = [sys.executable, "-m", "raftkv_server.cli", "import", "app.json", "--prefix", f"cli-{name}/"]
-        subprocess.run([*command, *options, "--url", store.url, "--token-file", "token"], cwd=tmp_path, check=True)
+        command = ["import", "app.json", "--prefix", f"cli-{name}/"]
+        raftkv(*command, *options, "--url", store.url, "--token-file", "token", cwd=tmp_path, check=True)
         tab.go(f"folder?prefix={name}/&action=import")
         tab.shows(f"Import into {name}/")
         tab.field("Store each setting as JSON, so that text keeps its quotes").set_checked(bool(options))

@@ -13,7 +13,7 @@ from plugins.transport_etcd.tests.clients import Grpc, Json
 from raftkv_core.addresses import Address
 from raftkv_testing.ports import free_ports
 from raftkv_testing.transport.host import InProcessHost
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 METHODS = {each.path.rpartition(".")[2]: each for each in methods_of(None, None, EtcdSettings(), None)}
 ROUTES = {name: each.routes.split()[0] for name, each in METHODS.items() if each.routes}
@@ -105,6 +105,6 @@ def serving(**options):
         finally:
             server.hang_up()
         server.call(host.store.reset)
-        eventually(lambda: not server.in_use(), "the release of all that clients held")
+        wait_for(lambda: not server.in_use(), "the release of all that clients held")
         host.stop(1.0)
         assert (host.left(), host.misused) == ([], [])

@@ -10,7 +10,7 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import Failed, framed, path_of
 from raftkv_server.frontend import accepting
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 
 def queue_put(etcd):
@@ -37,7 +37,7 @@ def test_a_put_whose_connection_was_closed_is_dropped(server, etcd, resets):
             etcd.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
 
     server.call(give_up)
-    eventually(lambda: not server.call(server.in_use), "the end of the connection")
+    wait_for(lambda: not server.call(server.in_use), "the end of the connection")
     assert server.grpc()("KV/Range", key=b"old").count == 0
 
 

@@ -6,7 +6,7 @@ from raftkv_transport_etcd.services import locks
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_server.locks import Claims, Held, HolderInfo
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 
 @pytest.fixture(autouse=True)
@@ -19,9 +19,7 @@ def wait(server, etcd, lease, method="Lock/Lock", name=b"locks/x", **more):
     """Begin a call, and return it once it watches the claim before its own."""
     server.call(server.store.reset)
     stream = etcd.stream(method).send(name=name, lease=lease, **more, end=True)
-    eventually(
-        lambda: "changes" in dict(server.store.asked) and server.store.record(name + b"/%x" % lease), "a waiter"
-    )
+    wait_for(lambda: "changes" in dict(server.store.asked) and server.store.record(name + b"/%x" % lease), "a waiter")
     return stream
 
 
@@ -70,7 +68,7 @@ def test_a_waiter_that_leaves_gives_up_its_place(server, etcd):
     etcd("Lock/Lock", name=b"locks/x", lease=1)
     leaving, staying = wait(server, etcd, 2), wait(server, etcd, 3)
     leaving.cancel()
-    eventually(lambda: server.store.record(b"locks/x/2") is None, "the removal of the claim")
+    wait_for(lambda: server.store.record(b"locks/x/2") is None, "the removal of the claim")
     released = etcd("Lock/Unlock", key=b"locks/x/1").header.revision
     assert next(staying).header.revision == released
 
@@ -79,9 +77,9 @@ def test_a_retry_keeps_the_claim_that_its_first_call_gives_up(server, etcd):
     """Cancelling the first call does not remove the claim that its retry depends on."""
     etcd("Lock/Lock", name=b"locks/x", lease=1)
     first, again = wait(server, etcd, 2), wait(server, etcd, 2)
-    eventually(lambda: server.store.record(b"locks/x/2").version == 2, "the second put")
+    wait_for(lambda: server.store.record(b"locks/x/2").version == 2, "the second put")
     first.cancel()
-    eventually(lambda: len(server.worker.running) == 1, "the end of the first call")
+    wait_for(lambda: len(server.worker.running) == 1, "the end of the first call")
     etcd("Lock/Unlock", key=b"locks/x/1")
     assert next(again).key == b"locks/x/2"
 

@@ -11,7 +11,7 @@ from raftkv_core.errors import StreamInvalid
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.interfaces.transport import Standing
 from raftkv_server.node.storage.backup import read_backup
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def three(server):
 def test_members_have_the_urls_that_they_published(server, etcd, three):
     """The status names the leader by its id in that list."""
     own = f"http://{server.host.settings.bind}"
-    eventually(lambda: server.store.urls == {"etcd": {"node1": [own]}}, "this node's URL")
+    wait_for(lambda: server.store.urls == {"etcd": {"node1": [own]}}, "this node's URL")
     server.store.urls["etcd"]["node2"] = ["http://node2:2379"]
     members = etcd("Cluster/MemberList").members
     assert [(each.name, each.clientURLs, each.isLearner) for each in members] == [

@@ -16,7 +16,7 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from plugins.transport_etcd.tests.clients import read_all
 from raftkv_core.errors import InvalidRequest
 from raftkv_testing.transport import open_socket
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 PUT = b'POST /v3/kv/put HTTP/1.1\r\nContent-Length: 14\r\n\r\n{"key":"YQ=="}'
 
@@ -158,8 +158,8 @@ def test_an_unfinished_document_of_a_stream_times_out(server):
     """The stream ends with the reason."""
     connection = server.keep(open_socket(server.address))
     connection.sendall(b'POST /v3/watch HTTP/1.1\r\nContent-Length: 100\r\n\r\n{"create')
-    eventually(lambda: server.worker.running, "the stream")
-    eventually(lambda: server.let_pass(31) or not server.worker.running, "its end")
+    wait_for(lambda: server.worker.running, "the stream")
+    wait_for(lambda: server.let_pass(31) or not server.worker.running, "its end")
     assert b"not complete after 30 s" in connection.recv(1_000)
 
 
@@ -173,7 +173,7 @@ def test_a_stream_that_sends_ahead_is_slowed_and_not_failed(server):
     server.call(server.store.hold)
     with ThreadPoolExecutor(1) as pool:
         asking = pool.submit(ask, server, "POST", "/v3/watch", body)
-        eventually(lambda: server.store.held and server.call(is_held_back), "a pause")
+        wait_for(lambda: server.store.held and server.call(is_held_back), "a pause")
         server.let_pass(3_600)
         server.call(server.store.reset)
         assert all(json.loads(asking.result().readline())["result"]["created"] for _ in range(2))
@@ -247,7 +247,7 @@ def test_a_client_that_has_closed_its_side_gets_its_write_and_the_answer(server)
     connection = server.keep(open_socket(server.address))
     server.call(server.store.hold)
     server.call(lambda: (connection.sendall(PUT), connection.shutdown(socket.SHUT_WR)))
-    eventually(lambda: server.store.held, "the write")
+    wait_for(lambda: server.store.held, "the write")
     ask(server, "GET", "/version").read()  # by now the worker has read the end of the input
     server.call(server.store.release)
     assert read_all(connection).startswith(b"HTTP/1.1 200 ")
@@ -260,13 +260,13 @@ def test_a_watch_ends_when_its_client_closes(server, blanks):
     body = b'{"create_request":{"key":"YQ=="}}' + b" " * blanks
     request = b"POST /v3/watch HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
     with open_socket(server.address) as connection:
-        eventually(lambda: server.worker.connections, "the connection")
+        wait_for(lambda: server.worker.connections, "the connection")
         (accepted,) = server.worker.connections
         server.call(
             lambda: [accepted.data_received(request[at : at + 4_096]) for at in range(0, len(request), 4_096)]
         )
         assert connection.recv(100).startswith(b"HTTP/1.1 200 ")
-    eventually(lambda: not server.call(server.in_use), "the end of the watch")
+    wait_for(lambda: not server.call(server.in_use), "the end of the watch")
 
 
 def test_a_client_cannot_pile_up_requests(server):
@@ -274,7 +274,7 @@ def test_a_client_cannot_pile_up_requests(server):
     server.call(server.store.hold)
     assert until_closed(server, PUT * 2_000) == b""
     server.call(server.store.release)
-    eventually(lambda: not server.call(server.in_use), "the end of the first request")
+    wait_for(lambda: not server.call(server.in_use), "the end of the first request")
     assert (len(server.store.commands), server.worker.metrics["connections_dropped_total"]) == (1, 1)
 
 
@@ -284,7 +284,7 @@ def test_a_slow_reader_of_a_watch_loses_nothing_and_holds_little(server):
     watch = server.json().responses("Watch/Watch", create_request={"key": b"a"})
     next(watch)
     server.put(*[b"a"] * 40, value=bytes(500_000))
-    eventually(lambda: server.worker.unread.held_bytes, "a full socket")
+    wait_for(lambda: server.worker.unread.held_bytes, "a full socket")
     assert server.worker.unread.held_bytes < 8 << 20
     versions = []
     while len(versions) < 40:

@@ -8,7 +8,7 @@ from raftkv_transport_etcd.connections import header_blocks
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import Failed, framed, path_of
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 Setting = h2.settings.SettingCodes
 
@@ -111,12 +111,12 @@ def test_a_cancelled_read_stops_and_a_cancelled_write_runs_on(server, etcd):
     server.put(b"a")
     server.call(server.store.hold)
     streams = [etcd.stream(method).send(key=b"b", end=True) for method in ("KV/Range", "KV/Put")]
-    eventually(lambda: len(server.store.held) == 2, "both calls")
+    wait_for(lambda: len(server.store.held) == 2, "both calls")
     for stream in streams:
         stream.cancel()
-    eventually(lambda: server.in_use() == {"connections": 1, "running": 1}, "the end of the read")
+    wait_for(lambda: server.in_use() == {"connections": 1, "running": 1}, "the end of the read")
     server.call(server.store.release)
-    eventually(lambda: server.store.value(b"b") == b"", "the write")
+    wait_for(lambda: server.store.value(b"b") == b"", "the write")
 
 
 @pytest.mark.parametrize(

@@ -32,8 +32,8 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from plugins.transport_etcd.tests.clients import Failed, framed, path_of, read_all
 from raftkv_server.frontend import flow, unread
 from raftkv_testing.transport import open_socket
-from raftkv_testing.transport.kit import eventually
 from raftkv_testing.transport.sockets import end_sending
+from raftkv_testing.waiting import wait_for
 
 MANY = http2.CREDIT_MAX + 1
 """A flood ends with the frame that exceeds the credit. More would reset the connection, and could cost its GOAWAY."""
@@ -160,7 +160,7 @@ def test_tiny_frames_let_other_clients_take_turns(server, monkeypatch):
     body = framed(pb.PutRequest(key=b"a", value=bytes(20_000)))
     frames = b"".join(frame(DATA, 0, 1, bytes([byte])) for byte in body) + frame(DATA, END_STREAM, 1)
     server.keep(open_socket(server.address))
-    eventually(lambda: server.worker.connections, "the connection")
+    wait_for(lambda: server.worker.connections, "the connection")
 
     def read_at_once():
         (connection,) = server.worker.connections
@@ -168,7 +168,7 @@ def test_tiny_frames_let_other_clients_take_turns(server, monkeypatch):
         return server.worker.bodies_bytes
 
     assert server.call(read_at_once) < 5_000
-    eventually(lambda: server.store.commands, "the put")
+    wait_for(lambda: server.store.commands, "the put")
 
 
 @pytest.mark.long
@@ -176,11 +176,11 @@ def test_half_a_request_is_freed_when_its_client_leaves(server):
     """It must not wait for the garbage collector, which a worker runs seldom."""
     with open_socket(server.address) as client:
         client.sendall(PREFACE + frame(HEADERS, END_HEADERS, 1, block("KV/Put")) + frame(DATA, 0, 1, bytes(100)))
-        (exchange,) = eventually(
+        (exchange,) = wait_for(
             lambda: [each for each in gc.get_objects() if Exchange in type(each).__mro__ and each.body == bytes(100)],
             "its start",
         )
-    eventually(lambda: not exchange.body, "the release")
+    wait_for(lambda: not exchange.body, "the release")
 
 
 @pytest.mark.long
@@ -217,12 +217,12 @@ def test_thousands_of_idle_streams_meet_the_workers_limit(serve):
         connection.sendall(
             PREFACE + each_stream(http2.STREAMS_MAX + 5, lambda at: frame(HEADERS, END_HEADERS, at, BLOCK))
         )
-    eventually(lambda: server.worker.open_count == 2 * http2.STREAMS_MAX, "the streams")
+    wait_for(lambda: server.worker.open_count == 2 * http2.STREAMS_MAX, "the streams")
     etcd = server.grpc()
     with pytest.raises(Failed, match="8: etcdserver: too many requests"):
         etcd("KV/Put", key=b"a")
     idle[0].close()
-    eventually(lambda: len(server.worker.running) == http2.STREAMS_MAX, "the end of its streams")
+    wait_for(lambda: len(server.worker.running) == http2.STREAMS_MAX, "the end of its streams")
     assert etcd("KV/Put", key=b"a").header.revision == 1
 
 
@@ -232,7 +232,7 @@ def test_writes_that_were_reset_still_count(serve):
     etcd = server.grpc()
     server.call(server.store.hold)
     puts = [etcd.stream("KV/Put").send(key=b"a", end=True) for _ in range(3)]
-    eventually(lambda: len(server.store.held) == 3, "the proposals")
+    wait_for(lambda: len(server.store.held) == 3, "the proposals")
     for put in puts:
         put.cancel()
     with pytest.raises(Failed, match="too many requests"):
@@ -244,7 +244,7 @@ def test_an_unfinished_request_times_out_and_a_quiet_watch_does_not(server, etcd
     watch = etcd.responses("Watch/Watch", create_request={"key": b"a"})
     next(watch)
     unfinished = etcd.stream("KV/Put").send(key=b"a")
-    eventually(lambda: server.worker.open_count == 2, "both streams")
+    wait_for(lambda: server.worker.open_count == 2, "both streams")
     server.let_pass(3_600)
     with pytest.raises(Failed, match="not complete after 30 s"):
         next(unfinished)
@@ -257,17 +257,17 @@ def test_an_unfinished_message_of_a_stream_times_out(server, etcd):
     watch = etcd.stream("Watch/Watch")
     message = framed(pb.WatchRequest(create_request={"key": b"a", "filters": [0] * ((2 << 20) - 20)}))
     etcd.send(watch.id, message[:10_000])
-    eventually(lambda: server.worker.bodies_bytes == 10_000, "its start")
+    wait_for(lambda: server.worker.bodies_bytes == 10_000, "its start")
     (exchange,) = server.worker.running
-    eventually(lambda: server.let_pass(0) or exchange._seen_at, "the start of its time")
+    wait_for(lambda: server.let_pass(0) or exchange._seen_at, "the start of its time")
     first_seen_at = exchange._seen_at
     etcd.send(watch.id, message[10_000:] + message[:300_000])
     assert next(watch).created
-    eventually(lambda: server.call(lambda: server.worker.bodies_bytes) == 300_000, "the start of the next")
-    eventually(lambda: server.let_pass(0) or exchange._seen_at, "the start of its time")
+    wait_for(lambda: server.call(lambda: server.worker.bodies_bytes) == 300_000, "the start of the next")
+    wait_for(lambda: server.let_pass(0) or exchange._seen_at, "the start of its time")
     assert exchange._seen_at > first_seen_at
     assert server.worker.bodies_bytes == 300_000
-    eventually(lambda: server.let_pass(31) or not server.worker.bodies_bytes, "the release")
+    wait_for(lambda: server.let_pass(31) or not server.worker.bodies_bytes, "the release")
     with pytest.raises(Failed, match="not complete after 30 s"):
         next(watch)
 
@@ -280,13 +280,13 @@ def test_streams_that_send_ahead_are_slowed_and_not_failed(serve):
     data = framed(pb.WatchRequest(create_request={"key": b"a", "filters": [0] * 100_000})) * count
     server.call(server.store.hold)
     streams = [etcd.stream("Watch/Watch").send(create_request={"key": b"a"}) for _ in range(3)]
-    eventually(lambda: server.store.held, "a wait for the store")
+    wait_for(lambda: server.store.held, "a wait for the store")
     while etcd.h2.remote_settings.initial_window_size == 65_535:
         etcd.read()
     sent = etcd.h2.local_flow_control_window(streams[0].id)
     for stream in streams:
         etcd.send(stream.id, data[:sent])
-    eventually(lambda: server.worker.bodies_bytes == 3 * sent, "full windows")
+    wait_for(lambda: server.worker.bodies_bytes == 3 * sent, "full windows")
     server.let_pass(3_600)
     server.call(server.store.reset)
     for stream in streams:
@@ -301,12 +301,12 @@ def test_a_window_that_never_opens_ends_the_stream_with_a_reason(server):
     next(watch)
     server.put(b"a", value=bytes(100_000))
     answer = etcd.stream("KV/Range").send(key=b"a", end=True)
-    eventually(lambda: server.worker.unread.held_bytes > 130_000, "both answers")
+    wait_for(lambda: server.worker.unread.held_bytes > 130_000, "both answers")
     server.let_pass(31)
     with pytest.raises(Failed, match="14: raftkv: the client read nothing for 30 s"):
         next(watch)
     assert etcd.whole(answer.id).reset == CALM
-    eventually(lambda: server.in_use() == {"connections": 1}, "the release of the answers")
+    wait_for(lambda: server.in_use() == {"connections": 1}, "the release of the answers")
 
 
 def test_a_socket_that_is_never_read_is_closed(server):
@@ -320,16 +320,16 @@ def test_a_socket_that_is_never_read_is_closed(server):
     def is_full():
         return any(connection.output.is_full for connection in server.worker.connections)
 
-    eventually(lambda: server.call(is_full), "a full socket")  # any sooner, it would be closed as idle
+    wait_for(lambda: server.call(is_full), "a full socket")  # any sooner, it would be closed as idle
     assert not server.worker.metrics["connections_dropped_total"]
-    eventually(lambda: server.let_pass(31) or server.worker.metrics["connections_dropped_total"], "its end")
-    eventually(lambda: not server.in_use(), "the release of the answers")
+    wait_for(lambda: server.let_pass(31) or server.worker.metrics["connections_dropped_total"], "its end")
+    wait_for(lambda: not server.in_use(), "the release of the answers")
 
 
 def test_a_client_that_sends_nothing_is_closed_as_idle(server):
     """The server closes a silent connection without counting it as dropped."""
     connection = server.keep(open_socket(server.address))
-    eventually(lambda: server.worker.connections, "the connection")
+    wait_for(lambda: server.worker.connections, "the connection")
     server.let_pass(31)
     assert connection.recv(1) == b""
     assert not server.worker.metrics["connections_dropped_total"]
@@ -344,9 +344,9 @@ def test_the_client_with_the_most_unread_answers_is_dropped(serve, monkeypatch):
         server.put(key, value=random.Random(key).randbytes(1 << 20))
     modest, greedy = server.grpc(), server.grpc()
     answer = modest.stream("KV/Range").send(key=b"a", end=True)
-    eventually(lambda: server.worker.unread.held_bytes, "the first answer")
+    wait_for(lambda: server.worker.unread.held_bytes, "the first answer")
     streams = [greedy.stream("KV/Range").send(key=key, end=True) for key in keys[1:]]
-    eventually(lambda: server.worker.metrics["connections_dropped_total"], "the end of a connection")
+    wait_for(lambda: server.worker.metrics["connections_dropped_total"], "the end of a connection")
     assert len(next(answer).kvs[0].value) == 1 << 20
     with pytest.raises(ConnectionError):
         next(streams[-1])
@@ -369,12 +369,12 @@ def test_large_requests_share_a_limit_that_spares_small_ones(serve):
     hoarder, etcd = server.grpc(), server.grpc()
     for _ in range(2):
         hoarder.send(hoarder.begin(path_of("KV/Put")), bytes(2 << 20))
-    eventually(lambda: server.worker.bodies_bytes == 4 << 20, "the bodies")
+    wait_for(lambda: server.worker.bodies_bytes == 4 << 20, "the bodies")
     with pytest.raises(Failed, match="too many requests"):
         etcd("KV/Put", key=b"a", value=bytes(10_000))
     assert etcd("KV/Put", key=b"a").header.revision == 1
     hoarder.close()
-    eventually(lambda: not server.worker.bodies_bytes, "the release of the bodies")
+    wait_for(lambda: not server.worker.bodies_bytes, "the release of the bodies")
     assert etcd("KV/Put", key=b"a", value=bytes(10_000)).header.revision == 2
 
 

@@ -13,7 +13,7 @@ from raftkv_transport_etcd.services import ranges, selection
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_server.frontend import paging
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 ALL = {"key": b"k", "range_end": b"l"}
 MEMORY_BYTES = 4 << 20
@@ -47,7 +47,7 @@ def stalled_range(server, **fields):
     client = server.grpc(reads=False)
     call = client.stream("KV/Range").send(end=True, **ALL, **fields)
     # The client's first window may still drain an answer that is only just congested.
-    eventually(lambda: unread_bytes(server) > CONGESTED_BYTES + FIRST_WINDOW_BYTES, "a congested answer")
+    wait_for(lambda: unread_bytes(server) > CONGESTED_BYTES + FIRST_WINDOW_BYTES, "a congested answer")
     return call
 
 
@@ -120,7 +120,7 @@ def test_a_range_that_fits_is_read_once_also_after_others_failed(server, etcd, m
     """Answers give their room back when they end, fail or lose their client."""
     monkeypatch.setattr(paging, "PAGE_BYTES", 1)
     stalled_range(server, limit=7).client.close()
-    eventually(lambda: "running" not in server.in_use(), "the end of the abandoned answer")
+    wait_for(lambda: "running" not in server.in_use(), "the end of the abandoned answer")
     monkeypatch.setattr(ranges, "RANGE_BYTES_MAX", MEMORY_BYTES // 2)
     with pytest.raises(Failed, match="3: raftkv: the range has more than 2 GiB; read it in parts"):
         etcd("KV/Range", **ALL)
@@ -210,16 +210,16 @@ def test_only_two_sorts_get_much_memory(server, monkeypatch):
     alone = reads_of_a_sort()
     for _ in range(2):
         server.grpc(reads=False).responses("KV/RangeStream", **by_value)
-    eventually(lambda: unread_bytes(server) > 1 << 20 and len(memory.large_sorts) == 2, "two stalled sorts")
+    wait_for(lambda: unread_bytes(server) > 1 << 20 and len(memory.large_sorts) == 2, "two stalled sorts")
     assert reads_of_a_sort() > 4 * alone
     server.hang_up()
-    eventually(lambda: not memory.large_sorts, "the release of their memory")
+    wait_for(lambda: not memory.large_sorts, "the release of their memory")
 
 
 def test_a_stream_waits_for_its_client(server):
     """It reads no further page meanwhile, and a compaction then ends it with an error."""
     call = server.grpc(reads=False).responses("KV/RangeStream", **ALL)
-    eventually(lambda: unread_bytes(server) > CONGESTED_BYTES + FIRST_WINDOW_BYTES, "a congested stream")
+    wait_for(lambda: unread_bytes(server) > CONGESTED_BYTES + FIRST_WINDOW_BYTES, "a congested stream")
     server.put(b"other")
     server.apply(commands.compact(25))
     assert reads(server) <= 3

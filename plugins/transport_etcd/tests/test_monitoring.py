@@ -10,7 +10,7 @@ from raftkv_transport_etcd.services import health
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core.errors import Unavailable
 from raftkv_server.auth import Administration
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
 
@@ -114,7 +114,7 @@ def test_health_watches_leave_streams_for_callers_with_a_token(serve):
     with pytest.raises(Failed, match="too many requests"):
         next(etcd.responses("Health/Watch"))
     server.hang_up()
-    eventually(lambda: not server.in_use(), "the end of the watches")
+    wait_for(lambda: not server.in_use(), "the end of the watches")
     assert next(server.grpc().responses("Health/Watch")).status == SERVING
 
 

@@ -17,7 +17,7 @@ from raftkv_core.errors import Unavailable
 from raftkv_server.auth import Administration, logins, passwords
 from raftkv_server.auth.tokens import digest_of, make_token
 from raftkv_server.fsm import users
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 from tests.support.waiting import until
 
 FILE_TOKEN = "the-token-of-the-admin"
@@ -38,7 +38,7 @@ def server(serve, monkeypatch, tmp_path):
 def move_names(server, password_hash):
     names = [MovedName("ann", ["app/*"], password_hash=password_hash), MovedName("svc", ["*"])]
     number = server.apply(commands.move_names("etcd", names, 1)).payload
-    eventually(lambda: server.host._transport._access._users.number >= number, "the new names")
+    wait_for(lambda: server.host._transport._access._users.number >= number, "the new names")
 
 
 def log_in(server, password="correct", name="ann"):
@@ -94,7 +94,7 @@ def test_tokens_end_with_their_password(server, is_removed):
         server.apply(commands.name_remove("ann", token_id=bytes.fromhex(tokens(server)[0]["id"])))
     else:
         move_names(server, bcrypt.hashpw(b"new", b"$2b$04$vcYK.0Q5vLQYnqdRnwWow.").decode())
-    eventually(lambda: not works(server, token), "the end of the token")
+    wait_for(lambda: not works(server, token), "the end of the token")
     with pytest.raises(Failed, match="authentication failed"):
         log_in(server)
 
@@ -113,7 +113,7 @@ def test_a_removed_token_does_not_return(server, monkeypatch):
     monkeypatch.setattr(logins, "time", SimpleNamespace(time=lambda: now_s))
     token = log_in(server)
     server.apply(commands.tokens_revoke(person="password login"))
-    eventually(lambda: not works(server, token), "the end of the token")
+    wait_for(lambda: not works(server, token), "the end of the token")
     assert works(server, log_in(server))
     with pytest.raises(Failed, match="etcdserver: invalid auth token"):
         server.grpc(token=token)("KV/Range", key=b"app/a")
@@ -228,6 +228,6 @@ def test_a_member_that_lags_takes_a_new_password(server, monkeypatch):
 
     monkeypatch.setattr(server.store, "names", answer_no_follower)
     server.apply(commands.name_add("other"))
-    eventually(is_stuck.is_set, "the worker's next request")
+    wait_for(is_stuck.is_set, "the worker's next request")
     server.apply(commands.move_names("etcd", [MovedName("new", password_hash=HASH)], 1))
     assert log_in(server, name="new")

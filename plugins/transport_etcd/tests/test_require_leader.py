@@ -7,7 +7,7 @@ from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_core.errors import Unavailable, node_stopping
 from raftkv_core.values import LeaderState
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 HAS_LEADER = "hasleader", "true"
 NO_LEADER = "14: etcdserver: no leader"
@@ -67,7 +67,7 @@ def test_waiting_calls_end_when_the_node_is_cut_off(server, etcd, method):
     etcd("Lock/Lock", name=b"x", lease=2)
     call = etcd.stream(method, HAS_LEADER).send(**CALLS[method], end=method == "Lock/Lock")
     etcd.flush()
-    eventually(lambda: server.store.leader_monitor()._guards, "the wait")
+    wait_for(lambda: server.store.leader_monitor()._guards, "the wait")
     set_state(server, LeaderState.ELECTION)
     assert server.call(lambda: len(server.store.leader_monitor()._guards)) == 1
     set_state(server, LeaderState.CUT_OFF)

@@ -12,7 +12,7 @@ from plugins.transport_etcd.tests.clients import Failed
 from plugins.transport_etcd.tests.hosting import METHODS, ROUTES, serving
 from raftkv_core import commands
 from raftkv_server.auth import Administration
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 EVERYBODY, ANY_NAME, READER, WRITER, OWNER, ADMIN = range(6)
 """Each level includes the levels before it."""
@@ -236,7 +236,7 @@ def test_only_a_failed_login_is_a_refusal_in_the_audit_log(teams):
     client("Auth/Authenticate", name="owner", password=teams.tokens["owner"])
     with pytest.raises(Failed):
         client("Auth/Authenticate", name="owner", password="guess")
-    (refused,) = eventually(lambda: [each for each in audited if each["event"] == "refused"], "the refusal")
+    (refused,) = wait_for(lambda: [each for each in audited if each["event"] == "refused"], "the refusal")
     assert (refused["reason"], refused["address"]) == ("unknown token", "127.0.0.1")
 
 
@@ -248,7 +248,7 @@ def test_snapshots_are_audited(teams):
     def events():
         return {(each["event"], each.get("name")) for each in [*teams.server.store.audited]}
 
-    eventually(lambda: {("backup_request", "boss"), ("refused", "owner")} <= events(), "both events")
+    wait_for(lambda: {("backup_request", "boss"), ("refused", "owner")} <= events(), "both events")
 
 
 def test_callers_see_only_their_own(teams):
@@ -281,7 +281,7 @@ def test_a_withdrawn_right_ends_what_depends_on_it(teams):
     for each in (observed, waiting):
         with pytest.raises(Failed, match=DENIED[1]):
             next(each)
-    eventually(lambda: teams.server.store.record(event.kv.key) is None, "the removal of the claim")
+    wait_for(lambda: teams.server.store.record(event.kv.key) is None, "the removal of the claim")
     assert next(kept).events[0].kv.key == event.kv.key
     teams.remove("reader")
     teams.server.put(b"other")
@@ -310,7 +310,7 @@ def test_a_node_that_is_cut_off_refuses_names(teams):
     row = Row("KV/Range", READER, {"key": b"app/a", "serializable": True})
     teams.server.call(lambda: setattr(teams.server.store, "is_cut_off", True))
     owner = teams.client("owner")
-    assert eventually(lambda: refusal(owner, row), "a refusal")[0] == 14
+    assert wait_for(lambda: refusal(owner, row), "a refusal")[0] == 14
     assert refusal(teams.client("token file"), row) is None
 
 

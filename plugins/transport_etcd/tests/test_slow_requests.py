@@ -8,7 +8,7 @@ from raftkv_transport_etcd.calls import routes
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_server._util.slow_log import SlowLog
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 
 def test_slow_calls_are_logged_except_waits(server, etcd, monkeypatch):
@@ -20,7 +20,7 @@ def test_slow_calls_are_logged_except_waits(server, etcd, monkeypatch):
     etcd("KV/Put", key=b"a", value=b"hidden")
     with pytest.raises(Failed):
         etcd("KV/Put", key=b"a", value=b"hidden", lease=2)
-    eventually(lambda: len(lines) >= 2, "both lines")
+    wait_for(lambda: len(lines) >= 2, "both lines")
     put = "/etcdserverpb.KV/Put"
     assert [(line["operation"], line["outcome"]) for line in lines] == [(put, "ok"), (put, "not_applied")]
     assert "hidden" not in str(lines)

@@ -13,7 +13,7 @@ from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_server.auth import Administration
 from raftkv_testing.transport import open_socket
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 FOLDER = Path(__file__).parents[2] / "transport_http_falcon" / "tests"
 CERTIFICATE, CLIENTS = str(FOLDER / "certificate.pem"), str(FOLDER / "client_certificate.pem")
@@ -87,7 +87,7 @@ def test_a_handshake_counts_as_a_connection_and_times_out(serve):
     """Clients that never finish the handshake cannot hold unlimited sockets."""
     server = serve(**TLS, connections_max=1, request_timeout_s=1.0)
     silent = server.keep(open_socket(server.address))
-    eventually(
+    wait_for(
         lambda: server.keep(open_socket(server.address)) and server.worker.metrics["connections_refused_total"],
         "a refusal",
     )

@@ -17,7 +17,7 @@ from raftkv_core.values import LeaderState
 from raftkv_server._util.guards import Guard
 from raftkv_server.auth import Administration
 from raftkv_server.reads import pacing
-from raftkv_testing.transport.kit import eventually
+from raftkv_testing.waiting import wait_for
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -151,9 +151,9 @@ def test_an_ended_watch_leaves_nothing_to_collect(serve):
     gc.disable()
     try:
         watch_id = create(stream, key=b"red/a").watch_id
-        eventually(lambda: left() - before, "the watch's wait")
+        wait_for(lambda: left() - before, "the watch's wait")
         assert next(stream.send(cancel_request={"watch_id": watch_id})).canceled
-        eventually(lambda: not left() - before, "the end of the watch")
+        wait_for(lambda: not left() - before, "the end of the watch")
     finally:
         gc.enable()
 
@@ -326,7 +326,7 @@ def test_only_a_stream_that_needs_a_leader_ends_without_one(serve):
     server.put(b"a")
     with pytest.raises(Failed, match="14: raftkv: no quorum"):
         next(patient)
-    eventually(lambda: server.in_use() == {"connections": 1}, "the end of the watches")
+    wait_for(lambda: server.in_use() == {"connections": 1}, "the end of the watches")
 
 
 def test_a_watch_from_a_negative_revision_is_cancelled(etcd):
@@ -352,7 +352,7 @@ def await_polls(monkeypatch):
 
     def wait(count=1):
         due.extend(range(count))
-        eventually(lambda: not due, "polls")
+        wait_for(lambda: not due, "polls")
 
     monkeypatch.setattr(idle_watches, "POLL_INTERVAL_S", 0.002)
     monkeypatch.setattr(idle_watches.IdleWatches, "_poll", counted)

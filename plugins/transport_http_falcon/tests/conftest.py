@@ -301,9 +301,3 @@ def gunicorn(tmp_path: Path) -> Iterator[Callable[..., Gunicorn]]:
             return made
 
         yield make
-
-
-@pytest.fixture
-def eventually() -> Callable[..., Any]:
-    """`eventually(condition, "what")` waits until it holds."""
-    return wait_for

@@ -19,6 +19,7 @@ from raftkv_transport_http_falcon.serving.routes import route_labels
 from plugins.transport_http_falcon.tests.conftest import read_all
 from raftkv_core.hookspecs import hookimpl
 from raftkv_core.registry import PluginEntryPoint, Registry
+from raftkv_testing.waiting import wait_for
 from tools.docs.examples import blocks, commands
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/reference/http-api.md"
@@ -166,13 +167,13 @@ class TestFalconFeatures:
             b"set-cookie: b=2",
         ]
 
-    def test_a_body_is_read_and_a_callback_runs(self, served: Any, eventually: Any) -> None:
+    def test_a_body_is_read_and_a_callback_runs(self, served: Any) -> None:
         """`get_media` and `schedule` work, and HEAD keeps the length that the route states."""
         assert served.request("POST", "/features/a", b"[1]", {"Content-Type": "application/json"}).json() == [1]
-        eventually(lambda: Features.happened == ["scheduled"], "the callback")
+        wait_for(lambda: Features.happened == ["scheduled"], "the callback")
         assert served.request("HEAD", "/features/a").headers["content-length"] == "5"
 
-    def test_events_flow_until_the_client_leaves(self, served: Any, eventually: Any) -> None:
+    def test_events_flow_until_the_client_leaves(self, served: Any) -> None:
         """The generator is then closed."""
         with served.connect() as connection:
             connection.sendall(b"GET /features/events HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
@@ -180,7 +181,7 @@ class TestFalconFeatures:
             while b"data: hello" not in received:
                 received += connection.recv(65_536) or pytest.fail("the stream ended early")
         assert b"content-type: text/event-stream" in received
-        eventually(lambda: Features.happened == ["ended"], "the end of the generator")
+        wait_for(lambda: Features.happened == ["ended"], "the end of the generator")
 
     def test_a_stream_that_fails_is_cut_off(self, served: Any) -> None:
         """The client sees that the last chunk is missing."""

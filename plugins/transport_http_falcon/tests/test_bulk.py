@@ -16,6 +16,7 @@ from plugins.transport_http_falcon.tests.imports import load
 from raftkv_core import commands
 from raftkv_core.errors import Overloaded, Unavailable
 from raftkv_testing.deployment import DEADLINE_S
+from raftkv_testing.waiting import wait_for
 
 
 def export(server: Endpoint, query: str = "") -> tuple[list[Any], Any]:
@@ -117,7 +118,7 @@ class TestExport:
 
     @pytest.mark.parametrize("version", [b"1.1", b"1.0"])
     @pytest.mark.parametrize("event", ["half-closed at once", "half-closed later", "the node stops"])
-    def test_it_ends_whole(self, serve: Callable[..., Any], eventually: Any, version: bytes, event: str) -> None:
+    def test_it_ends_whole(self, serve: Callable[..., Any], version: bytes, event: str) -> None:
         """A client that closes its sending side gets the whole export, and so does one whose node stops."""
         served = serve(page_bytes_max=1 << 20)
         served.call(lambda: served.store.set_up(**{f"k{number:03}": b"v" * 100_000 for number in range(100)}))
@@ -129,7 +130,7 @@ class TestExport:
             connection.sendall(b"GET /v1/export HTTP/%b\r\nHost: localhost\r\n\r\n" % version)
             if event == "half-closed at once":
                 connection.shutdown(socket.SHUT_WR)
-            eventually(lambda: for_each(lambda each: each.output.is_full) == [True], "a full buffer")
+            wait_for(lambda: for_each(lambda each: each.output.is_full) == [True], "a full buffer")
             if event == "half-closed later":
                 connection.shutdown(socket.SHUT_WR)
             elif event == "the node stops":
@@ -322,7 +323,7 @@ def sender(serve: Callable[..., Any]) -> Iterator[Callable[..., tuple[Any, Sende
 
 
 class TestPace:
-    def test_a_fast_client_is_held_back(self, sender: Callable[..., Any], eventually: Callable[..., Any]) -> None:
+    def test_a_fast_client_is_held_back(self, sender: Callable[..., Any]) -> None:
         """While the store is busy, the node stops reading from the client, and no data is lost."""
         served, client = sender()
         served.call(served.store.hold)
@@ -330,7 +331,7 @@ class TestPace:
         while client.sent != before:  # the kernel takes a little more after each look
             before = client.sent
             client.send_until_full(64 << 20)
-            eventually(lambda: served.store.held, "a transaction")
+            wait_for(lambda: served.store.held, "a transaction")
         assert client.sent < 32 << 20
         assert len(served.store.held) == 1, "one transaction at a time"
         served.call(served.store.release)
@@ -349,34 +350,32 @@ class TestPace:
         problem = json.loads(answer.partition(b"\r\n\r\n")[2])
         assert (problem["code"], problem["line"], problem["written"]) == ("body_timeout", 3, 2)
 
-    def test_waiting_for_the_store_is_no_silence(
-        self, sender: Callable[..., Any], eventually: Callable[..., Any]
-    ) -> None:
+    def test_waiting_for_the_store_is_no_silence(self, sender: Callable[..., Any]) -> None:
         """A client that is held back for longer than `body_timeout_s` is not refused."""
         served, client = sender()
         served.call(served.store.hold)
         client.send(b"".join(line(number) for number in range(600)))  # one is under way, and the next is full
-        eventually(lambda: served.store.held, "a transaction")
+        wait_for(lambda: served.store.held, "a transaction")
         later = served.loop.time() + 1_000
         served.call(lambda: [connection.expire(later) for connection in served.state.connections])
         served.call(served.store.release)
         client.socket.sendall(b"0\r\n\r\n")
         assert client.socket.recv(65536).startswith(b"HTTP/1.1 200 ")
 
-    def test_half_a_line_is_none(self, sender: Callable[..., Any], eventually: Callable[..., Any]) -> None:
+    def test_half_a_line_is_none(self, sender: Callable[..., Any]) -> None:
         """If the client disconnects, only complete lines are written, and the next import has a free place."""
         served, client = sender()
         client.send(line(1) + b'{"key":"k2","value":"1"}')
         client.socket.shutdown(socket.SHUT_WR)
         assert read_all(client.socket).startswith(b"HTTP/1.1 400 ")
         assert [served.store.value(key) for key in (b"k000001", b"k2")] == [b"v", None]
-        eventually(lambda: served.connections() == 0, "the end of the connection")
+        wait_for(lambda: served.connections() == 0, "the end of the connection")
 
-    def test_too_many_at_once(self, serve: Callable[..., Any], eventually: Callable[..., Any]) -> None:
+    def test_too_many_at_once(self, serve: Callable[..., Any]) -> None:
         """Imports take memory, so a worker refuses the ninth with a retryable error. Other writes continue."""
         served = serve()
         senders = [Sender(served) for _ in range(8)]
-        eventually(lambda: served.connections() == 8, "eight loads")
+        wait_for(lambda: served.connections() == 8, "eight loads")
         load(served, line(1)).assert_problem(429, "overloaded")
         assert served.request("PUT", "/v1/kv/a", b"1").status == 204
         for each in senders:

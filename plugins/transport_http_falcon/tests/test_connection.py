@@ -355,7 +355,7 @@ class TestBodies:
             assert served.raw(b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + head) == b""
         assert served.store.commands == []
 
-    def test_all_bodies_together_are_bounded(self, serve: Callable[..., Any], eventually: Callable[..., Any]) -> None:
+    def test_all_bodies_together_are_bounded(self, serve: Callable[..., Any]) -> None:
         """Many unfinished bodies cannot fill the memory. When they are gone, there is room again."""
         served = serve(body_bytes_max=2 << 20, bodies_bytes_max=4 << 20)
         head = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Content-Length: 2097152\r\n\r\n"
@@ -363,14 +363,14 @@ class TestBodies:
         try:
             for connection in held:
                 connection.sendall(head)
-            eventually(lambda: served.state.bodies_bytes == 4 << 20, "both reservations")
+            wait_for(lambda: served.state.bodies_bytes == 4 << 20, "both reservations")
             assert_refused(served.raw(head), 503, "overloaded")
         finally:
             for connection in held:
                 connection.close()
-        eventually(lambda: served.state.bodies_bytes == 0, "the room")
+        wait_for(lambda: served.state.bodies_bytes == 0, "the room")
         assert served.request("PUT", "/v1/kv/a", b"x" * 1_000_000).status == 204
-        eventually(lambda: served.state.bodies_bytes == 0, "the room of a whole one")
+        wait_for(lambda: served.state.bodies_bytes == 0, "the room of a whole one")
 
     def test_strangers_take_no_room(self, serve: Callable[..., Any], tmp_path: Path) -> None:
         """Requests without a token are refused before their body, and bodies of health checks are not read, so
@@ -488,9 +488,7 @@ class TestConnections:
 
     @pytest.mark.parametrize("end", [b"", b"Connection: close\r\n"])
     @pytest.mark.long
-    def test_a_slow_reader_of_tls_is_waited_for(
-        self, serve: Callable[..., Any], eventually: Callable[..., Any], end: bytes
-    ) -> None:
+    def test_a_slow_reader_of_tls_is_waited_for(self, serve: Callable[..., Any], end: bytes) -> None:
         """The connection does not count as idle while the client reads."""
         served = serve(tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE, keepalive_s=0.05, page_bytes_max=16 << 20)
         served.call(lambda: served.store.set_up(**{f"k{number:02d}": b"v" * (1 << 20) for number in range(16)}))
@@ -501,7 +499,7 @@ class TestConnections:
             def waits() -> list[bool]:
                 return [each.output.is_full for each in served.state.connections]
 
-            eventually(lambda: served.call(waits) == [True], "an answer that waits")
+            wait_for(lambda: served.call(waits) == [True], "an answer that waits")
             response = http.client.HTTPResponse(connection)
             response.begin()
             assert len(json.loads(response.read())["rows"]) == 16
@@ -536,9 +534,7 @@ class TestConnections:
                 served.call(end_timeouts)
         assert len(json.loads(body)["rows"]) == 6
 
-    def test_pipelining_without_reading_is_bounded(
-        self, serve: Callable[..., Any], eventually: Callable[..., Any]
-    ) -> None:
+    def test_pipelining_without_reading_is_bounded(self, serve: Callable[..., Any]) -> None:
         """A client that sends requests but never reads is disconnected, and uses little memory until then."""
         served = serve(write_timeout_s=0.3)
         served.request("PUT", "/v1/kv/a", b"v" * 1_000_000)
@@ -550,15 +546,15 @@ class TestConnections:
                     connection.sendall((b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + b"\r\n") * 100)
             except (TimeoutError, ConnectionResetError, BrokenPipeError):
                 pass
-            eventually(lambda: served.connections() == 0, "the cut")
+            wait_for(lambda: served.connections() == 0, "the cut")
         reads = sum(1 for what, _ in served.store.asked if what == "get")
         assert reads < 50
         assert_goes_on(served)
 
-    def test_a_write_whose_connection_was_reset_is_dropped(self, served: Any, eventually: Callable[..., Any]) -> None:
+    def test_a_write_whose_connection_was_reset_is_dropped(self, served: Any) -> None:
         """The client sends it and leaves while the worker is busy."""
         connection = served.connect()
-        eventually(lambda: served.state.connections, "the connection")
+        wait_for(lambda: served.state.connections, "the connection")
 
         def give_up() -> None:
             with connection:
@@ -566,7 +562,7 @@ class TestConnections:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
         served.call(give_up)
-        eventually(lambda: served.connections() == 0, "its end")
+        wait_for(lambda: served.connections() == 0, "its end")
         assert served.store.commands == []
 
     def test_a_connection_that_waited_long_gets_only_a_read(self, served: Any, monkeypatch: Any) -> None:
@@ -581,7 +577,7 @@ class TestConnections:
 
     @pytest.mark.parametrize(("closes", "statuses"), [(False, [404, 204]), (True, [404, 503])])
     def test_a_write_that_waited_long_in_a_pipeline_needs_an_open_connection(
-        self, served: Any, eventually: Callable[..., Any], monkeypatch: Any, closes: bool, statuses: list[int]
+        self, served: Any, monkeypatch: Any, closes: bool, statuses: list[int]
     ) -> None:
         """A client that has closed may have given up, and written something newer elsewhere."""
         monkeypatch.setattr("raftkv_transport_http_falcon.connections.connection.PAUSE_MIN_S", -1.0)
@@ -589,7 +585,7 @@ class TestConnections:
         with served.connect() as connection:
             write = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Connection: close\r\nContent-Length: 20000\r\n\r\n"
             connection.sendall(b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + b"\r\n" + write + bytes(20_000))
-            eventually(lambda: served.store.held and any(each._queue for each in served.state.connections), "both")
+            wait_for(lambda: served.store.held and any(each._queue for each in served.state.connections), "both")
             if closes:
                 connection.shutdown(socket.SHUT_WR)
             served.call(served.store.release)
@@ -630,9 +626,7 @@ class TestConnections:
             [(status, headers, _body)] = answers(received)
             assert (status, headers["connection"]) == (200, "close")
 
-    def test_a_read_ends_with_its_client(
-        self, serve: Callable[..., Any], eventually: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    def test_a_read_ends_with_its_client(self, serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
         """A read is cancelled when its client disconnects. Half-closed clients get their answer, and writes
         continue."""
         monkeypatch.setattr(connection_module, "_PROBE_INTERVAL_S", 0.05)
@@ -644,27 +638,25 @@ class TestConnections:
             for number, request in enumerate((*requests, requests[1])):
                 connection = waiting if number == len(requests) else served.connect()
                 connection.sendall(request + HOST + b"\r\n")
-                eventually(lambda: len(served.store.held) == number + 1, "the request")  # noqa: B023
+                wait_for(lambda: len(served.store.held) == number + 1, "the request")  # noqa: B023
                 if connection is waiting:
                     connection.shutdown(socket.SHUT_WR)
                 else:
                     connection.close()
-            eventually(lambda: [each.cancelled() for each in served.store.held[:2]] == [True, True], "their end")
+            wait_for(lambda: [each.cancelled() for each in served.store.held[:2]] == [True, True], "their end")
             assert not any(each.cancelled() for each in served.store.held[2:])
             response = http.client.HTTPResponse(waiting)
             served.call(lambda: served.store.release(reverse=True))
             response.begin()
             assert (response.status, response.read()) == (200, b"1")
-        eventually(lambda: served.store.record(b"a") is None, "the write")
+        wait_for(lambda: served.store.record(b"a") is None, "the write")
 
     def test_websocket_is_refused_as_a_path(self, served: Any) -> None:
         """The server supports no upgrades."""
         offer = b"Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: x\r\nSec-WebSocket-Version: 13\r\n"
         assert answers(served.raw(b"GET /ws HTTP/1.1\r\n" + HOST + offer + b"\r\n"))[0][0] == 404
 
-    def test_a_client_that_was_gone_at_once(
-        self, served: Any, eventually: Callable[..., Any], caplog: pytest.LogCaptureFixture
-    ) -> None:
+    def test_a_client_that_was_gone_at_once(self, served: Any, caplog: pytest.LogCaptureFixture) -> None:
         """Port checks connect and reset. They leave no open file and no log message."""
         assert_goes_on(served)  # the loop opens a spare file with its first connection
         files = len(list(Path("/proc/self/fd").iterdir()))
@@ -672,11 +664,11 @@ class TestConnections:
             with served.connect() as connection:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         assert_goes_on(served)
-        eventually(lambda: len(list(Path("/proc/self/fd").iterdir())) <= files, "the files")
+        wait_for(lambda: len(list(Path("/proc/self/fd").iterdir())) <= files, "the files")
         assert not caplog.records
 
     @pytest.mark.long
-    def test_silence_before_tls(self, serve: Callable[..., Any], eventually: Callable[..., Any]) -> None:
+    def test_silence_before_tls(self, serve: Callable[..., Any]) -> None:
         """A connection counts before its TLS handshake, and closes in time without one."""
         tls = {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE}
         served = serve(**tls, connections_max=5, header_timeout_s=2.0)
@@ -689,19 +681,19 @@ class TestConnections:
 
         with ExitStack() as held:
             silent = [held.enter_context(served.connect()) for _ in range(100)]
-            eventually(lambda: served.connections() > 5, "the silent ones")
+            wait_for(lambda: served.connections() > 5, "the silent ones")
             assert served.connections() < 100
             for each in silent:
                 assert read_all(each) == b""
-        eventually(lambda: served.connections() == 0, "the room")
+        wait_for(lambda: served.connections() == 0, "the room")
         assert ask().startswith(b"HTTP/1.1 200")
 
-    def test_too_many_connections(self, serve: Callable[..., Any], eventually: Callable[..., Any]) -> None:
+    def test_too_many_connections(self, serve: Callable[..., Any]) -> None:
         """Above the limit, connections are answered 503 at once. When others have closed, there is room again."""
         served = serve(connections_max=5)
         held = [served.connect() for _ in range(5)]
         try:
-            eventually(lambda: served.connections() == 5, "five connections")
+            wait_for(lambda: served.connections() == 5, "five connections")
             with served.connect() as connection:
                 received = b""
                 while part := connection.recv(65_536):
@@ -711,21 +703,21 @@ class TestConnections:
         finally:
             for connection in held:
                 connection.close()
-        eventually(lambda: served.connections() == 0, "the room")
+        wait_for(lambda: served.connections() == 0, "the room")
         assert_goes_on(served)
 
     @pytest.mark.long
-    def test_a_thousand_idle_connections(self, serve: Callable[..., Any], eventually: Callable[..., Any]) -> None:
+    def test_a_thousand_idle_connections(self, serve: Callable[..., Any]) -> None:
         """They fill the worker, but only block it while they are open."""
         served = serve(header_timeout_s=60.0)
         held = [served.connect() for _ in range(1_000)]
         try:
-            eventually(lambda: served.connections() >= 1_000, "all connections")
+            wait_for(lambda: served.connections() >= 1_000, "all connections")
             assert served.get("/livez").status == 503
         finally:
             for connection in held:
                 connection.close()
-        eventually(lambda: served.connections() == 0, "the room")
+        wait_for(lambda: served.connections() == 0, "the room")
         assert_goes_on(served)
 
 

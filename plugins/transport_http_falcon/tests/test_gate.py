@@ -11,6 +11,7 @@ import pytest
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
 from raftkv_server.auth.token_files import TokenFile
+from raftkv_testing.waiting import wait_for
 
 OPEN = {"/livez", "/readyz", "/health"}
 
@@ -55,7 +56,7 @@ def test_a_token_opens_them(protected: Any, credential: str) -> None:
 
 
 def test_a_withdrawn_token_gets_nothing_more(
-    serve: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., Any]
+    serve: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client that waits for changes or a lock is refused when its token is removed, and holds no lock."""
     monkeypatch.setattr(TokenFile, "CHECK_INTERVAL_S", 0.0)
@@ -68,16 +69,16 @@ def test_a_withdrawn_token_gets_nothing_more(
     monkeypatch.setattr(served.store, "watch", lambda *args, **kw: watches.append(args) or watch(*args, **kw))
     with ThreadPoolExecutor() as pool:
         lock = pool.submit(served.request, "POST", "/v1/locks/job?wait_s=600&ttl_s=600", None, removed)
-        eventually(lambda: served.get("/v1/locks/job", **stays).json()["waiting"], "the wait for the lock")
+        wait_for(lambda: served.get("/v1/locks/job", **stays).json()["waiting"], "the wait for the lock")
         known = len(watches)
         changes = pool.submit(served.request, "GET", "/v1/changes?prefix=secret&wait_s=60", None, removed)
-        eventually(lambda: len(watches) > known, "the wait for changes")
+        wait_for(lambda: len(watches) > known, "the wait for changes")
         file.write_text("stays")
         served.request("PUT", "/v1/kv/secret", b"new", stays)
         assert served.request("DELETE", f"/v1/locks/job?lease={lease}", headers=stays).status == 204
         for answer in (lock.result(), changes.result()):
             answer.assert_problem(401, "unauthorized")
-    eventually(lambda: served.get("/v1/locks/job", **stays).json()["holders"] == [], "the removal of the claim")
+    wait_for(lambda: served.get("/v1/locks/job", **stays).json()["holders"] == [], "the removal of the claim")
 
 
 class TestBrowsers:

@@ -19,9 +19,10 @@ import pytest
 
 from plugins.transport_http_falcon.tests.conftest import CERTIFICATE
 from raftkv_testing.deployment import Deployment
+from raftkv_testing.waiting import wait_for
+from tests.support.commands import RAFTKV
 
 Start = Callable[..., Any]
-Eventually = Callable[..., Any]
 
 
 def count(server: Any, path: str) -> float:
@@ -82,31 +83,31 @@ def test_no_environment_variable_decides(gunicorn: Start, tmp_path: Path) -> Non
 
 
 @pytest.mark.long
-def test_a_dead_worker_is_replaced(gunicorn: Start, eventually: Eventually) -> None:
+def test_a_dead_worker_is_replaced(gunicorn: Start) -> None:
     """After kill -9 of a worker, another one answers, and the counters continue."""
     server = gunicorn()
     for _ in range(5):
         server.request("PUT", "/v1/kv/a", b"1")
-    eventually(lambda: count(server, "/v1/kv/{key}") == 5, "the counts")
+    wait_for(lambda: count(server, "/v1/kv/{key}") == 5, "the counts")
     victim = workers(server)[0]
     victim.kill()
-    eventually(lambda: [worker.pid for worker in workers(server) if worker.pid != victim.pid], "a new worker")
+    wait_for(lambda: [worker.pid for worker in workers(server) if worker.pid != victim.pid], "a new worker")
     server.wait_ready()
     assert count(server, "/v1/kv/{key}") == 5
 
 
 @pytest.mark.long
-def test_workers_count_together(gunicorn: Start, eventually: Eventually) -> None:
+def test_workers_count_together(gunicorn: Start) -> None:
     """/metrics of each worker shows the sum."""
     server = gunicorn(workers=2)
-    eventually(lambda: len(workers(server)) == 2, "both workers")
+    wait_for(lambda: len(workers(server)) == 2, "both workers")
     for _ in range(40):
         server.get("/version")
-    eventually(lambda: count(server, "/version") == 40, "the sum")
+    wait_for(lambda: count(server, "/version") == 40, "the sum")
 
 
 @pytest.mark.long
-def test_connections_are_dealt_out(gunicorn: Start, eventually: Eventually) -> None:
+def test_connections_are_dealt_out(gunicorn: Start) -> None:
     """Each worker gets a share of many connections. Those waiting for a dead worker get its successor."""
     server = gunicorn(workers=2, header_timeout_s=60.0)
     connections = [server.connect() for _ in range(40)]
@@ -117,7 +118,7 @@ def test_connections_are_dealt_out(gunicorn: Start, eventually: Eventually) -> N
             for worker in workers(server)
         ]
 
-    eventually(lambda: sum(shares()) == 40, "all connections")
+    wait_for(lambda: sum(shares()) == 40, "all connections")
     assert min(shares()) > 5
     for connection in connections:
         connection.close()
@@ -133,13 +134,13 @@ def test_connections_are_dealt_out(gunicorn: Start, eventually: Eventually) -> N
     assert all(answer.startswith(b"HTTP/1.1 200") for answer in answers)
 
 
-def replace_each(server: Any, eventually: Eventually) -> None:
+def replace_each(server: Any) -> None:
     """Kill one worker after the other, each once the previous one has a successor."""
     for victim in workers(server):
         others = len(workers(server))
         victim.kill()
-        eventually(lambda: victim.pid not in {each.pid for each in workers(server)}, "the end of a worker")  # noqa: B023
-        eventually(lambda: len(workers(server)) == others, "its successor")  # noqa: B023
+        wait_for(lambda: victim.pid not in {each.pid for each in workers(server)}, "the end of a worker")  # noqa: B023
+        wait_for(lambda: len(workers(server)) == others, "its successor")  # noqa: B023
 
 
 def assert_all_are_answered(server: Any) -> None:
@@ -153,43 +154,43 @@ def assert_all_are_answered(server: Any) -> None:
 
 
 @pytest.mark.long
-def test_every_socket_is_served_after_a_reload(gunicorn: Start, eventually: Eventually) -> None:
+def test_every_socket_is_served_after_a_reload(gunicorn: Start) -> None:
     """After SIGHUP, for example for a new certificate, successors of dead workers take over the free sockets."""
     server = gunicorn(workers=2)
-    eventually(lambda: len(workers(server)) == 2, "both workers")
+    wait_for(lambda: len(workers(server)) == 2, "both workers")
     before = {each.pid for each in workers(server)}
     server.process.send_signal(signal.SIGHUP)
-    eventually(lambda: len(workers(server)) == 2 and not before & {each.pid for each in workers(server)}, "new ones")
-    replace_each(server, eventually)
+    wait_for(lambda: len(workers(server)) == 2 and not before & {each.pid for each in workers(server)}, "new ones")
+    replace_each(server)
     assert_all_are_answered(server)
 
 
 @pytest.mark.long
-def test_fewer_workers_leave_no_socket_behind(gunicorn: Start, eventually: Eventually) -> None:
+def test_fewer_workers_leave_no_socket_behind(gunicorn: Start) -> None:
     """SIGTTOU removes a worker with its socket, and SIGTTIN adds one with a new socket."""
     server = gunicorn(workers=2)
-    eventually(lambda: len(workers(server)) == 2, "both workers")
+    wait_for(lambda: len(workers(server)) == 2, "both workers")
     server.process.send_signal(signal.SIGTTOU)
-    eventually(lambda: len(workers(server)) == 1, "one worker")
+    wait_for(lambda: len(workers(server)) == 1, "one worker")
     assert_all_are_answered(server)
     server.process.send_signal(signal.SIGTTIN)
-    eventually(lambda: len(workers(server)) == 2, "two workers")
-    replace_each(server, eventually)
+    wait_for(lambda: len(workers(server)) == 2, "two workers")
+    replace_each(server)
     assert_all_are_answered(server)
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
 @pytest.mark.long
-def test_no_worker_outlives_its_master(gunicorn: Start, eventually: Eventually, number: signal.Signals) -> None:
+def test_no_worker_outlives_its_master(gunicorn: Start, number: signal.Signals) -> None:
     """After kill -9 of the master, all workers end, even stopped ones, and the ports are free."""
     server = gunicorn(workers=2)
-    eventually(lambda: len(workers(server)) == 2, "both workers")
+    wait_for(lambda: len(workers(server)) == 2, "both workers")
     processes = workers(server)
     if number is signal.SIGSTOP:
         processes[0].send_signal(signal.SIGSTOP)
     server.process.kill()
     server.process.wait()
-    eventually(lambda: not any(process.is_running() for process in processes), "the end of the workers")
+    wait_for(lambda: not any(process.is_running() for process in processes), "the end of the workers")
     with socket.socket() as again:
         again.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         again.bind(("127.0.0.1", server.port))
@@ -219,7 +220,7 @@ class TestStopping:
         assert "Traceback" not in server.output()
 
     @pytest.mark.long
-    def test_who_waits_for_a_lock_does_not_hold_it_up(self, gunicorn: Start, eventually: Eventually) -> None:
+    def test_who_waits_for_a_lock_does_not_hold_it_up(self, gunicorn: Start) -> None:
         """A stop sends waiting clients to another node at once."""
         server = gunicorn(graceful_timeout_s=3_600.0)
 
@@ -234,7 +235,7 @@ class TestStopping:
             ask(first, b"POST /v1/locks/a?ttl_s=600")
             assert first.recv(65536).startswith(b"HTTP/1.1 200")
             ask(second, b"POST /v1/locks/a?wait_s=3000")
-            eventually(somebody_waits, "the second claim waits")
+            wait_for(somebody_waits, "the second claim waits")
             assert server.stop() == 0
             assert second.recv(65536).startswith(b"HTTP/1.1 503")
         assert "Traceback" not in server.output()
@@ -266,7 +267,7 @@ class TestTls:
                 received += part
             return received
 
-    def test_requests_over_tls(self, gunicorn: Start, eventually: Eventually) -> None:
+    def test_requests_over_tls(self, gunicorn: Start) -> None:
         """Both listeners use TLS, and do not answer plain HTTP."""
         server = gunicorn(wait=False, tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE)
         context = ssl.create_default_context(cafile=CERTIFICATE)
@@ -277,11 +278,11 @@ class TestTls:
             except ConnectionRefusedError:
                 return b""
 
-        assert eventually(answer, "an answer").startswith(b"HTTP/1.1 204")
+        assert wait_for(answer, "an answer").startswith(b"HTTP/1.1 204")
         assert server.raw(b"GET /livez HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n") == b""
 
     @pytest.mark.long
-    def test_client_certificates(self, gunicorn: Start, eventually: Eventually) -> None:
+    def test_client_certificates(self, gunicorn: Start) -> None:
         """With `tls_client_ca_file`, clients without a certificate of that CA are refused."""
         server = gunicorn(
             wait=False, tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE, tls_client_ca_file=CERTIFICATE
@@ -296,10 +297,10 @@ class TestTls:
             except (ssl.SSLError, ConnectionError) as error:
                 return f"turned away: {error}"
 
-        assert "turned away" in eventually(outcome, "a refusal")
+        assert "turned away" in wait_for(outcome, "a refusal")
         context.load_cert_chain(CERTIFICATE)
         assert outcome().startswith("HTTP/1.1 204")
-        command = [sys.executable, "-m", "raftkv_server.cli", "get", "a", "--ca-file", CERTIFICATE]
+        command = [*RAFTKV, "get", "a", "--ca-file", CERTIFICATE]
         command += ["--url", f"https://localhost:{server.port}"]
         environ = {**os.environ, "RAFTKV_CERT_FILE": CERTIFICATE}
         assert subprocess.run(command, env=environ, stdout=subprocess.PIPE, check=True).stdout == b"x" * 300_000
@@ -386,33 +387,33 @@ def test_hooks_of_a_config_file_run_beside_ours(gunicorn: Start, tmp_path: Path)
 
 
 @pytest.mark.long
-def test_user_signals_harm_no_process(tmp_path: Path, eventually: Eventually) -> None:
+def test_user_signals_harm_no_process(tmp_path: Path) -> None:
     """After SIGUSR1 and SIGUSR2 to every process of a node, the same processes serve."""
     with Deployment(tmp_path, storage="memory").started() as node:
         pids = {node.process.pid, *node.pids()}
         for pid in pids:
             os.kill(pid, signal.SIGUSR1)
             os.kill(pid, signal.SIGUSR2)
-        eventually(lambda: "SIGUSR2 is ignored" in node.output(), "the master's warning")
+        wait_for(lambda: "SIGUSR2 is ignored" in node.output(), "the master's warning")
         assert node.request("PUT", "/v1/kv/a", b"1").status == 204
         assert node.process.poll() is None
         assert pids <= {node.process.pid, *node.pids()}
 
 
 @pytest.mark.long
-def test_a_worker_that_cannot_boot_stops_the_master(gunicorn: Start, tmp_path: Path, eventually: Eventually) -> None:
+def test_a_worker_that_cannot_boot_stops_the_master(gunicorn: Start, tmp_path: Path) -> None:
     """The master exits instead of forking new workers without end."""
     (file := tmp_path / "gunicorn.conf.py").write_text(
         "import atexit, os\ndef post_fork(server, worker):\n    atexit.register(os.write, 2, b'flushed')\n    1 / 0"
     )
     server = gunicorn(gunicorn_config_file=str(file), wait=False)
-    eventually(lambda: server.process.poll() == 1, "the master's exit")
+    wait_for(lambda: server.process.poll() == 1, "the master's exit")
     assert "ZeroDivisionError" in server.output()
     assert "flushed" in server.output()  # a log on a pipe relies on an exit handler
 
 
 @pytest.mark.long
-def test_a_replacement_that_cannot_boot_is_retried(gunicorn: Start, tmp_path: Path, eventually: Eventually) -> None:
+def test_a_replacement_that_cannot_boot_is_retried(gunicorn: Start, tmp_path: Path) -> None:
     """A hook or middleware that fails for a while does not stop a running node, even if it leaves a thread."""
     (needed := tmp_path / "needed").touch()
     (file := tmp_path / "gunicorn.conf.py").write_text(
@@ -425,7 +426,7 @@ def test_a_replacement_that_cannot_boot_is_retried(gunicorn: Start, tmp_path: Pa
     server = gunicorn(gunicorn_config_file=str(file))
     needed.unlink()
     workers(server)[0].kill()
-    eventually(lambda: "FileNotFoundError" in server.output(), "the failed boot")
+    wait_for(lambda: "FileNotFoundError" in server.output(), "the failed boot")
     needed.touch()
     server.wait_ready()
     assert server.stop() == 0

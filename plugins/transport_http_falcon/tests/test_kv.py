@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
@@ -15,6 +14,7 @@ from plugins.transport_http_falcon.tests.bad_requests import BAD_READS
 from raftkv_core import commands
 from raftkv_core.commands import Outcome
 from raftkv_core.errors import Overloaded
+from raftkv_testing.waiting import wait_for
 
 
 def test_a_value_comes_back_as_it_was_put(served: Any) -> None:
@@ -342,7 +342,7 @@ def test_other_methods_are_405(served: Any) -> None:
     assert answer.count(b"content-length") == 1
 
 
-def test_an_answered_request_leaves_nothing_to_collect(served: Any, eventually: Callable[..., Any]) -> None:
+def test_an_answered_request_leaves_nothing_to_collect(served: Any) -> None:
     """A request's memory is freed at once, because large bodies must not wait for the garbage collector."""
 
     def left() -> list[Exchange]:
@@ -364,7 +364,7 @@ def test_an_answered_request_leaves_nothing_to_collect(served: Any, eventually: 
         served.get("/nowhere")
         with mock.patch.object(served.store, "propose", refuse):
             assert served.request("PUT", "/v1/kv/a", b"2").status == 429
-        eventually(lambda: left() == before, "the end of every exchange")
+        wait_for(lambda: left() == before, "the end of every exchange")
     finally:
         gc.enable()
 

@@ -16,6 +16,7 @@ from raftkv_core import commands
 from raftkv_core.values import raise_for_status
 from raftkv_testing.deployment import Deployment
 from raftkv_testing.http_app import HttpApp
+from raftkv_testing.waiting import wait_for
 from tools.docs.check import ROOT
 
 LARGE = bytes(900_000)
@@ -240,14 +241,14 @@ def test_watches_and_exports_stream(serve: Any) -> None:
     assert b"streamed" in export.body
 
 
-def test_a_cancelled_request_reaches_process_response(serve: Any, eventually: Any) -> None:
+def test_a_cancelled_request_reaches_process_response(serve: Any) -> None:
     """When a waiting client disconnects, middleware sees status 499."""
     served = serve(recorder := Recorder())
     assert served.request("POST", "/v1/locks/a?ttl_s=600", b"").status == 200
     with served.connect() as connection:
         connection.sendall(b"POST /v1/locks/a?wait_s=60 HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
-        eventually(lambda: recorder.calls.count("a request") == 2, "the second request")
-    eventually(lambda: recorder.calls[-1] == "a 499 False", "process_response")
+        wait_for(lambda: recorder.calls.count("a request") == 2, "the second request")
+    wait_for(lambda: recorder.calls[-1] == "a 499 False", "process_response")
 
 
 class Orders:

@@ -20,6 +20,7 @@ from plugins.transport_http_falcon.tests.conftest import (
 )
 from raftkv_server.frontend import tls_failures
 from raftkv_server.frontend.tls_failures import LOG_INTERVAL_S, FailureLog
+from raftkv_testing.waiting import wait_for
 from tests.support.certificates import Authority
 
 REQUEST = b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
@@ -44,7 +45,6 @@ def ask(served: Any, context: ssl.SSLContext) -> bytes:
 )
 def test_a_refused_client_gets_an_alert(
     serve: Callable[..., Any],
-    eventually: Any,
     caplog: Any,
     monkeypatch: Any,
     version: Any,
@@ -63,7 +63,7 @@ def test_a_refused_client_gets_an_alert(
     for _ in range(3):
         with pytest.raises(ssl.SSLError, match=alert):
             ask(served, context)
-    eventually(lambda: served.connections() == 0, "the end of the connections")
+    wait_for(lambda: served.connections() == 0, "the end of the connections")
     [line] = caplog.messages
     assert line.startswith("TLS handshake with 127.0.0.1 failed: ")
     assert logged in line
@@ -113,28 +113,28 @@ def test_a_session_does_not_outlast_its_certificate(
     assert ("certificate has expired" in caplog.text) == (version == ssl.TLSVersion.TLSv1_2)
 
 
-def test_a_valid_certificate_is_served_in_silence(serve: Callable[..., Any], eventually: Any, caplog: Any) -> None:
+def test_a_valid_certificate_is_served_in_silence(serve: Callable[..., Any], caplog: Any) -> None:
     """Port checks that connect, and then close or reset, leave neither a line in the log nor a connection."""
     served = serve(**TLS, tls_client_ca_file=CLIENT_CERTIFICATE, header_timeout_s=3_600.0)
     assert served.raw() == b""
-    eventually(lambda: served.connections() == 0, "the end of the closed one")
+    wait_for(lambda: served.connections() == 0, "the end of the closed one")
     with served.connect() as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        eventually(lambda: served.connections() == 1, "the connection")
-    eventually(lambda: served.connections() == 0, "the end of the reset one")
+        wait_for(lambda: served.connections() == 1, "the connection")
+    wait_for(lambda: served.connections() == 0, "the end of the reset one")
     context = ssl.create_default_context(cafile=CERTIFICATE)
     context.load_cert_chain(CLIENT_CERTIFICATE)
     assert ask(served, context).startswith(b"HTTP/1.1 200")
     assert caplog.messages == []
 
 
-def test_other_mistakes_are_logged(serve: Callable[..., Any], eventually: Any, caplog: Any) -> None:
+def test_other_mistakes_are_logged(serve: Callable[..., Any], caplog: Any) -> None:
     """A client speaks plain HTTP, or does not trust the node."""
     served = serve(**TLS)
     assert not served.raw(REQUEST).startswith(b"HTTP")
     with pytest.raises(ssl.SSLCertVerificationError):
         ask(served, ssl.create_default_context(cafile=CLIENT_CERTIFICATE))
-    eventually(lambda: len(caplog.messages) == 2, "both lines")
+    wait_for(lambda: len(caplog.messages) == 2, "both lines")
     assert "plain HTTP; use https://" in caplog.messages[0]
     assert "alert 'unknown ca'" in caplog.messages[1]
 

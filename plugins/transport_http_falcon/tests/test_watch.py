@@ -224,15 +224,15 @@ def test_a_withdrawn_token_ends_its_watches(
             stream.block()
 
 
-def test_a_watcher_that_leaves_costs_nothing(served: Any, eventually: Callable[..., Any]) -> None:
+def test_a_watcher_that_leaves_costs_nothing(served: Any) -> None:
     """Its task ends at once, even without changes."""
     for _ in range(3):
         with watching(served, "/v1/watch"):
             pass
-    eventually(lambda: served.call(lambda: not served.state.connections and not served.state.tasks), "the end")
+    wait_for(lambda: served.call(lambda: not served.state.connections and not served.state.tasks), "the end")
 
 
-def test_a_watcher_that_never_reads_is_cut_off(serve: Callable[..., Any], eventually: Callable[..., Any]) -> None:
+def test_a_watcher_that_never_reads_is_cut_off(serve: Callable[..., Any]) -> None:
     """Events for it do not pile up in memory."""
     served = serve(write_timeout_s=0.3)
     with served.connect() as connection:
@@ -240,11 +240,11 @@ def test_a_watcher_that_never_reads_is_cut_off(serve: Callable[..., Any], eventu
         connection.sendall(b"GET /v1/watch?after=0 HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
         for _ in range(20):
             served.request("PUT", "/v1/kv/a", b"v" * 1_000_000)
-        eventually(lambda: served.connections() == 0, "the cut")
+        wait_for(lambda: served.connections() == 0, "the cut")
     assert served.get("/livez").status == 200
 
 
-def test_many_who_never_read_share_a_limit(serve: Callable[..., Any], eventually: Callable[..., Any]) -> None:
+def test_many_who_never_read_share_a_limit(serve: Callable[..., Any]) -> None:
     """Of eight different events, four fit. The clients of the others are disconnected, and one that reads stays."""
     served = serve(answers_bytes_max=4 << 20)
     for number in range(8):
@@ -258,13 +258,13 @@ def test_many_who_never_read_share_a_limit(serve: Callable[..., Any], eventually
             peers = {each.transport.get_extra_info("peername") for each in served.state.connections}
             return len(peers) == 9 and peers >= {each.getsockname() for each in idle}
 
-        eventually(lambda: served.call(are_open), "the connections")
+        wait_for(lambda: served.call(are_open), "the connections")
         for connection in served.state.connections:
             connection.transport.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_SNDBUF, 4_096)
         for number, connection in enumerate(idle):
             connection.setsockopt(SOL_SOCKET, SO_RCVBUF, 4_096)
             connection.sendall(b"GET /v1/watch?after=0&prefix=a%d HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % number)
-        eventually(lambda: served.connections() <= 5, "the limit")
+        wait_for(lambda: served.connections() <= 5, "the limit")
         served.request("PUT", "/v1/kv/b", b"")
         assert stream.event()[1]["key"] == "b"
         assert served.call(lambda: len(served.state.unread.behind)) == 4

@@ -26,6 +26,7 @@ from raftkv_client.errors import Lost
 from raftkv_client.steps.leases import Hold, clock
 from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import DEADLINE_S, wait_for
+from tests.support.commands import RAFTKV
 
 WAITING = "touch $0; while [ ! -e $0.end ]; do sleep 0.01; done"
 """A command that says by a file that it runs, and waits for another one."""
@@ -209,7 +210,7 @@ def test_jobs_in_the_background_keep_the_lock(run: Run, served: Any, tmp_path: P
 def test_a_command_dies_with_raftkv(served: Any, tmp_path: Path, work: str) -> None:
     """If `raftkv lock` is killed, nothing renews the lock, so all processes of the command are killed."""
     words = ["lock", "a", "--url", f"http://127.0.0.1:{served.port}", "--", "sh", "-c", f"setsid {work}job & wait"]
-    process = subprocess.Popen([sys.executable, "-m", "raftkv_server.cli", *words])
+    process = subprocess.Popen([*RAFTKV, *words])
     wait_for((tmp_path / "job").exists, "the command runs")
     process.kill()
     process.wait()

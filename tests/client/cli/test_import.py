@@ -21,8 +21,9 @@ from raftkv_core import limits
 from raftkv_core.errors import InvalidRequest
 from raftkv_server.cli import main
 from raftkv_server.cli.errors import ExitCode
-from raftkv_testing.deployment import free_ports, wait_for
+from raftkv_testing.deployment import wait_for
 from tests.client.cli.contents import stored
+from tests.support.real_etcd import real_etcd
 
 PRUNE = ("import", "--prefix", "app/", "--prune")
 
@@ -269,28 +270,16 @@ def test_moving_from_a_live_etcd(run: Run, db: Client, tmp_path: Path) -> None:
     """The manual's recipe copies every key exactly, except those with a lease; a snapshot is named as one."""
     recipe = "etcdctl --command-timeout 10m get '' --prefix -w json > etcd.json"
     assert f"$ {recipe}\n" in (Path(__file__).parents[3] / "docs/use/import-export.md").read_text("utf-8")
-    url, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
-    command = ["etcd", "--data-dir", "etcd", "--listen-client-urls", url, "--advertise-client-urls", url]
-    command += [
-        "--listen-peer-urls",
-        peer,
-        "--initial-advertise-peer-urls",
-        peer,
-        f"--initial-cluster=default={peer}",
-    ]
 
     def shell(line: str, *, check: bool = True) -> subprocess.CompletedProcess[str]:
         script = f"export ETCDCTL_API=3 ETCDCTL_ENDPOINTS={url}; {line}"
         return subprocess.run(["sh", "-ec", script], cwd=tmp_path, capture_output=True, text=True, check=check)
 
-    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.DEVNULL) as etcd:
-        try:
-            wait_for(lambda: shell("etcdctl put /app/colour blue", check=False).returncode == 0, "etcd")
-            shell(r"""etcdctl put empty ''; printf '\377\000' | etcdctl put "$(printf '\376')" """)
-            shell(f"etcdctl put alive 1 --lease {shell('etcdctl lease grant 600').stdout.split()[1]}")
-            shell(f"{recipe}; etcdctl snapshot save snapshot.db")
-        finally:
-            etcd.kill()
+    with real_etcd(tmp_path / "etcd") as url:
+        wait_for(lambda: shell("etcdctl put /app/colour blue", check=False).returncode == 0, "etcd")
+        shell(r"""etcdctl put empty ''; printf '\377\000' | etcdctl put "$(printf '\376')" """)
+        shell(f"etcdctl put alive 1 --lease {shell('etcdctl lease grant 600').stdout.split()[1]}")
+        shell(f"{recipe}; etcdctl snapshot save snapshot.db")
     assert run("import", str(tmp_path / "etcd.json")).stdout == b"3 added, 0 changed, 0 unchanged, revision 1\n"
     assert stored(db) == {"/app/colour": b"blue", "empty": b"", "\udcfe": b"\xff\0"}
     assert b"it is an etcd snapshot" in run("import", str(tmp_path / "snapshot.db")).stderr

@@ -9,7 +9,6 @@ import re
 import socket
 import ssl
 import subprocess
-import sys
 import threading
 import time
 from codecs import BOM_UTF8
@@ -29,7 +28,7 @@ from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unava
 from raftkv_server.cli import main
 from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import wait_for
-from tests.support.commands import run_here
+from tests.support.commands import RAFTKV, run_here
 
 
 def test_put_get_delete(run: Run) -> None:
@@ -506,7 +505,7 @@ def test_an_import_counts_the_keys_that_it_skips(run: Run) -> None:
 def test_a_full_disk_is_not_blamed_on_the_node(run: Run, served: Any, words: tuple[str, ...]) -> None:
     """The error is the system's, in one line; raw output and printed text end alike."""
     with Path("/dev/full").open("wb") as full:
-        command = [sys.executable, "-m", "raftkv_server.cli", *words, "--url", f"http://127.0.0.1:{served.port}"]
+        command = [*RAFTKV, *words, "--url", f"http://127.0.0.1:{served.port}"]
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, check=False)
     assert done.returncode == ExitCode.ERROR
     assert re.fullmatch(rb"raftkv: .*No space left on device\n", done.stderr)

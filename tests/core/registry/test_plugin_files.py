@@ -16,6 +16,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.cli import main
 from raftkv_testing.deployment import Deployment, wait_for
 from raftkv_testing.ports import free_ports
+from tests.support.options import section, set_options
 from tools.docs.check import ROOT
 
 PLUGIN = """
@@ -129,9 +130,9 @@ def test_every_process_of_a_node_finds_it(tmp_path: Path) -> None:
     node = Deployment(tmp_path, storage="mine")
     shutil.copy(ROOT / "docs/examples/raftkv-transport-lines/raftkv_transport_lines.py", tmp_path / "lines.py")
     (tmp_path / "lines.py").write_text((tmp_path / "lines.py").read_text().replace("raftkv_transport_lines", "lines"))
-    text = node.config.read_text().replace('use = ["http"]', 'use = ["http", "lines"]')
-    lines = f'[transport.lines]\nbind = "127.0.0.1:{free_ports(1)[0]}"\nworkers = 1'
-    configured(tmp_path, f'plugins = ["my_plugin.py", "lines.py"]\n{text}{lines}', PLUGIN + ROUTE)
+    lines = section("transport.lines", bind=f"127.0.0.1:{free_ports(1)[0]}", workers=1)
+    set_options(node, {"plugins": ["my_plugin.py", "lines.py"], "transport.use": ["http", "lines"], **lines})
+    (tmp_path / "my_plugin.py").write_text(PLUGIN + ROUTE)
     with node.started():
         assert node.status()["storage"] == "mine"
         assert node.request("PUT", "/v1/kv/a", b"1").status == 204

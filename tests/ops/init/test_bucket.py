@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
@@ -20,7 +19,7 @@ from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_http_port
 from tests.ops.init.folders import init
 from tests.support.admin_env import read_admin_env
-from tests.support.commands import run_here
+from tests.support.commands import RAFTKV, run_here
 from tests.support.machines import PATIENT
 
 pytestmark = pytest.mark.long
@@ -32,7 +31,7 @@ ADDRESS = "s3://bucket/prod"
 def serving(folder: Path) -> Iterator[Callable[..., bytes]]:
     """Run a trial's node, and yield a function that runs commands as its admin."""
     admin = read_admin_env(folder)
-    command = [sys.executable, "-m", "raftkv_server.cli", "serve", str(folder / "node1/raftkv.toml")]
+    command = [*RAFTKV, "serve", str(folder / "node1/raftkv.toml")]
     with subprocess.Popen(command, env=os.environ | PATIENT | admin) as node:
         try:
             wait_for(lambda: run_here("ls", environ=admin).returncode == 0, "the node")

@@ -16,10 +16,11 @@ import pytest
 
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 from tests.ops.init.folders import mounted, objects
-from tests.support.apiserver import Apiserver, real_etcd
+from tests.support.apiserver import Apiserver
 from tests.support.commands import said_here
 from tests.support.containers import Image
 from tests.support.machines import PATIENT, Machine, empty_machines
+from tests.support.real_etcd import real_etcd
 from tools.docs.check import ROOT
 
 BACKUP = ROOT / "tests/released/format-5/backup"

@@ -9,7 +9,6 @@ import shutil
 import signal
 import struct
 import subprocess
-import sys
 import termios
 import time
 import urllib.error
@@ -30,6 +29,7 @@ from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_http_port
 from raftkv_testing.registry import registry_of
 from tests.server.process.import_counter import COUNTS_IMPORTS
+from tests.support.commands import RAFTKV, raftkv
 from tests.support.screen import Screen
 from tools.testing.needs import PLUGINS
 
@@ -40,7 +40,7 @@ class Up:
     def __init__(self, root: Path, *options: str, stdout: int | None = None) -> None:
         self.root = root
         self.output = root.with_suffix(".out")
-        command = [sys.executable, "-m", "raftkv_server.cli", "up", "--data-dir", str(root), *options]
+        command = [*RAFTKV, "up", "--data-dir", str(root), *options]
         with self.output.open("ab") as output:
             self.process = subprocess.Popen(command, stdout=stdout or output)
 
@@ -180,8 +180,7 @@ def test_a_second_up_is_refused_and_a_kill_leaves_nobody(up: Callable[..., Up]) 
     """A folder has one run at a time. After kill -9 of the run, its node is gone and the next run continues."""
     running = up("--storage", "memory")
     running.said(r"^node1: ready")
-    command = [sys.executable, "-m", "raftkv_server.cli", "up", "--data-dir", str(running.root)]
-    second = subprocess.run(command, check=False, capture_output=True, text=True)
+    second = raftkv("up", "--data-dir", str(running.root))
     assert second.returncode == 3
     assert f"in use by process {running.process.pid};" in second.stderr
     [node] = psutil.Process(running.process.pid).children()
@@ -200,7 +199,7 @@ def test_serve_starts_a_node_of_up_by_hand(up: Callable[..., Up]) -> None:
     first.said(r"^node1: ready")
     assert first.end() == 0
     file = first.root / "node1" / "raftkv.toml"
-    command = [sys.executable, "-m", "raftkv_server.cli", "serve", str(file)]
+    command = [*RAFTKV, "serve", str(file)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as serve:
         try:
             assert serve.stderr is not None
@@ -380,8 +379,7 @@ def test_a_cluster_begins_with_a_backup(up: Callable[..., Up], tmp_path: Path) -
         assert answer.status == 204
     backup = tmp_path / "monday.backup"
     config = alone.root / "node1" / "raftkv.toml"
-    command = [sys.executable, "-m", "raftkv_server.cli", "backup", str(backup), "--config", str(config)]
-    subprocess.run(command, check=True, capture_output=True)
+    raftkv("backup", str(backup), "--config", str(config), check=True)
     assert alone.end() == 0
     options = ("--fresh", "--storage", "memory", "--http-port", str(port), "--restore")
     refused = up(*options, str(config))
@@ -404,7 +402,7 @@ class LiveUp:
         self._terminal, inner = os.openpty()
         self.resize(width)
         environ = {name: value for name, value in os.environ.items() if name not in {"COLUMNS", "LINES", "NO_COLOR"}}
-        command = [sys.executable, "-m", "raftkv_server.cli", "up", "--data-dir", str(root), *options]
+        command = [*RAFTKV, "up", "--data-dir", str(root), *options]
         self.process = subprocess.Popen(
             command, stdin=inner, stdout=inner, stderr=inner, env={**environ, "TERM": "xterm"}, start_new_session=True
         )

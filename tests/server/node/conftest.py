@@ -62,12 +62,6 @@ def run() -> Run:
     return lambda work: asyncio.run(asyncio.wait_for(work, TIMEOUT_S))
 
 
-@pytest.fixture
-def eventually() -> Callable[[Callable[[], object]], Coroutine[Any, Any, None]]:
-    """`await eventually(condition)` returns once it is true; `run` supplies the timeout."""
-    return until
-
-
 class Tape:
     """Makes log entries, as a leader would."""
 

@@ -11,6 +11,7 @@ from raftkv_core.errors import Compacted, InvalidRequest
 from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.rates.messages import Use
 from tests.server.node.conftest import Run
+from tests.support.waiting import until
 
 URLS = ["http://127.0.0.1:2379"]
 
@@ -32,7 +33,7 @@ def test_answers_bring_the_standing(run: Run, connected: Any) -> None:
     run(work())
 
 
-def test_client_urls_raise_the_format_only_when_advertised(run: Run, connected: Any, eventually: Any) -> None:
+def test_client_urls_raise_the_format_only_when_advertised(run: Run, connected: Any) -> None:
     """Until then an upgrade can be undone. Reports about space leave the URLs alone."""
 
     async def work() -> None:
@@ -44,7 +45,7 @@ def test_client_urls_raise_the_format_only_when_advertised(run: Run, connected: 
             with pytest.raises(InvalidRequest, match="printable"):
                 await store.advertise("etcd", ["http://a\n"])
             await store.advertise("etcd", URLS)
-            await eventually(lambda: machine.state.form == 4)
+            await until(lambda: machine.state.form == 4)
             await node.parts.proposer.propose(commands.report("node1", [1, 3, 4, 5], low_space=False), 60.0)
             assert machine.members["node1"].urls == {"etcd": tuple(URLS)}
             assert await store.client_urls("etcd") == {"node1": URLS}
@@ -53,7 +54,7 @@ def test_client_urls_raise_the_format_only_when_advertised(run: Run, connected: 
 
 
 def test_client_urls_wait_for_older_members_and_end_with_their_transport(
-    run: Run, start_node: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch
+    run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing is proposed while a member cannot read it. After a restart without the transport they are withdrawn."""
 
@@ -63,21 +64,19 @@ def test_client_urls_wait_for_older_members_and_end_with_their_transport(
             with monkeypatch.context() as older:
                 older.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3))
                 node.parts.writes.space.poll()
-                await eventually(lambda: "node1" in machine.members and 4 not in machine.members["node1"].formats)
+                await until(lambda: "node1" in machine.members and 4 not in machine.members["node1"].formats)
                 await node.store.advertise("etcd", URLS)
                 await node.store.propose(commands.put(b"a", b""))
                 assert machine.state.form == 2
             node.parts.writes.space.poll()
-            await eventually(lambda: machine.members["node1"].urls)
+            await until(lambda: machine.members["node1"].urls)
         async with start_node() as node:
-            await eventually(lambda: not node.parts.machine.members["node1"].urls)
+            await until(lambda: not node.parts.machine.members["node1"].urls)
 
     run(work())
 
 
-def test_older_members_get_no_prefixes(
-    run: Run, start_node: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_older_members_get_no_prefixes(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """They would show them to every user who may monitor."""
 
     async def work() -> None:
@@ -88,7 +87,7 @@ def test_older_members_get_no_prefixes(
             monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3, 4, 5))
             node.parts.writes.space.poll()
             members = node.parts.machine.members
-            await eventually(lambda: "node1" in members and 6 not in members["node1"].formats)
+            await until(lambda: "node1" in members and 6 not in members["node1"].formats)
             assert node.parts.status.examined()["usage"][0][2] == {"": [1, 2, 3]}
 
     run(work())

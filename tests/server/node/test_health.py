@@ -31,6 +31,7 @@ from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.incidents import WINDOW_S
 from raftkv_server.tls.monitor import TlsMonitor
 from tests.support.certificates import Authority
+from tests.support.waiting import until
 
 Findings = dict[tuple[str, str], str]
 """The summaries by check and severity, without notes."""
@@ -63,7 +64,7 @@ def in_other_words(status: Any) -> Any:
 
 
 @pytest.fixture
-def examine(tmp_path: Path, logger: Any, run: Any, eventually: Any) -> Examine:
+def examine(tmp_path: Path, logger: Any, run: Any) -> Examine:
     """`examine(toml, stage)` starts a node, awaits `stage(parts)`, and returns the findings. They must not depend
     on the node's words, and must be the same for an older release."""
 
@@ -73,11 +74,11 @@ def examine(tmp_path: Path, logger: Any, run: Any, eventually: Any) -> Examine:
             node = NodeRuntime(config, Registry.discover(), data, logger=logger)
             await node.start()
             try:
-                await eventually(lambda: not node.parts.status.reasons())
+                await until(lambda: not node.parts.status.reasons())
                 if stage is not None:
                     await stage(node.parts)
                 # A sync that is under way would be a finding on a slow machine.
-                await eventually(lambda: not node.parts.engine.status().figures["waiting_s"])
+                await until(lambda: not node.parts.engine.status().figures["waiting_s"])
                 statuses, members = await node.parts.store.statuses(), await node.parts.store.members()
                 found = judged(statuses, members)
                 assert judged({"node1": as_released(statuses["node1"])}, members) == found

@@ -15,6 +15,7 @@ from raftkv_server.node.health.monitor import HealthMonitor
 from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.health.verdict import Facts, judge
 from raftkv_server.node.survey import ask_members
+from tests.support.waiting import until
 
 
 def sample(role="follower", *, leader="a", term=1, commit=9, last=9, applied=None, figures=(), voters=3, **more):
@@ -83,7 +84,7 @@ def test_flapping_impairment_is_logged_once_a_minute():
     assert (logger.warning.call_count, logger.info.call_count) == (2, 2)
 
 
-def test_member_without_entries_ends_waits_and_stays_ready(run, start_node, layout, eventually, monkeypatch):
+def test_member_without_entries_ends_waits_and_stays_ready(run, start_node, layout, monkeypatch):
     """Workers learn the verdict and its end. The status and the report for other members name it."""
     impairment = judge(Facts(no_entries_s=5))
 
@@ -94,7 +95,7 @@ def test_member_without_entries_ends_waits_and_stays_ready(run, start_node, layo
             monitor = store.leader_monitor()
             with monkeypatch.context() as patched:
                 patched.setattr("raftkv_server.node.health.monitor.judge", lambda _facts: impairment)
-                await eventually(lambda: monitor.impairment == "no_entries")
+                await until(lambda: monitor.impairment == "no_entries")
                 status = await store.status()
                 with pytest.raises(Unavailable, match="receives no entries"):
                     monitor.raise_if_cut_off()

@@ -24,6 +24,7 @@ from raftkv_server.node.join import Joiner, find_member
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.ports import free_ports
+from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 CERTIFICATE = Path(__file__).parents[3] / "plugins" / "transport_http_falcon" / "tests" / "certificate.pem"
@@ -124,7 +125,6 @@ def test_a_node_that_was_fed_and_does_not_count_asks_again(
     config_of: Any,
     logger: Any,
     tmp_path: Path,
-    eventually: Any,
     start_node: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -151,13 +151,13 @@ def test_a_node_that_was_fed_and_does_not_count_asks_again(
             stream = await other.parts.node_machine.snapshot()
             await node.parts.node_machine.restore(stream.chunks())
             await stream.close()
-            await eventually(lambda: member.requests)
+            await until(lambda: member.requests)
             cluster_id = other.parts.machine.cluster_id.hex()
         asked = len(member.requests)
         async with started(config):
-            await eventually(lambda: len(member.requests) > asked)
+            await until(lambda: len(member.requests) > asked)
             member.answers[:] = [JOINED.replace(CLUSTER.encode(), cluster_id.encode())]
-            await eventually(lambda: logger.said("is a member now"))
+            await until(lambda: logger.said("is a member now"))
         asked = len(member.requests)
         logger.lines.clear()
         async with started(config):
@@ -204,7 +204,7 @@ def test_a_member_that_dies_over_its_answer_is_not_waited_for(
 
 
 def test_a_proxy_that_hangs_up_is_asked_again(
-    config_of: Any, logger: Any, tmp_path: Path, eventually: Any, monkeypatch: pytest.MonkeyPatch
+    config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A proxy hangs up at once while the member behind it is down. The test uses the nodes' event loop, which treats
     a write to such a connection as a bug.
@@ -216,7 +216,7 @@ def test_a_proxy_that_hangs_up_is_asked_again(
         reader, writer = await connect(*address, **options)
         connected.append(writer)
         if len(connected) == 1:
-            await eventually(reader.exception)
+            await until(reader.exception)
             await asyncio.sleep(0)
         return reader, writer
 
@@ -250,7 +250,6 @@ def test_a_node_whose_admission_was_lost_asks_again(
     config_of: Any,
     logger: Any,
     tmp_path: Path,
-    eventually: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A leader may die while only the newcomer has the entry that adds it, and the next leader knows nothing of that
@@ -275,10 +274,10 @@ def test_a_node_whose_admission_was_lost_asks_again(
             engine._received("node1", Append(5, 1, 0, 0, 0, [Entry(1, 5, EntryKind.CONFIG, members)]))
             assert "node4" in [each.node_id for each in engine.members()]
             asked = len(member.requests)
-            await eventually(lambda: len(member.requests) > asked + 2)
+            await until(lambda: len(member.requests) > asked + 2)
             assert data.joining_file.exists()
             engine._received("node1", Append(5, 2, 1, 5, 1, []))
-            await eventually(lambda: not data.joining_file.exists())
+            await until(lambda: not data.joining_file.exists())
             await node.stop()
         await member.close()
 
@@ -314,7 +313,7 @@ def test_a_listener_without_its_node_may_be_a_member(
 
 
 def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
-    run: Run, config_of: Any, logger: Any, tmp_path: Path, eventually: Any, monkeypatch: pytest.MonkeyPatch
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So of two such nodes that start together, at least one sees the other."""
     monkeypatch.setattr(runtime, "ANNOUNCE_S", 0.0)
@@ -327,7 +326,7 @@ def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
             data.ask_to_begin()
             node = NodeRuntime(config, Registry.discover(), data, logger=logger)
             starting = asyncio.ensure_future(node.start(listening.set))
-            await eventually(lambda: member.requests)
+            await until(lambda: member.requests)
             assert listening.is_set()
             assert [each.node_id for each in await node.store.members()] == ["node4"]
             starting.cancel()
@@ -397,7 +396,7 @@ def test_another_cluster_is_not_joined_by_mistake(run: Run, config_of: Any, logg
     run(work())
 
 
-def test_nothing_listens_yet(run: Run, config_of: Any, logger: Any, tmp_path: Path, eventually: Any) -> None:
+def test_nothing_listens_yet(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
     """The node waits for a member that is still starting."""
 
     async def work() -> None:
@@ -407,7 +406,7 @@ def test_nothing_listens_yet(run: Run, config_of: Any, logger: Any, tmp_path: Pa
         config = joining(config_of(tmp_path), address)
         with DataDirectory.open(config, environ={}) as data:
             asking = asyncio.ensure_future(Joiner(config, data, logger).run())
-            await eventually(lambda: logger.said("not let in yet"))
+            await until(lambda: logger.said("not let in yet"))
             asking.cancel()
             await asyncio.gather(asking, return_exceptions=True)
 
@@ -467,7 +466,6 @@ def test_the_option_that_is_wrong_is_named(
     config_of: Any,
     logger: Any,
     tmp_path: Path,
-    eventually: Any,
     speaks_tls: bool,
     answer: bytes,
     option: str,
@@ -481,7 +479,7 @@ def test_the_option_that_is_wrong_is_named(
         config = joining(config_of(tmp_path), await member.start(tls if speaks_tls else None))
         with DataDirectory.open(config, environ={}) as data:
             asking = asyncio.ensure_future(Joiner(config, data, logger).run())
-            await eventually(lambda: any(option in str(fields) for _level, _event, fields in logger.lines))
+            await until(lambda: any(option in str(fields) for _level, _event, fields in logger.lines))
             asking.cancel()
             await asyncio.gather(asking, return_exceptions=True)
         await member.close()

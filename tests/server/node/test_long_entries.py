@@ -13,6 +13,7 @@ from raftkv_core.commands import Status
 from raftkv_core.errors import StorageError
 from tests.server.node.conftest import Run, Tape
 from tests.server.node.machine_bench import Bench, feed
+from tests.support.waiting import until
 
 KEYS = [b"many/%04d" % number for number in range(1_000)]
 LOAD = commands.txn([], commands.op_puts(KEYS, KEYS))
@@ -170,7 +171,7 @@ def test_an_entry_of_many_ordinary_transactions_pauses_too(run: Run, tmp_path: P
     run(work())
 
 
-def test_names_stay_confirmed_during_a_pause(run: Run, start_node: Any, eventually: Any) -> None:
+def test_names_stay_confirmed_during_a_pause(run: Run, start_node: Any) -> None:
     """Otherwise a row of large transactions would lock out every name."""
 
     async def work() -> None:
@@ -180,7 +181,7 @@ def test_names_stay_confirmed_during_a_pause(run: Run, start_node: Any, eventual
             with pytest.MonkeyPatch.context() as slow:
                 slow.setattr(node.parts.machine, "resume", lambda: None)
                 deleted = asyncio.ensure_future(node.store.propose(DELETE))
-                await eventually(lambda: node.parts.machine.steps)
+                await until(lambda: node.parts.machine.steps)
                 assert (await node.store.names()).trusted_until >= trusted_until > 0
             await deleted
 

@@ -17,6 +17,7 @@ from raftkv_core.interfaces.consensus import Entry, EntryKind, Machine, Position
 from raftkv_core.interfaces.storage import Restore
 from raftkv_server.fsm.storage.meta import read_state
 from tests.server.node.machine_bench import Bench, feed
+from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -208,7 +209,7 @@ def test_a_stream_is_installed(run: Run, tmp_path: Path, tape: Any) -> None:
     run(work())
 
 
-def test_waiters_below_a_stream_end_as_unknown(run: Run, tmp_path: Path, tape: Any, eventually: Any) -> None:
+def test_waiters_below_a_stream_end_as_unknown(run: Run, tmp_path: Path, tape: Any) -> None:
     """The stream may or may not contain their entry."""
 
     async def work() -> None:
@@ -216,7 +217,7 @@ def test_waiters_below_a_stream_end_as_unknown(run: Run, tmp_path: Path, tape: A
         bench = Bench(tmp_path)
         bench.apply(type(tape)().genesis())
         waiting = bench.proposer.propose(commands.put(b"a", b"1"), 60.0)
-        await eventually(lambda: bench.submitted)
+        await until(lambda: bench.submitted)
         await asyncio.sleep(0)
         await bench.machine.restore(feed(chunks))
         with pytest.raises(OutcomeUnknown, match="snapshot"):
@@ -339,7 +340,7 @@ def test_a_stream_of_another_history_is_refused(run: Run, tmp_path: Path, tape: 
 
 
 def test_a_stop_while_a_stream_takes_the_stores_place(
-    run: Run, tmp_path: Path, tape: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch
+    run: Run, tmp_path: Path, tape: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Writes applied to the old store are not committed to the new one, and storage closes only afterwards."""
 
@@ -365,7 +366,7 @@ def test_a_stop_while_a_stream_takes_the_stores_place(
 
         monkeypatch.setattr(bench.storage, "begin_restore", slow)
         restoring = asyncio.ensure_future(bench.machine.restore(feed(chunks)))
-        await eventually(begun.is_set)
+        await until(begun.is_set)
         restoring.cancel()
         closing = asyncio.ensure_future(bench.machine.restored())
         await asyncio.sleep(0)

@@ -14,10 +14,11 @@ from raftkv_core.config import SecuritySettings
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.values import Quota
 from tests.server.node.conftest import Run
+from tests.support.waiting import until
 
 
 def test_a_quota_from_its_upgrade_to_its_warning(
-    run: Run, connected: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Format 5 refuses it with the remedy. Then the node counts it by itself, and warns from exactly 80 %."""
     monkeypatch.setattr("raftkv_server.fsm.quotas.STEP_KEYS", 2)
@@ -40,7 +41,7 @@ def test_a_quota_from_its_upgrade_to_its_warning(
                 await store.propose(c.quota_count(b"r/"))
             await store.propose(c.txn([], [c.op_put(b"r/%d" % number, b"v") for number in range(7)]))
             await store.propose(c.quota_set(b"r/", keys_max=10))
-            await eventually(lambda: not machine.quotas.uncounted)
+            await until(lambda: not machine.quotas.uncounted)
             assert (await store.quotas(), await warnings()) == ([Quota(b"r/", 7, 28, 10, None, False)], [])
             assert await store.usage(b"") == ([(b"r/", 7, 28)], None)
             await store.propose(c.put(b"r/7", b""))

@@ -35,6 +35,7 @@ from raftkv_server.node.storage.log_retention import tail
 from raftkv_server.node.storage.log_trimmer import TRIM_EVERY_ENTRIES
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.python_build import this_python
+from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -107,7 +108,7 @@ def test_genesis_happens_once(run: Run, start_node: Any) -> None:
     run(work())
 
 
-def test_the_status_says_everything(run: Run, start_node: Any, monkeypatch: Any, eventually: Any) -> None:
+def test_the_status_says_everything(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """The status has every field that `/v1/status` shows, with plausible values."""
 
     async def work() -> None:
@@ -115,7 +116,7 @@ def test_the_status_says_everything(run: Run, start_node: Any, monkeypatch: Any,
         async with start_node() as node:
             await put(node, b"a")
             # the node's own report would show as lag until it is synced
-            await eventually(lambda: node.parts.machine.members and not node.parts.proposer.waiting_commands)
+            await until(lambda: node.parts.machine.members and not node.parts.proposer.waiting_commands)
             status = await node.store.status()
             assert status["ready"] is True
             assert status["reasons"] == []
@@ -253,7 +254,7 @@ def test_a_watch_of_a_quiet_range_says_how_far_it_got(run: Run, start_node: Any)
     run(work())
 
 
-def test_ticks_expire_idempotency_keys(run: Run, start_node: Any, monkeypatch: Any, eventually: Any) -> None:
+def test_ticks_expire_idempotency_keys(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """The leader moves the clock while any key is remembered, for the time to live plus one interval."""
 
     async def work() -> None:
@@ -264,19 +265,19 @@ def test_ticks_expire_idempotency_keys(run: Run, start_node: Any, monkeypatch: A
             await node.store.propose(commands.put(b"a", b"1", idempotency_key=b"once"))
             again = await node.store.propose(commands.put(b"a", b"1", idempotency_key=b"once"))
             assert again.replayed
-            await eventually(lambda: not machine.state.dedupe_keys)
+            await until(lambda: not machine.state.dedupe_keys)
             assert machine.state.clock_ms == 1_000 + 100
 
     run(work())
 
 
-def test_overload_is_refused_at_once_and_passes(run: Run, start_node: Any, eventually: Any) -> None:
+def test_overload_is_refused_at_once_and_passes(run: Run, start_node: Any) -> None:
     """Commands beyond the queue's limit are refused, and the accepted ones are applied."""
 
     async def work() -> None:
         async with start_node(limits=LimitSettings(queue_commands=10, request_timeout_s=30.0)) as node:
             # the node's own report would take a place in the queue
-            await eventually(lambda: node.parts.machine.members and not node.parts.proposer.waiting_commands)
+            await until(lambda: node.parts.machine.members and not node.parts.proposer.waiting_commands)
             results = await asyncio.gather(
                 *(node.store.propose(commands.put(b"k%d" % number, b"v")) for number in range(50)),
                 return_exceptions=True,
@@ -289,9 +290,7 @@ def test_overload_is_refused_at_once_and_passes(run: Run, start_node: Any, event
     run(work())
 
 
-def test_without_space_growth_is_refused_until_there_is_some(
-    run: Run, start_node: Any, monkeypatch: Any, eventually: Any
-) -> None:
+def test_without_space_growth_is_refused_until_there_is_some(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """Puts are refused, and the status shows it before any is tried. Deletes pass and history is compacted. Once
     there is room again, puts pass.
     """
@@ -302,24 +301,24 @@ def test_without_space_growth_is_refused_until_there_is_some(
             await put(node, b"a", b"b")
             space = node.parts.writes.space
             monkeypatch.setattr(space, "_free", lambda _directory: 999)
-            await eventually(lambda: space.low)
+            await until(lambda: space.low)
             [alarm] = (await node.store.status())["alarms"]
             assert "node node1 has only 999 bytes of free space" in alarm
             with pytest.raises(NoSpace, match="delete some keys"):
                 await put(node, b"c")
             assert (await node.store.propose(commands.delete(b"a"))).payload == [1, None]
             machine = node.parts.machine
-            await eventually(lambda: machine.compacted == 3)
-            await eventually(lambda: machine.members["node1"].low_space)
+            await until(lambda: machine.compacted == 3)
+            await until(lambda: machine.members["node1"].low_space)
             monkeypatch.setattr(space, "_free", lambda _directory: 1 << 30)
-            await eventually(lambda: not machine.members["node1"].low_space)
+            await until(lambda: not machine.members["node1"].low_space)
             await put(node, b"c")
 
     run(work())
 
 
 def test_a_member_that_takes_its_store_slowly_takes_no_room_that_writes_need(
-    run: Run, start_node: Any, monkeypatch: Any, eventually: Any
+    run: Run, start_node: Any, monkeypatch: Any
 ) -> None:
     """The stream ends instead. Spooled to a file, it would make all members refuse growth for as long as it lasts."""
 
@@ -333,7 +332,7 @@ def test_a_member_that_takes_its_store_slowly_takes_no_room_that_writes_need(
             open_before = node.parts.state.storage.figures()["snapshots_open"]
             stream = await node.parts.node_machine.snapshot()
             await node.store.propose(commands.put(b"meanwhile", b"v"))
-            await eventually(lambda: node.parts.state.storage.figures()["snapshots_open"] == open_before)
+            await until(lambda: node.parts.state.storage.figures()["snapshots_open"] == open_before)
             with pytest.raises(StorageError, match="it would take space that writes need"):
                 [chunk async for chunk in stream.chunks()]
             await stream.close()

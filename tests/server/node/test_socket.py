@@ -37,6 +37,7 @@ from raftkv_server.node import server as server_module
 from raftkv_server.node import store as store_module
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import Layout
+from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -234,7 +235,7 @@ def test_the_socket_is_its_owners_alone(run: Run, start_node: Any, layout: Layou
 
 @pytest.mark.parametrize("what", ["socket", "folder"])
 def test_a_socket_that_is_removed_is_made_anew(
-    run: Run, start_node: Any, layout: Layout, eventually: Any, monkeypatch: Any, what: str
+    run: Run, start_node: Any, layout: Layout, monkeypatch: Any, what: str
 ) -> None:
     """A cleaner of temporary files does not cut later workers off from the node."""
 
@@ -245,7 +246,7 @@ def test_a_socket_that_is_removed_is_made_anew(
             path.unlink()
             if what == "folder":
                 path.parent.rmdir()
-            await eventually(lambda: layout.node_socket().is_socket())
+            await until(lambda: layout.node_socket().is_socket())
             client = NodeClient(layout.node_socket, "node1", pending_max=10)
             await client.start(60.0)
             assert client.node_pid == os.getpid()
@@ -255,14 +256,14 @@ def test_a_socket_that_is_removed_is_made_anew(
     run(work())
 
 
-def test_another_node_is_refused_clearly(run: Run, start_node: Any, layout: Layout, eventually: Any) -> None:
+def test_another_node_is_refused_clearly(run: Run, start_node: Any, layout: Layout) -> None:
     """A worker whose configuration names another node must not read this one's answers."""
 
     async def work() -> None:
         async with start_node():
             client = NodeClient(layout.node_socket, "node9", pending_max=10)
             await client.start(0.2)
-            await eventually(lambda: "no connection yet" not in str(client.unavailable()))
+            await until(lambda: "no connection yet" not in str(client.unavailable()))
             with pytest.raises(Unavailable, match="this is node node1, not node9"):
                 await client.propose(b"")
             await client.close()
@@ -357,7 +358,7 @@ def test_who_does_not_say_hello_is_closed(run: Run, start_node: Any, layout: Lay
     run(work())
 
 
-def test_sent_and_then_disconnected_is_unknown(run: Run, connected: Any, monkeypatch: Any, eventually: Any) -> None:
+def test_sent_and_then_disconnected_is_unknown(run: Run, connected: Any, monkeypatch: Any) -> None:
     """The node may have proposed the command; only one that was never sent is certainly not applied."""
 
     async def work() -> None:
@@ -365,7 +366,7 @@ def test_sent_and_then_disconnected_is_unknown(run: Run, connected: Any, monkeyp
             hang(node, monkeypatch)
             waiting = asyncio.ensure_future(store.propose(commands.put(b"a", b"1")))
             await store.status()  # the put has left by then; a command that waits may also be the node's own
-            await eventually(lambda: node.parts.proposer.waiting_commands)
+            await until(lambda: node.parts.proposer.waiting_commands)
             cut(node)
             with pytest.raises(OutcomeUnknown, match="after the command was sent"):
                 await waiting
@@ -409,13 +410,13 @@ def test_a_read_that_was_cut_off_may_be_repeated(run: Run, connected: Any, monke
     run(work())
 
 
-def test_who_can_ask_another_node_does_not_wait_for_this_one(run: Run, connected: Any, eventually: Any) -> None:
+def test_who_can_ask_another_node_does_not_wait_for_this_one(run: Run, connected: Any) -> None:
     """A node that is down sends no updates, and may stay down for long."""
 
     async def work() -> None:
         async with connected() as (node, store):
             waiting = asyncio.ensure_future(anext(store.watch(0, is_patient=False)))
-            await eventually(lambda: bool(node.parts.state.watched.ranges))
+            await until(lambda: bool(node.parts.state.watched.ranges))
             cut(node)
             for waits in (waiting, store._client.news.reached(1)):
                 with pytest.raises(Unavailable) as error:
@@ -491,7 +492,7 @@ def test_a_silent_node_is_not_waited_for_for_ever(run: Run, connected: Any, monk
     run(work())
 
 
-def test_a_restart_of_the_node_is_survived(run: Run, start_node: Any, layout: Layout, eventually: Any) -> None:
+def test_a_restart_of_the_node_is_survived(run: Run, start_node: Any, layout: Layout) -> None:
     """While it is away requests are refused as not applied; afterwards they work, and a watch goes on."""
 
     async def work() -> None:
@@ -500,13 +501,13 @@ def test_a_restart_of_the_node_is_survived(run: Run, start_node: Any, layout: La
             await store.propose(commands.put(b"a", b"1"))
             watch = store.watch(1)
             waiting = asyncio.ensure_future(watch.__anext__())
-            await eventually(lambda: bool(node.parts.state.watched.ranges))
-        await eventually(lambda: not store._client.connected)
+            await until(lambda: bool(node.parts.state.watched.ranges))
+        await until(lambda: not store._client.connected)
         with pytest.raises(Unavailable) as refused:
             await store.propose(commands.put(b"b", b"2"))
         assert refused.value.outcome == "not_applied"
         async with start_node():
-            await eventually(lambda: store._client.connected)
+            await until(lambda: store._client.connected)
             await store.propose(commands.put(b"c", b"3"))
             assert (await store.get(b"a"))[0].value == b"1"
             seen = [change.key for change in (await waiting).changes]
@@ -520,7 +521,7 @@ def test_a_restart_of_the_node_is_survived(run: Run, start_node: Any, layout: La
 
 @pytest.mark.parametrize("is_stopping", [True, False])
 def test_a_watch_that_is_catching_up_waits_for_the_node(
-    run: Run, start_node: Any, layout: Layout, eventually: Any, is_stopping: bool
+    run: Run, start_node: Any, layout: Layout, is_stopping: bool
 ) -> None:
     """It goes on when the node is back, whether its read met a node that was stopping or one that was gone."""
 
@@ -537,14 +538,14 @@ def test_a_watch_that_is_catching_up_waits_for_the_node(
             feed.changes = fail
             watch = store.watch(0, heartbeat_s=3_600)
             waiting = asyncio.ensure_future(anext(watch))
-            await eventually(lambda: waiting.done() or any(failed))
+            await until(lambda: waiting.done() or any(failed))
             with pytest.raises(Unavailable):
                 await anext(store.watch(0, is_patient=False))
             async with aclosing(store.watch(0, heartbeat_s=0.01)) as beating:
                 assert await anext(beating) == ([], 0)
         feed.changes = store.changes
         async with start_node():
-            await eventually(lambda: store._client.connected)
+            await until(lambda: store._client.connected)
             await store.propose(commands.put(b"b", b"2"))
             assert (await waiting).changes[0].key == b"a"
             await watch.aclose()
@@ -556,7 +557,7 @@ def test_a_watch_that_is_catching_up_waits_for_the_node(
 
 
 @pytest.mark.parametrize("waiter", ["watch", "read"])
-def test_the_engine_learns_who_waits_for_other_nodes(run: Run, connected: Any, eventually: Any, waiter: str) -> None:
+def test_the_engine_learns_who_waits_for_other_nodes(run: Run, connected: Any, waiter: str) -> None:
     """So a follower delays neither a watch nor a read of a coming revision."""
 
     async def work() -> None:
@@ -567,16 +568,14 @@ def test_the_engine_learns_who_waits_for_other_nodes(run: Run, connected: Any, e
             waiting = asyncio.ensure_future(
                 anext(store.watch(revision)) if waiter == "watch" else store.get(b"a", min_revision=revision + 1)
             )
-            await eventually(lambda: told[-1])
+            await until(lambda: told[-1])
             waiting.cancel()
-            await eventually(lambda: not told[-1])
+            await until(lambda: not told[-1])
 
     run(work())
 
 
-def test_a_worker_starts_before_its_node(
-    run: Run, start_node: Any, layout: Layout, monkeypatch: Any, eventually: Any
-) -> None:
+def test_a_worker_starts_before_its_node(run: Run, start_node: Any, layout: Layout, monkeypatch: Any) -> None:
     """`connect` returns, requests report that the node is down, and later they work."""
 
     async def work() -> None:
@@ -588,7 +587,7 @@ def test_a_worker_starts_before_its_node(
         with pytest.raises(Unavailable, match="not connected to the node"):
             await store.get(b"a")
         async with start_node():
-            await eventually(lambda: store._client.connected)
+            await until(lambda: store._client.connected)
             await store.propose(commands.put(b"a", b"1"))
             await store.close()
 
@@ -693,7 +692,7 @@ def test_a_backup_is_a_whole_stream(run: Run, connected: Any) -> None:
 
 
 @pytest.mark.long
-def test_a_receiver_that_does_not_read_holds_the_stream_back(run: Run, connected: Any, eventually: Any) -> None:
+def test_a_receiver_that_does_not_read_holds_the_stream_back(run: Run, connected: Any) -> None:
     """The node sends no more than the window allows, and a cancelled stream releases its pin."""
 
     async def work() -> None:
@@ -707,13 +706,13 @@ def test_a_receiver_that_does_not_read_holds_the_stream_back(run: Run, connected
             def received() -> int:
                 return sum(len(chunk.data) for chunk in stream._queue._queue)
 
-            await eventually(lambda: received() >= server_module.SNAPSHOT_WINDOW_BYTES)
+            await until(lambda: received() >= server_module.SNAPSHOT_WINDOW_BYTES)
             for _ in range(10):  # had the node gone on, some of it would come before these answers
                 await store.propose(commands.put(b"others", b"go on"))
                 await store.status()
             assert received() <= server_module.SNAPSHOT_WINDOW_BYTES + (1 << 20) < stream.length_bytes
             await stream.close()
-            await eventually(lambda: node.parts.state.storage.figures()["snapshots_open"] == 1)
+            await until(lambda: node.parts.state.storage.figures()["snapshots_open"] == 1)
 
     run(work())
 
@@ -738,13 +737,13 @@ def test_writes_that_may_be_old_are_refused(run: Run, connected: Any) -> None:
     run(work())
 
 
-def test_a_worker_that_does_not_listen_gets_the_newest_news_later(run: Run, connected: Any, eventually: Any) -> None:
+def test_a_worker_that_does_not_listen_gets_the_newest_news_later(run: Run, connected: Any) -> None:
     """The worker gets only the newest update: a stopped process must not fill the node's memory."""
 
     async def work() -> None:
         async with connected() as (node, store):
             wait = asyncio.ensure_future(store._client.news.reached(20))
-            await eventually(lambda: node.parts.state.notifier.watched)
+            await until(lambda: node.parts.state.notifier.watched)
             [connection] = node.parts.server.connections
             connection.pause_writing()
             sent: list[Any] = []
@@ -761,9 +760,7 @@ def test_a_worker_that_does_not_listen_gets_the_newest_news_later(run: Run, conn
     run(work())
 
 
-def test_after_a_fault_clients_are_told_at_once(
-    run: Run, start_node: Any, layout: Layout, monkeypatch: Any, eventually: Any
-) -> None:
+def test_after_a_fault_clients_are_told_at_once(run: Run, start_node: Any, layout: Layout, monkeypatch: Any) -> None:
     """This happens before anything is closed, which may take long on a hung disk."""
 
     async def work() -> None:
@@ -771,7 +768,7 @@ def test_after_a_fault_clients_are_told_at_once(
         async with start_node(crash=True) as node:
             store = await worker.connect(layout.resolved_file)
             # otherwise the node's own report would be the waiting command
-            await eventually(lambda: node.parts.machine.members and not node.parts.proposer.waiting_commands)
+            await until(lambda: node.parts.machine.members and not node.parts.proposer.waiting_commands)
             hang(node, monkeypatch)
             waiting = asyncio.ensure_future(store.propose(commands.put(b"a", b"1"), timeout_s=60.0))
             told: list[bool] = []
@@ -783,7 +780,7 @@ def test_after_a_fault_clients_are_told_at_once(
                 await stop(**options)
 
             monkeypatch.setattr(node.parts.engine, "stop", stopping)
-            await eventually(lambda: node.parts.proposer.waiting_commands)
+            await until(lambda: node.parts.proposer.waiting_commands)
         assert told == [True]
         with pytest.raises(OutcomeUnknown, match="stopped before"):
             await waiting

@@ -20,6 +20,7 @@ from raftkv_server.node import users as names_module
 from raftkv_server.node.storage.backup import backup, restore
 from raftkv_server.node.users import FORGET_S, RECONNECT_S, UserPublisher
 from tests.integration.recovering import make_config, running
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)
@@ -129,7 +130,7 @@ def test_a_worker_enforces_names_that_were_made_through_the_socket(run, connecte
     run(work())
 
 
-def test_admission_looks_at_the_command_behind_the_name(run, start_node, eventually):
+def test_admission_looks_at_the_command_behind_the_name(run, start_node):
     """A name cannot send a node's internal commands, and no name is created while a member runs an older release."""
 
     async def work():
@@ -153,7 +154,7 @@ def test_admission_looks_at_the_command_behind_the_name(run, start_node, eventua
     run(work())
 
 
-def test_the_leader_ends_expired_tokens_through_the_log(run, start_node, eventually, tmp_path):
+def test_the_leader_ends_expired_tokens_through_the_log(run, start_node, tmp_path):
     """It ends only those, the earliest first, and a follower ends none."""
     file = tmp_path / "audit"
     ends = {b"a": 20, b"b": 0, b"c": 1 << 40, b"d": 10}
@@ -168,7 +169,7 @@ def test_the_leader_ends_expired_tokens_through_the_log(run, start_node, eventua
             parts.writes.token_expirer.poll()
             assert (await parts.store.propose(commands.name_add("blue"))).payload == len(ends) + 1
             parts.writes.token_expirer.leads = True
-            await eventually(lambda: file.read_text().count("token_expired") == 2)
+            await until(lambda: file.read_text().count("token_expired") == 2)
             return (await Administration(node.store).list())["names"][1]["tokens"]
 
     assert [token["id"] for token in run(work())] == [b"bbbb".hex(), b"cccc".hex()]
@@ -253,9 +254,7 @@ def test_the_audit_log_says_who_changed_what(run, start_node, tmp_path):
     assert file.stat().st_mode & 0o777 == 0o600
 
 
-def test_the_admin_of_a_token_file_can_have_a_name_in_the_audit_log(
-    run, start_node, eventually, tmp_path, monkeypatch
-):
+def test_the_admin_of_a_token_file_can_have_a_name_in_the_audit_log(run, start_node, tmp_path, monkeypatch):
     """It is still no user. Before format 6, the node that was asked knows the name."""
     file, tokens = tmp_path / "audit", tmp_path / "tokens"
     tokens.write_text("secret")
@@ -280,7 +279,7 @@ def test_the_admin_of_a_token_file_can_have_a_name_in_the_audit_log(
     assert [each["name"] for each in events if each["event"] != "format_raise"] == ["admin", "admin", "admin", ""] * 2
 
 
-def test_the_audit_log_names_the_person_behind_a_shared_name(run, start_node, eventually, tmp_path):
+def test_the_audit_log_names_the_person_behind_a_shared_name(run, start_node, tmp_path):
     """Before format 7, the person stays out of the replicated log, as older members would refuse the command."""
     file, entries = tmp_path / "audit", []
 
@@ -319,7 +318,7 @@ def test_an_audit_log_that_cannot_be_written(run, start_node, tmp_path, logger):
     run(work())
 
 
-def test_the_right_to_back_up_needs_a_finished_upgrade(run, connected, eventually, tmp_path):
+def test_the_right_to_back_up_needs_a_finished_upgrade(run, connected, tmp_path):
     """Until then nothing of the request is applied. The audit log names the right."""
     file = tmp_path / "audit"
 

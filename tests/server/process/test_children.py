@@ -6,13 +6,14 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
 import pytest
 
 from raftkv_server.process.children import PARENT_PID, READY_FD, Child, follow_supervisor, notify_ready
+from raftkv_testing.waiting import wait_for
 
 FOLLOWER = "import sys, time; from raftkv_server.process.children import follow_supervisor; follow_supervisor()\n"
 
@@ -47,7 +48,7 @@ except ConfigError:
 
 
 @pytest.mark.parametrize("begins", [FOLLOWER, CONNECTED])
-def test_a_child_does_not_outlive_a_killed_parent(begins: str, until: Callable[..., object]) -> None:
+def test_a_child_does_not_outlive_a_killed_parent(begins: str) -> None:
     """kill -9 of the parent ends the child, even a transport's process that only connected to its node."""
     child = begins + "print('following', flush=True); time.sleep(60)"
     parent = (
@@ -61,14 +62,14 @@ def test_a_child_does_not_outlive_a_killed_parent(begins: str, until: Callable[.
         assert second == "following\n"
         process.send_signal(signal.SIGKILL)
         process.wait()
-        until(lambda: gone(pid))
+        wait_for(lambda: gone(pid))
 
 
-def test_sighup_does_not_end_a_child(started: list[Child], until: Callable[..., object]) -> None:
+def test_sighup_does_not_end_a_child(started: list[Child]) -> None:
     """A tool that has renewed a certificate may send it to every process of a node. The parent still hears it."""
     code = "import signal, sys; signal.raise_signal(signal.SIGHUP); sys.exit(7)"
     started.append(Child([sys.executable, "-c", code], environ=os.environ))
-    until(lambda: started[0].poll() is not None)
+    wait_for(lambda: started[0].poll() is not None)
     assert started[0].poll() == 7
     assert signal.SIGHUP not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
 
@@ -87,25 +88,23 @@ def test_a_process_run_by_hand_follows_nobody() -> None:
     follow_supervisor({})
 
 
-def test_what_a_child_leaves_behind_ends_with_it(
-    started: list[Child], tmp_path: Path, until: Callable[..., object]
-) -> None:
+def test_what_a_child_leaves_behind_ends_with_it(started: list[Child], tmp_path: Path) -> None:
     """A dead master's workers end too, even those that did not ask for it."""
     grandchild = tmp_path / "grandchild"
     child = Child(["sh", "-c", f"sleep 60 & echo $! > {grandchild}.new; mv {grandchild}.new {grandchild}"],
                   environ=os.environ)  # fmt: skip
     started.append(child)
-    assert until(lambda: child.poll() is not None)
+    assert wait_for(lambda: child.poll() is not None)
     assert child.poll() == 0
-    until(lambda: gone(int(grandchild.read_text())))
+    wait_for(lambda: gone(int(grandchild.read_text())))
 
 
-def test_the_end_of_a_child_is_told_as_it_was(started: list[Child], until: Callable[..., object]) -> None:
+def test_the_end_of_a_child_is_told_as_it_was(started: list[Child]) -> None:
     """An exit status is reported unchanged, and a signal as its negative number."""
     for command, code in (("exit 3", 3), ("kill -KILL $$", -signal.SIGKILL)):
         child = Child(["sh", "-c", command], environ=os.environ)
         started.append(child)
-        until(lambda child=child: child.poll() is not None)
+        wait_for(lambda child=child: child.poll() is not None)
         assert child.poll() == code
         child.terminate()
         child.kill()

@@ -10,7 +10,6 @@ import signal
 import stat
 import subprocess
 import sys
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
@@ -61,7 +60,7 @@ def test_a_second_opener_is_refused_with_the_pid_of_the_first(config: Config) ->
     DataDirectory.open(config).close()
 
 
-def test_the_lock_goes_with_a_killed_process(config: Config, until: Callable[..., object]) -> None:
+def test_the_lock_goes_with_a_killed_process(config: Config) -> None:
     """After kill -9 of the lock's holder, the directory opens again."""
     code = (
         "import sys, time; from raftkv_server.process.datadir import DirectoryLock, Layout\n"

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import psutil
@@ -17,6 +17,7 @@ import pytest
 
 from raftkv_ops.up.status import StatusProbe
 from raftkv_server.process.datadir import Layout
+from raftkv_testing.waiting import wait_for
 from tests.server.process.import_counter import COUNTS_IMPORTS
 from tests.support.commands import said_here
 
@@ -55,12 +56,11 @@ def raftkv_register_service(register):
 class Serve:
     """A configuration file, and `raftkv serve` with it."""
 
-    def __init__(self, folder: Path, until: Callable[..., object], data: str = "data") -> None:
+    def __init__(self, folder: Path, data: str = "data") -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.file = folder / "raftkv.toml"
         self.data = Layout(folder / data)
         self.said_file = folder / "said"
-        self.until = until
         self.process: subprocess.Popen[bytes] | None = None
         self.write()
 
@@ -88,7 +88,7 @@ class Serve:
             assert not over, self.said
             return len(re.findall("node ready", self.said)) >= times
 
-        self.until(there)
+        wait_for(there)
 
     def stop(self) -> int:
         assert self.process is not None
@@ -103,8 +103,8 @@ class Serve:
 
 
 @pytest.fixture
-def serve(tmp_path: Path, until: Callable[..., object]) -> Iterator[Serve]:
-    made = Serve(tmp_path / "one", until)
+def serve(tmp_path: Path) -> Iterator[Serve]:
+    made = Serve(tmp_path / "one")
     yield made
     made.clean_up()
 
@@ -157,7 +157,7 @@ def test_a_service_can_use_a_file_that_its_check_has_opened(serve: Serve, monkey
     monkeypatch.setenv("RAFTKV_PLUGINS__FILES", str(file))
     serve.write(more='[service]\nuse = ["keeps"]\n')
     serve.start()
-    serve.until(lambda: "it has tried" in serve.said)
+    wait_for(lambda: "it has tried" in serve.said)
     assert serve.stop() == 0
     assert Path(f"{file}.journal").read_bytes().startswith(b"ran"), serve.said
 
@@ -242,11 +242,11 @@ def test_an_address_that_comes_later_is_waited_for(serve: Serve) -> None:
     http = 'http = { bind = "10.77.0.1:8080", insecure = true }'
     serve.file.write_text(serve.file.read_text().replace("use = []", http))
     process = serve.start(within=("unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"))
-    serve.until(lambda: "does not have" in serve.said or process.poll() is not None)
+    wait_for(lambda: "does not have" in serve.said or process.poll() is not None)
     assert "10.77.0.1:8080 (transport.http, http)" in serve.said
     into = ("nsenter", "-t", str(process.pid), "-n", "ip")
     subprocess.run([*into, "address", "add", "10.77.0.1/32", "dev", "lo"], check=True)
-    serve.until(lambda: "listening at" in serve.said or process.poll() is not None)
+    wait_for(lambda: "listening at" in serve.said or process.poll() is not None)
     assert serve.stop() == 0, serve.said
 
 
@@ -313,7 +313,7 @@ def test_a_second_serve_changes_nothing(serve: Serve, tmp_path: Path) -> None:
     first = serve.start()
     serve.ready()
     resolved = serve.data.resolved_file.read_bytes()
-    second = Serve(tmp_path / "two", serve.until)
+    second = Serve(tmp_path / "two")
     second.data = serve.data
     second.write(more="[limits]\nrequest_timeout_s = 1.0\n")
     assert second.start().wait(timeout=60) == 3
@@ -374,7 +374,7 @@ def test_many_kills_leave_one_socket_folder(serve: Serve, monkeypatch: pytest.Mo
 def test_a_stop_before_the_node_is_ready_is_clean(serve: Serve) -> None:
     """SIGTERM while the node still starts ends with 0 too."""
     process = serve.start()
-    serve.until(lambda: psutil.Process(process.pid).children())
+    wait_for(lambda: psutil.Process(process.pid).children())
     assert serve.stop() == 0
     serve.start()
     serve.ready()
@@ -382,9 +382,9 @@ def test_a_stop_before_the_node_is_ready_is_clean(serve: Serve) -> None:
 
 
 @pytest.mark.long
-def test_a_long_path_serves(tmp_path: Path, until: Callable[..., object]) -> None:
+def test_a_long_path_serves(tmp_path: Path) -> None:
     """A data directory of more than 200 characters works, its socket answers."""
-    serve = Serve(tmp_path, until, data=f"{'d' * 100}/{'e' * 100}")
+    serve = Serve(tmp_path, data=f"{'d' * 100}/{'e' * 100}")
     try:
         serve.start()
         serve.ready()
@@ -394,7 +394,7 @@ def test_a_long_path_serves(tmp_path: Path, until: Callable[..., object]) -> Non
             probe.ask()
             return probe.step()
 
-        status = until(answered)
+        status = wait_for(answered)
         probe.close()
         assert isinstance(status, dict)
         assert status["ready"]

@@ -16,6 +16,7 @@ import pytest
 
 from raftkv_server.process.launch import Launch
 from raftkv_server.process.supervisor import NodeSupervisor, Phase, Timeouts
+from raftkv_testing.waiting import wait_for
 
 FAKE = """
 import os, signal, sys, time
@@ -59,12 +60,11 @@ while True:
 class Fakes:
     """A fake node and transports, their notes, and the supervisor's log."""
 
-    def __init__(self, folder: Path, until: Callable[..., object]) -> None:
+    def __init__(self, folder: Path) -> None:
         self.script = folder / "fake.py"
         self.script.write_text(FAKE)
         self.notes_file = folder / "notes"
         self.notes_file.touch()
-        self.until = until
         self.said: list[str] = []
         self.time = 0.0
         self.made: list[NodeSupervisor] = []
@@ -114,7 +114,7 @@ class Fakes:
             supervised.step()
             return supervised.state is state
 
-        self.until(there)
+        wait_for(there)
 
     def lose_node(self, supervised: NodeSupervisor) -> None:
         """Return once the supervisor has seen the node end."""
@@ -123,7 +123,7 @@ class Fakes:
             supervised.step()
             return supervised.node_pid is None
 
-        self.until(gone)
+        wait_for(gone)
 
     def lose_transport(self, supervised: NodeSupervisor) -> None:
         """Return once the supervisor has seen a transport end."""
@@ -132,7 +132,7 @@ class Fakes:
             supervised.step()
             return any(transport.child is None for transport in supervised._transports)
 
-        self.until(gone)
+        wait_for(gone)
 
     def let_node_be_ready(self) -> None:
         """Let a `patient` node become ready."""
@@ -147,8 +147,8 @@ class Fakes:
 
 
 @pytest.fixture
-def fakes(tmp_path: Path, until: Callable[..., object]) -> Iterator[Fakes]:
-    made = Fakes(tmp_path, until)
+def fakes(tmp_path: Path) -> Iterator[Fakes]:
+    made = Fakes(tmp_path)
     yield made
     for supervised in made.made:
         supervised.force()
@@ -158,14 +158,14 @@ def fakes(tmp_path: Path, until: Callable[..., object]) -> Iterator[Fakes]:
 def test_transports_start_when_the_node_is_ready(fakes: Fakes) -> None:
     """Nothing listens before the node is ready."""
     supervised = fakes.start("slow", "good")
-    fakes.until(lambda: fakes.notes() == ["node start"])
+    wait_for(lambda: fakes.notes() == ["node start"])
     supervised.step()
     assert supervised.state is Phase.STARTING
     assert len(supervised.pids) == 1
 
     ready = fakes.start("good", "good", "good")
     fakes.reach(ready, Phase.RUNNING)
-    fakes.until(lambda: {"t0 start", "t1 start"} <= set(fakes.notes()))
+    wait_for(lambda: {"t0 start", "t1 start"} <= set(fakes.notes()))
     assert fakes.notes().index("node start") < fakes.notes().index("t0 start")
     assert f"info node ready pid={ready.node_pid}" in fakes.said
 
@@ -173,12 +173,12 @@ def test_transports_start_when_the_node_is_ready(fakes: Fakes) -> None:
 def test_a_transport_that_waits_imports_while_the_node_starts(fakes: Fakes) -> None:
     """The transport starts sooner, serves nobody before the node is ready, and is logged like any other."""
     supervised = fakes.start("patient", "imports")
-    fakes.until(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
+    wait_for(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
     supervised.step()
     assert (supervised.state, fakes.said) == (Phase.STARTING, [])
     fakes.let_node_be_ready()
     fakes.reach(supervised, Phase.RUNNING)
-    fakes.until(lambda: fakes.notes("start") == ["node start", "t0 start"])
+    wait_for(lambda: fakes.notes("start") == ["node start", "t0 start"])
     assert [line.split(" pid=")[0] for line in fakes.said] == [
         "info node ready",
         "info transport started transport=t0",
@@ -189,7 +189,7 @@ def test_a_transport_that_fails_while_it_waits_is_told_when_the_node_is_ready(fa
     """Until then the node may refuse too, and its status says more."""
     supervised = fakes.start("patient", "imports-exit2")
     [waiting] = [pid for pid in supervised.pids if pid != supervised.node_pid]
-    fakes.until(lambda: psutil.Process(waiting).status() == psutil.STATUS_ZOMBIE)
+    wait_for(lambda: psutil.Process(waiting).status() == psutil.STATUS_ZOMBIE)
     supervised.step()
     assert supervised.state is Phase.STARTING
     fakes.let_node_be_ready()
@@ -200,7 +200,7 @@ def test_a_transport_that_fails_while_it_waits_is_told_when_the_node_is_ready(fa
 def test_a_stop_ends_a_transport_that_waits(fakes: Fakes) -> None:
     """The transport never served, so the stop does not release it first."""
     supervised = fakes.start("slow", "imports")
-    fakes.until(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
+    wait_for(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
     supervised.stop()
     fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 0
@@ -211,7 +211,7 @@ def test_a_node_that_was_ready_for_a_moment_is_replaced(fakes: Fakes) -> None:
     """The node was ready, so its death is a crash to recover from, although both are seen at once."""
     supervised = fakes.start("brief", "good")
     node = psutil.Process(supervised.node_pid)
-    fakes.until(lambda: node.status() == psutil.STATUS_ZOMBIE)
+    wait_for(lambda: node.status() == psutil.STATUS_ZOMBIE)
     supervised.step()
     assert supervised.state is Phase.RESTARTING
     assert supervised.exit_code == 0
@@ -236,7 +236,7 @@ def test_transports_stop_before_the_node(fakes: Fakes) -> None:
     """Running requests finish while the node still answers. Then the node stops, and the exit is clean."""
     supervised = fakes.start("good", "good", "good")
     fakes.reach(supervised, Phase.RUNNING)
-    fakes.until(lambda: len(fakes.notes("start")) == 3)
+    wait_for(lambda: len(fakes.notes("start")) == 3)
     supervised.stop()
     supervised.stop()
     fakes.reach(supervised, Phase.ENDED)
@@ -251,9 +251,9 @@ def test_what_does_not_stop_in_time_is_killed(fakes: Fakes) -> None:
     """A hung transport delays the stop, but the node still stops cleanly. A hung node is reported separately."""
     supervised = fakes.start("deaf", "deaf")
     fakes.reach(supervised, Phase.RUNNING)
-    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    wait_for(lambda: len(fakes.notes("start")) == 2)
     supervised.stop()
-    fakes.until(lambda: fakes.notes("term") == ["t0 term"])
+    wait_for(lambda: fakes.notes("term") == ["t0 term"])
     supervised.step()
     assert supervised.state is Phase.DRAINING
     fakes.time += 59.0
@@ -261,7 +261,7 @@ def test_what_does_not_stop_in_time_is_killed(fakes: Fakes) -> None:
     assert supervised.state is Phase.DRAINING, "as long as its plugin says that it may take"
     fakes.time += 1.0
     fakes.reach(supervised, Phase.STOPPING)
-    fakes.until(lambda: fakes.notes("term") == ["t0 term", "node term"])
+    wait_for(lambda: fakes.notes("term") == ["t0 term", "node term"])
     fakes.time += 15.0
     fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 1
@@ -275,7 +275,7 @@ def test_force_ends_everything_now(fakes: Fakes) -> None:
     """A second signal does not wait for anybody."""
     supervised = fakes.start("deaf", "deaf")
     fakes.reach(supervised, Phase.RUNNING)
-    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    wait_for(lambda: len(fakes.notes("start")) == 2)
     supervised.force()
     fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 1
@@ -285,7 +285,7 @@ def test_a_dead_node_is_replaced_while_transports_go_on(fakes: Fakes) -> None:
     """kill -9 of the node starts a new one; the transport only notices the gap."""
     supervised = fakes.start("good", "good")
     fakes.reach(supervised, Phase.RUNNING)
-    fakes.until(lambda: len(fakes.pids("t0")) == 1)
+    wait_for(lambda: len(fakes.pids("t0")) == 1)
     first = supervised.node_pid
     fakes.kill_node(supervised)
     fakes.reach(supervised, Phase.RESTARTING)
@@ -325,7 +325,7 @@ def test_a_node_that_refuses_is_not_started_again(fakes: Fakes, code: int) -> No
     """Refusals and fatal faults would repeat, so the supervisor exits with the node's status."""
     supervised = fakes.start("good", "good")
     fakes.reach(supervised, Phase.RUNNING)
-    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    wait_for(lambda: len(fakes.notes("start")) == 2)
     fakes.behave(supervised, f"exit{code}")
     fakes.kill_node(supervised)
     fakes.reach(supervised, Phase.RESTARTING)
@@ -356,7 +356,7 @@ def test_a_node_that_is_not_to_be_restarted_stays_down(fakes: Fakes) -> None:
     """`raftkv up` shows a dead node as down: its transports end too, with a status that says so."""
     supervised = fakes.start("good", "good", restart=False)
     fakes.reach(supervised, Phase.RUNNING)
-    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    wait_for(lambda: len(fakes.notes("start")) == 2)
     fakes.kill_node(supervised)
     fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 1
@@ -367,7 +367,7 @@ def test_a_dead_transport_is_replaced_beside_the_node(fakes: Fakes) -> None:
     """kill -9 of a transport starts a new one, later each time. The node and the other transport notice nothing."""
     supervised = fakes.start("good", "good", "good")
     fakes.reach(supervised, Phase.RUNNING)
-    fakes.until(lambda: len(fakes.notes("start")) == 3)
+    wait_for(lambda: len(fakes.notes("start")) == 3)
     delays = []
     for times in range(1, 4):
         os.kill(fakes.pids("t0")[-1], signal.SIGKILL)
@@ -378,7 +378,7 @@ def test_a_dead_transport_is_replaced_beside_the_node(fakes: Fakes) -> None:
         assert len(fakes.pids("t0")) == times, "it waits"
         fakes.time = supervised.wake_at
         supervised.step()
-        fakes.until(lambda times=times: len(fakes.pids("t0")) == times + 1)
+        wait_for(lambda times=times: len(fakes.pids("t0")) == times + 1)
     assert delays == pytest.approx([0.1, 0.2, 0.4])
     assert "error transport ended, starting it again transport=t0 ended=SIGKILL delay_s=0.1" in fakes.said
     assert (len(fakes.pids("node")), len(fakes.pids("t1")), fakes.notes("term")) == (1, 1, [])
@@ -429,7 +429,7 @@ def test_a_stop_while_a_transport_is_away_is_clean(fakes: Fakes) -> None:
     """The stop neither waits for the transport nor restarts it."""
     supervised = fakes.start("good", "good")
     fakes.reach(supervised, Phase.RUNNING)
-    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    wait_for(lambda: len(fakes.notes("start")) == 2)
     os.kill(fakes.pids("t0")[0], signal.SIGKILL)
     fakes.lose_transport(supervised)
     supervised.stop()
@@ -443,7 +443,7 @@ def test_a_dead_transport_that_is_not_to_be_restarted_ends_everything(fakes: Fak
     """The other transport and the node stop in order, and the status is not zero."""
     supervised = fakes.start("good", "good", "good", restart=False)
     fakes.reach(supervised, Phase.RUNNING)
-    fakes.until(lambda: len(fakes.notes("start")) == 3)
+    wait_for(lambda: len(fakes.notes("start")) == 3)
     os.kill(fakes.pids("t0")[0], signal.SIGKILL)
     fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 1
@@ -474,7 +474,7 @@ def test_no_process_is_restarted_from_the_files_of_an_upgrade(
     """The node runs on until one dies; then all end, so that a service manager starts the new release as a whole."""
     supervised = fakes.start("good", "good")
     fakes.reach(supervised, Phase.RUNNING)
-    fakes.until(lambda: fakes.pids("t0"))
+    wait_for(lambda: fakes.pids("t0"))
     monkeypatch.setattr("raftkv_server.process.installation.VERSION_FILE", str(tmp_path / "fake.py"))
     supervised.step()
     assert supervised.state is Phase.RUNNING
@@ -568,7 +568,7 @@ def test_a_signal_stops_in_order(
 ) -> None:
     """SIGTERM and Ctrl-C end in a clean stop with status 0."""
     process = main("good", "good")
-    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    wait_for(lambda: len(fakes.notes("start")) == 2)
     process.send_signal(number)
     _, said = process.communicate(timeout=60)
     assert process.returncode == 0, said
@@ -583,7 +583,7 @@ def test_sighup_stops_only_when_the_terminal_was_closed(
     window, terminal = os.openpty()
     first = f"import os; os.dup2(os.open({os.ttyname(terminal)!r}, os.O_RDWR | os.O_NOCTTY), 0)"
     process = main("good", "good", first=first)
-    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    wait_for(lambda: len(fakes.notes("start")) == 2)
     process.send_signal(signal.SIGHUP)
     assert process.stderr is not None
     assert any("SIGHUP: new connections" in line for line in process.stderr)
@@ -600,9 +600,9 @@ def test_sighup_stops_only_when_the_terminal_was_closed(
 def test_a_second_signal_forces(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
     """A second signal stops everything without waiting."""
     process = main("good", "deaf")
-    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    wait_for(lambda: len(fakes.notes("start")) == 2)
     process.send_signal(signal.SIGTERM)
-    fakes.until(lambda: fakes.notes("term") == ["t0 term"])
+    wait_for(lambda: fakes.notes("term") == ["t0 term"])
     process.send_signal(signal.SIGTERM)
     _, said = process.communicate(timeout=60)
     assert process.returncode == 1
@@ -613,7 +613,7 @@ def test_a_second_signal_forces(fakes: Fakes, main: Callable[..., subprocess.Pop
 def test_a_killed_supervisor_leaves_nobody(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
     """kill -9 of the supervisor ends node and transports, even those that ignore SIGTERM."""
     process = main("deaf", "deaf")
-    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    wait_for(lambda: len(fakes.notes("start")) == 2)
     children = psutil.Process(process.pid).children()
     assert len(children) == 2
     process.kill()
@@ -625,11 +625,11 @@ def test_a_killed_supervisor_leaves_nobody(fakes: Fakes, main: Callable[..., sub
 def test_a_killed_node_is_replaced_for_real(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
     """With its real clock the supervisor restarts a node within a moment, again and again."""
     process = main("good", "good")
-    fakes.until(lambda: len(fakes.notes("start")) == 2)  # it has seen that the first one was ready
+    wait_for(lambda: len(fakes.notes("start")) == 2)  # it has seen that the first one was ready
     for times in range(1, 4):
-        fakes.until(lambda times=times: fakes.notes("ready").count("node ready") == times)
+        wait_for(lambda times=times: fakes.notes("ready").count("node ready") == times)
         os.kill(fakes.pids("node")[-1], signal.SIGKILL)
-    fakes.until(lambda: fakes.notes("ready").count("node ready") == 4)
+    wait_for(lambda: fakes.notes("ready").count("node ready") == 4)
     process.send_signal(signal.SIGTERM)
     process.communicate(timeout=60)
     assert process.returncode == 0
@@ -639,6 +639,6 @@ def test_orphans_of_a_container_are_buried(fakes: Fakes, main: Callable[..., sub
     """As process 1 (here: a subreaper), the supervisor reaps the orphans of other processes."""
     process = main("orphan", first="import ctypes; ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)\n")
     orphan = Path(f"{fakes.notes_file}.orphan")
-    fakes.until(lambda: orphan.exists() and orphan.read_text().endswith("\n"))
-    fakes.until(lambda: not psutil.pid_exists(int(orphan.read_text())))
+    wait_for(lambda: orphan.exists() and orphan.read_text().endswith("\n"))
+    wait_for(lambda: not psutil.pid_exists(int(orphan.read_text())))
     assert process.poll() is None

@@ -16,6 +16,7 @@ from raftkv_core.errors import DataDirectoryError
 from raftkv_server.process import socketdir
 from raftkv_server.process.temporary import temporary_places
 from raftkv_testing.ports import free_http_port
+from raftkv_testing.waiting import wait_for
 
 
 @pytest.fixture
@@ -71,7 +72,7 @@ cd "$1" && shift && exec "$@"
 @pytest.mark.needs("root", "mount")
 @pytest.mark.parametrize("engine", ["solo", pytest.param("sidecar", marks=pytest.mark.long)])
 @pytest.mark.long
-def test_a_cluster_runs_where_only_its_data_can_be_written(engine: str, until: Callable[..., object]) -> None:
+def test_a_cluster_runs_where_only_its_data_can_be_written(engine: str) -> None:
     """`raftkv up` gets ready and exits with 0 on a read-only root without a folder for temporary files."""
     with tempfile.TemporaryDirectory() as folder:
         up = [
@@ -94,7 +95,7 @@ def test_a_cluster_runs_where_only_its_data_can_be_written(engine: str, until: C
         )
         try:
             log = Path(f"/proc/{process.pid}/root{folder}/node1/node.log")
-            until(lambda: process.poll() is not None or (log.exists() and "node ready" in log.read_text()))
+            wait_for(lambda: process.poll() is not None or (log.exists() and "node ready" in log.read_text()))
             process.send_signal(signal.SIGTERM)
             said, _ = process.communicate(timeout=60)
         finally:

@@ -14,6 +14,7 @@ from raftkv_server.process.activity import Activity, read_activity
 from raftkv_server.process.children import is_stopped
 from raftkv_server.process.heartbeat_table import HeartbeatTable, Kind
 from raftkv_server.process.watchdog import PROGRESS_BYTES, Watchdog
+from raftkv_testing.waiting import wait_for
 
 TIMEOUT_S = 10
 CHILD = """
@@ -110,13 +111,13 @@ def test_pauses_between_replacements_grow_and_are_forgotten(rig):
 
 
 @pytest.mark.long
-def test_a_child_without_a_heartbeat_is_killed_only_if_stopped(rig, until):
+def test_a_child_without_a_heartbeat_is_killed_only_if_stopped(rig):
     """The first process of an outside transport may be any program."""
     rig.start("pass")
     rig.children[rig.child.pid] = "transport other"
     assert rig.checks_until_kill() is None
     rig.child.send_signal(signal.SIGSTOP)
-    until(lambda: is_stopped(rig.child.pid))
+    wait_for(lambda: is_stopped(rig.child.pid))
     assert rig.checks_until_kill() == TIMEOUT_S + 1
 
 
@@ -132,10 +133,10 @@ def test_a_plugin_may_stop_its_loop_or_close_its_store(rig, then):
     assert rig.checks_until_kill() is None
 
 
-def test_the_kernel_shows_sleep_and_work(rig, until):
+def test_the_kernel_shows_sleep_and_work(rig):
     """A process that waits is not runnable, and what it reads counts as moved."""
     rig.start()
-    until(lambda: not read_activity(rig.child.pid).is_runnable)
+    wait_for(lambda: not read_activity(rig.child.pid).is_runnable)
     before = read_activity(rig.child.pid)
     rig.tell(f"kept = open('/dev/urandom', 'rb').read({16 * PROGRESS_BYTES})")
     assert read_activity(rig.child.pid).moved_bytes > before.moved_bytes + PROGRESS_BYTES
@@ -149,12 +150,12 @@ def test_an_endless_loop_in_the_first_second_is_no_start(rig):
     assert rig.checks_until_kill(computed_s=1.0) is not None
 
 
-def test_freed_memory_does_not_hide_progress(rig, until):
+def test_freed_memory_does_not_hide_progress(rig):
     """A process that frees much memory and then reads slowly is not killed."""
     rig.watchdog = Watchdog(rig.table, lambda *_, **__: None)
     rig.start(f"{WATCHED}; kept = b'x' * (64 << 20); zeros = open('/dev/zero', 'rb')")
     for _ in range(3 * TIMEOUT_S):
-        until(lambda: not read_activity(rig.child.pid).is_runnable)
+        wait_for(lambda: not read_activity(rig.child.pid).is_runnable)
         assert rig.checks_until_kill(1) is None
         rig.tell(f"kept = zeros.read({PROGRESS_BYTES})")
 

@@ -2,7 +2,6 @@
 
 from tests.server.node.conftest import (  # noqa: F401 - fixtures
     config_of,
-    eventually,
     logger,
     machine,
     patient_workers,

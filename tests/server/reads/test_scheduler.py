@@ -33,6 +33,7 @@ from raftkv_server.reads import scheduler, slow_reads
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.reads.scheduler import ReadScheduler
 from tests.integration.recovering import make_config, recorded_logger
+from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -531,7 +532,7 @@ class Endless:
 
 
 def test_a_long_read_ends_when_nobody_waits_for_it(
-    run: Run, bench_of: Callable[[], Bench], eventually: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+    run: Run, bench_of: Callable[[], Bench], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The read ends when its caller is gone, or at its deadline with an error. A read that never started reports
     that.
@@ -550,12 +551,12 @@ def test_a_long_read_ends_when_nobody_waits_for_it(
 
         abandoned, late = Endless(), Endless()
         caller = read(abandoned, whole_range=True)
-        await eventually(abandoned.began.is_set)
+        await until(abandoned.began.is_set)
         with pytest.raises(Overloaded, match="did not start in time"):
             await read(late, 0.01, whole_range=True)
         assert (await read(lambda txn: reads.get(txn, b"key")))[0].value == b"1", "a page waits for no whole range"
         caller.cancel()
-        await eventually(abandoned.ended.is_set)
+        await until(abandoned.ended.is_set)
         assert not late.began.is_set()
         timeout_s = 0.05
         while not late.began.is_set():
@@ -563,10 +564,10 @@ def test_a_long_read_ends_when_nobody_waits_for_it(
             with pytest.raises(NotApplied) as failed:
                 await read(late, timeout_s, whole_range=True)
         assert failed.value.code == "read_too_long"
-        await eventually(late.ended.is_set)
+        await until(late.ended.is_set)
         last = Endless()
         waiting = read(last)
-        await eventually(last.began.is_set)
+        await until(last.began.is_set)
         await bench.reading.close()
         with pytest.raises(Unavailable, match="stopping"):
             await waiting
@@ -574,9 +575,7 @@ def test_a_long_read_ends_when_nobody_waits_for_it(
     run(work())
 
 
-def test_a_small_range_does_not_wait_for_a_large_one(
-    run: Run, bench_of: Callable[[], Bench], eventually: Callable[..., Any]
-) -> None:
+def test_a_small_range_does_not_wait_for_a_large_one(run: Run, bench_of: Callable[[], Bench]) -> None:
     """While the thread for ranges is busy, a short read overtakes; a long one starts again when it has its turn."""
 
     def long(txn: ReadTransaction) -> int:
@@ -591,7 +590,7 @@ def test_a_small_range_does_not_wait_for_a_large_one(
             bench.reading.run, level="stale", min_revision=None, timeout_s=100, slow=True, whole_range=True
         )
         first = asyncio.ensure_future(read(endless))
-        await eventually(endless.began.is_set)
+        await until(endless.began.is_set)
         second = asyncio.ensure_future(read(long))
         assert (await read(lambda txn: len(list(txn.scan("kv")))))[0] == 1
         first.cancel()
@@ -602,7 +601,7 @@ def test_a_small_range_does_not_wait_for_a_large_one(
     run(work())
 
 
-def test_a_node_without_the_clusters_data_answers_no_stale_read(run: Run, tmp_path: Path, eventually: Any) -> None:
+def test_a_node_without_the_clusters_data_answers_no_stale_read(run: Run, tmp_path: Path) -> None:
     """It waits to be added. "No such key" would be wrong, and "a future revision" would keep the client there."""
 
     async def work() -> None:
@@ -614,7 +613,7 @@ def test_a_node_without_the_clusters_data_answers_no_stale_read(run: Run, tmp_pa
             remote = SocketStore(config, data, NoChecks)
             try:
                 await asyncio.gather(shared.start(), remote.start())
-                await eventually(lambda: shared._client.connected and remote._client.connected)
+                await until(lambda: shared._client.connected and remote._client.connected)
                 for store in (node.store, shared, remote):
                     for read in (
                         store.get(b"a", level="stale"),
@@ -684,12 +683,12 @@ def test_a_member_that_has_caught_up_once_answers_without_a_leader(run: Run, sta
     run(work())
 
 
-def test_a_new_cluster_answers_stale_reads_at_once(run: Run, start_node: Any, eventually: Any) -> None:
+def test_a_new_cluster_answers_stale_reads_at_once(run: Run, start_node: Any) -> None:
     """Its storage may not show the first entry yet."""
 
     async def work() -> None:
         async with start_node(limits=LimitSettings(commit_delay_ms=10_000, request_timeout_s=60.0)) as node:
-            await eventually(lambda: node.ready)
+            await until(lambda: node.ready)
             assert (await node.store.get(b"a", level="stale"))[0] is None
 
     run(work())
@@ -717,7 +716,7 @@ def test_a_query_writes_no_entry(run: Run, start_node: Any, config_of: Any, tmp_
 
 
 def test_the_node_stops_reading_for_a_worker_that_does_not_wait(
-    run: Run, start_node: Any, config_of: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, eventually: Any
+    run: Run, start_node: Any, config_of: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that reads for its workers learns when a caller is gone."""
 
@@ -729,9 +728,9 @@ def test_the_node_stops_reading_for_a_worker_that_does_not_wait(
             endless = Endless()
             monkeypatch.setattr(reads, "range_rows", lambda txn, *_range, **_options: endless(txn))
             caller = asyncio.ensure_future(store.range(b"a", None, count=True, timeout_s=100.0))
-            await eventually(endless.began.is_set)
+            await until(endless.began.is_set)
             caller.cancel()
-            await eventually(endless.ended.is_set)
+            await until(endless.ended.is_set)
             assert node.parts.server.connections, "nothing else ended"
             await store.close()
 

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from raftkv_testing.deployment import Deployment, wait_for
-from tests.support.nodes import Nodes
+from tests.support.cluster import Nodes
 
 ENGINES = ("pysyncobj", "sidecar")
 PLUGIN = """
@@ -61,14 +61,9 @@ def test_a_service_publishes_and_comes_back_after_a_kill(tmp_path):
 def test_leader_only_moves_with_the_leadership(tmp_path, engine):
     """Afterwards only the new leader shows the service's finding, and nobody a failure."""
     (tmp_path / "jobs.py").write_text(PLUGIN)
-    more = f"[plugins]\nfiles = ['{tmp_path}/jobs.py']\n[service]\nuse = ['counts']"
+    options = {"plugins.files": [f"{tmp_path}/jobs.py"], "service.use": ["counts"]}
     with closing(Nodes(tmp_path, engine)) as nodes:
-        three = nodes.make("node1", "node2", "node3")
-        for node in three:
-            node.configure(nodes.addresses(), bootstrap=node is three[0], more=more)
-            node.start(wait=False)
-        for node in three:
-            node.wait_ready()
+        three = nodes.start_cluster("node1", "node2", "node3", options=options)
 
         def running_at():
             """The leader, once the service runs there and nowhere else."""

@@ -12,6 +12,7 @@ from raftkv_core.values import LeaderState
 from raftkv_server.reads import leader
 from raftkv_server.reads.leader import LeaderTimer, Monitor
 from tests.server.node.conftest import Run
+from tests.support.waiting import until
 
 PRESENT, ELECTION, CUT_OFF = LeaderState
 LATER = None
@@ -52,9 +53,7 @@ def test_only_a_lasting_loss_of_the_leader_cuts_a_node_off(
     asyncio.run(work())
 
 
-def test_waits_end_in_the_node_and_in_its_workers(
-    run: Run, connected: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_waits_end_in_the_node_and_in_its_workers(run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """An idle worker hears of the loss without asking, and of the next leader too."""
     monkeypatch.setattr(leader, "CUT_OFF_S", 0.0)
 
@@ -71,6 +70,6 @@ def test_waits_end_in_the_node_and_in_its_workers(
             machine.on_role("follower", role[1], None)
             await waits
             machine.on_role(*role)
-            await eventually(lambda: store.leader_monitor().state is PRESENT)
+            await until(lambda: store.leader_monitor().state is PRESENT)
 
     run(work())

@@ -26,6 +26,7 @@ from raftkv_server.locks import Claims, HolderInfo
 from raftkv_server.node.reads.buffered_reads import OVERLAYS_BEFORE_COMMIT, RANGE_CHANGES_MAX
 from raftkv_server.node.storage import committer
 from raftkv_server.reads import feed, revision_notifier, scheduler
+from tests.support.waiting import until
 
 
 class Bench:
@@ -127,7 +128,7 @@ def test_a_stale_read_sees_the_event_of_another_worker(run: Any, bench: Any, mon
     run(work())
 
 
-def test_a_stale_read_fails_rather_than_go_back_while_the_node_is_away(run: Any, bench: Any, eventually: Any) -> None:
+def test_a_stale_read_fails_rather_than_go_back_while_the_node_is_away(run: Any, bench: Any) -> None:
     """It goes on if storage shows all events, or the revision that it asks for."""
 
     async def work() -> None:
@@ -137,7 +138,7 @@ def test_a_stale_read_fails_rather_than_go_back_while_the_node_is_away(run: Any,
             await store.propose(commands.put(b"a", b"1"))
             await poll(store, 1)
             await at.node.parts.server.close()
-            await eventually(lambda: not store._client.connected)
+            await until(lambda: not store._client.connected)
             with pytest.raises(Unavailable, match="not connected"):
                 await store.get(b"a", level="stale")
             with pytest.raises(Unavailable, match="not connected"):
@@ -200,7 +201,7 @@ def test_a_stale_get_of_an_unchanged_key_needs_no_commit(run: Any, bench: Any) -
     run(work())
 
 
-def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any, eventually: Any) -> None:
+def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any) -> None:
     """They share the page of one storage commit."""
 
     async def work() -> None:
@@ -209,7 +210,7 @@ def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any,
             await subscribe(store, b"a", b"b")
             crowd = asyncio.gather(*(poll(store, 1) for _ in range(feed.EARLY_WATCHES_MAX + 1)))
             await store.propose(commands.put(b"a", b""))
-            await eventually(lambda: at.node.parts.state.committer._watched)  # the worker asks for a commit
+            await until(lambda: at.node.parts.state.committer._watched)  # the worker asks for a commit
             at.node.parts.state.committer.show(2)  # if another one was under way, it would wait for the endless pause
             pages = await crowd
             assert [page.revision for page in pages] == [at.node.parts.machine.visible_revision] * len(pages)
@@ -218,7 +219,7 @@ def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any,
     run(work())
 
 
-def test_a_lock_and_a_hand_over_need_no_commit(run: Any, bench: Any, eventually: Any) -> None:
+def test_a_lock_and_a_hand_over_need_no_commit(run: Any, bench: Any) -> None:
     """The winner's stale reads see what the last holder wrote, through another worker too."""
 
     async def take(claims: Claims) -> Any:
@@ -237,7 +238,7 @@ def test_a_lock_and_a_hand_over_need_no_commit(run: Any, bench: Any, eventually:
             await subscribe(other, b"locks/", b"locks0")
             at.cost()
             waiting = asyncio.ensure_future(take(second))
-            await eventually(lambda: at.node.parts.machine.revision > held.token)
+            await until(lambda: at.node.parts.machine.revision > held.token)
             await one.propose(commands.put(b"work", b"2"))
             await first.release("a", held.lease)
             await waiting
@@ -319,7 +320,7 @@ def test_a_large_buffered_value_is_read_from_storage(run, member):
     run(work())
 
 
-def test_many_gets_start_a_commit_only_once_writes_pause(run, member, eventually):
+def test_many_gets_start_a_commit_only_once_writes_pause(run, member):
     """Later gets then need no overlay."""
 
     async def work():
@@ -331,7 +332,7 @@ def test_many_gets_start_a_commit_only_once_writes_pause(run, member, eventually
             assert "commits" not in at.cost()
             for _ in range(5 * OVERLAYS_BEFORE_COMMIT):  # an entry of the node's own begins the count anew
                 assert (await store.get(b"a"))[0].value == b"3"
-            await eventually(lambda: at.node.parts.machine.visible_revision == revision)
+            await until(lambda: at.node.parts.machine.visible_revision == revision)
 
     run(work())
 

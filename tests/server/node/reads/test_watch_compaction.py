@@ -51,7 +51,7 @@ async def in_one_entry(node: Any, *batch: bytes) -> None:
 @pytest.mark.parametrize("forgetting", [commands.compact(1), commands.settings({"history_revisions": 1})])
 @pytest.mark.parametrize("last", [b"3", None], ids=["put", "delete"])
 def test_a_watch_gets_changes_that_are_compacted_at_once(
-    run: Any, connected: Any, eventually: Any, *, forgetting: bytes, last: bytes | None
+    run: Any, connected: Any, *, forgetting: bytes, last: bytes | None
 ) -> None:
     """Each arrives once, with the value that it wrote, and the watch goes on."""
 
@@ -62,7 +62,7 @@ def test_a_watch_gets_changes_that_are_compacted_at_once(
             await in_one_entry(node, commands.put(b"k", b"1"), forgetting, commands.put(b"other", b""), change)
             await store.progress()
             await store.propose(commands.put(b"k", b"4"))
-            await eventually(lambda: len(watch.changes) >= 3)
+            await until(lambda: len(watch.changes) >= 3)
             assert watch.changes == [(1, b"1"), (3, last), (4, b"4")]
             assert watch.task.cancel()
 
@@ -71,7 +71,7 @@ def test_a_watch_gets_changes_that_are_compacted_at_once(
 
 @pytest.mark.parametrize("part", ["change", "changed_since", "report"])
 def test_a_fault_in_delivery_is_logged_and_loses_nothing(
-    run: Any, connected: Any, eventually: Any, *, monkeypatch: Any, caplog: Any, part: str
+    run: Any, connected: Any, *, monkeypatch: Any, caplog: Any, part: str
 ) -> None:
     """The node goes on, and the watch gets the change from storage."""
     monkeypatch.setattr(watch_registry, "QUIET_S", 0.01)
@@ -91,7 +91,7 @@ def test_a_fault_in_delivery_is_logged_and_loses_nothing(
             setattr(owner, name, fail_once)
             for count, value in enumerate([b"1", b"2"], 1):
                 await store.propose(commands.put(b"k", value))
-                await eventually(lambda count=count: len(watch.changes) >= count)
+                await until(lambda count=count: len(watch.changes) >= count)
             assert watch.changes == [(1, b"1"), (2, b"2")]
             assert watch.task.cancel()
 
@@ -101,7 +101,7 @@ def test_a_fault_in_delivery_is_logged_and_loses_nothing(
 
 @pytest.mark.parametrize("width", [1, 1_500], ids=["few", "many"])
 def test_a_compaction_with_the_change_ends_only_watches_that_miss_it(
-    run: Any, connected: Any, eventually: Any, monkeypatch: Any, width: int
+    run: Any, connected: Any, monkeypatch: Any, width: int
 ) -> None:
     """Ranges beside and between the changed keys go on, and so does one that changes only after the compaction."""
     monkeypatch.setattr(watch_fast_path, "CHANGES_MAX", 0)
@@ -117,7 +117,7 @@ def test_a_compaction_with_the_change_ends_only_watches_that_miss_it(
                 with pytest.raises(Compacted):
                     await ended.task
             await store.propose(commands.put(b"b", b"3"))
-            await eventually(lambda: between.changes and later.changes)
+            await until(lambda: between.changes and later.changes)
             assert (between.changes, later.changes) == ([(len(puts) + 2, b"3")], [(len(puts) + 1, b"2")])
             assert [between.task.cancel(), later.task.cancel()] == [True, True]
 

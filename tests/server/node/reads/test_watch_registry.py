@@ -20,6 +20,7 @@ from raftkv_server.node.reads import watch_fast_path as early
 from raftkv_server.process.datadir import Layout
 from raftkv_server.reads import feed
 from raftkv_server.reads.ranges import KeyRange
+from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 KEYS = [b"%c/%d" % (letter, number) for letter in b"abc" for number in range(4)]
@@ -34,7 +35,9 @@ def a_range(random: Random) -> KeyRange:
     )
 
 
-async def followed(store: Store, wanted: KeyRange, after: int, until: list[int], random: Random) -> list[Change]:
+async def followed(
+    store: Store, wanted: KeyRange, after: int, last_revision: list[int], random: Random
+) -> list[Change]:
     """Collect a watch's changes up to the last revision. The reader is slow at times, and resumes after errors."""
     changes: list[Change] = []
     while True:
@@ -42,7 +45,7 @@ async def followed(store: Store, wanted: KeyRange, after: int, until: list[int],
             async for page in store.watch(after, start=wanted[0], end=wanted[1]):
                 changes += page.changes
                 after = page.revision
-                if until and changes and changes[-1].revision == until[0]:
+                if last_revision and changes and changes[-1].revision == last_revision[0]:
                     return changes
                 if random.random() < 0.2:
                     await asyncio.sleep(random.random() / 20)
@@ -69,7 +72,7 @@ def test_every_watch_gets_all_changes_of_its_range_once(
                 else worker.SocketStore(config, layout, NoChecks)
             )
             await store.start()
-            until: list[int] = []
+            last_revision: list[int] = []
             watches = []
             for number in range(400):
                 some = random.sample(KEYS, random.choice((1, 1, 1, 3)))
@@ -80,12 +83,14 @@ def test_every_watch_gets_all_changes_of_its_range_once(
                 if number % 10 == 0:
                     wanted, after = a_range(random), random.randrange(node.parts.machine.revision + 1)
                     at = random.choice((store, store, node.store))
-                    watches.append((wanted, after, asyncio.ensure_future(followed(at, wanted, after, until, random))))
+                    watches.append(
+                        (wanted, after, asyncio.ensure_future(followed(at, wanted, after, last_revision, random)))
+                    )
                 if number % 100 == 99:
                     for connection in list(node.parts.server.connections):
                         connection.abort()
             puts = [commands.op_put(key, b"last") for key in LAST]
-            until.append((await node.store.propose(commands.txn([], puts))).revision)
+            last_revision.append((await node.store.propose(commands.txn([], puts))).revision)
             for (start, end), after, watch in watches:
                 seen = await watch
                 all_changes = (await node.store.changes(after, limit=10_000)).changes
@@ -95,7 +100,7 @@ def test_every_watch_gets_all_changes_of_its_range_once(
     run(work())
 
 
-def test_a_change_is_read_once_and_wakes_only_its_watches(run: Run, connected: Any, eventually: Any) -> None:
+def test_a_change_is_read_once_and_wakes_only_its_watches(run: Run, connected: Any) -> None:
     """Watches of other keys cost a write nothing, and many of the same large value little more than one."""
 
     async def work() -> None:
@@ -110,8 +115,8 @@ def test_a_change_is_read_once_and_wakes_only_its_watches(run: Run, connected: A
             folders = [b"%d" % (n % 100) for n in range(300)]
             watches = [store.watch(0, start=each + b"/", end=each + b"0", heartbeat_s=3_600.0) for each in folders]
             pages = [asyncio.ensure_future(anext(watch)) for watch in watches]
-            await eventually(lambda: len([*node.parts.state.watched.ranges]) == 100)
-            await eventually(lambda: all(watch.since is not None for watch in store._client.feed._all()))
+            await until(lambda: len([*node.parts.state.watched.ranges]) == 100)
+            await until(lambda: all(watch.since is not None for watch in store._client.feed._all()))
             store._client.feed.changes = counted
             for number in range(20):
                 await node.store.propose(commands.put(b"elsewhere", b"%d" % number))
@@ -154,7 +159,7 @@ def test_storage_commits_soon_only_what_is_watched(run: Run, start_node: Any) ->
     run(work())
 
 
-def test_a_watch_needs_no_commit(run: Run, connected: Any, eventually: Any) -> None:
+def test_a_watch_needs_no_commit(run: Run, connected: Any) -> None:
     """It gets whole records from the write buffer. So does a later watch. A large value needs a commit."""
 
     async def work() -> None:
@@ -162,7 +167,7 @@ def test_a_watch_needs_no_commit(run: Run, connected: Any, eventually: Any) -> N
             committer = node.parts.state.committer
             watch = store.watch(0, start=b"a", end=b"b")
             first = asyncio.ensure_future(anext(watch))
-            await eventually(lambda: [each for each in store._client.feed._all() if each.since is not None])
+            await until(lambda: [each for each in store._client.feed._all() if each.since is not None])
             committer._delay_s = 3_600.0
             await node.store.get(b"a")  # commits the pending entries
             keys = b"elsewhere", b"a", b"a2"
@@ -183,14 +188,14 @@ def test_a_watch_needs_no_commit(run: Run, connected: Any, eventually: Any) -> N
     run(work())
 
 
-def test_a_new_subscription_does_not_overtake_changes_held_back(run: Run, connected: Any, eventually: Any) -> None:
+def test_a_new_subscription_does_not_overtake_changes_held_back(run: Run, connected: Any) -> None:
     """A worker that was slow to read its socket must not take the confirmation for "nothing has changed"."""
 
     async def work() -> None:
         async with connected() as (node, store):
             first = store.watch(0, start=b"a", end=b"b", heartbeat_s=0.01)
             await anext(first)
-            await eventually(lambda: node.parts.state.watched.ranges)
+            await until(lambda: node.parts.state.watched.ranges)
             [connection] = node.parts.server.connections
             connection.writable = False
             await node.store.propose(commands.put(b"a", b"1"))

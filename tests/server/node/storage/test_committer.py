@@ -23,6 +23,7 @@ from raftkv_server.node.faults import Blame
 from raftkv_server.node.storage import committer
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.process.observability import get_logger
+from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 BLAME = Blame("storage 'disk' (raftkv-disk)", __name__, get_logger("test"))
@@ -111,9 +112,7 @@ def test_without_anybody_waiting_a_commit_comes_after_the_delay(run: Run, tape: 
     run(work())
 
 
-def test_compacted_history_goes_without_waiting_for_the_delay(
-    run: Run, tape: Any, eventually: Any, monkeypatch: Any
-) -> None:
+def test_compacted_history_goes_without_waiting_for_the_delay(run: Run, tape: Any, monkeypatch: Any) -> None:
     """One commit removes only some of it, and the next ones follow although nobody asks for them."""
     monkeypatch.setattr("raftkv_server.fsm.state.TRIM_ROWS_MIN", 2)
 
@@ -127,7 +126,7 @@ def test_compacted_history_goes_without_waiting_for_the_delay(
         await bench.committer.visible(21)
         bench.apply(tape.entry(commands.compact(20)))
         await bench.committer.visible(22)
-        await eventually(lambda: changes(bench) == 1)
+        await until(lambda: changes(bench) == 1)
         await bench.close()
 
     run(work())
@@ -253,14 +252,14 @@ def test_a_full_buffer_has_no_room_until_a_commit_took_it(run: Run, tape: Any) -
     run(work())
 
 
-def test_a_failed_commit_stops_the_node(run: Run, tape: Any, eventually: Any) -> None:
+def test_a_failed_commit_stops_the_node(run: Run, tape: Any) -> None:
     """The commit held acknowledged writes, so the node cannot continue. It records if the cause was lack of space."""
 
     async def work() -> None:
         bench = Bench(tape)
         bench.storage.full = True
         waiting = asyncio.ensure_future(asyncio.wait_for(bench.committer.visible(1), 5))
-        await eventually(lambda: bench.faults)
+        await until(lambda: bench.faults)
         assert "no room" in bench.faults[0]
         assert bench.committer.full
         with pytest.raises(StorageError, match="no room"):
@@ -271,7 +270,7 @@ def test_a_failed_commit_stops_the_node(run: Run, tape: Any, eventually: Any) ->
     run(work())
 
 
-def test_a_storage_that_shows_nothing_new_stops_the_node(run: Run, tape: Any, eventually: Any) -> None:
+def test_a_storage_that_shows_nothing_new_stops_the_node(run: Run, tape: Any) -> None:
     """If storage commits but cannot open a snapshot, for example for lack of reader slots, nobody waits forever."""
 
     async def work() -> None:
@@ -390,7 +389,7 @@ class Keeper:
         return self.machine.visible
 
 
-def test_a_storage_that_is_not_durable_is_kept_elsewhere(run: Run, tape: Any, eventually: Any) -> None:
+def test_a_storage_that_is_not_durable_is_kept_elsewhere(run: Run, tape: Any) -> None:
     """The snapshot file decides the durable position. It is called when due or for a waiter, not for every commit."""
 
     async def work() -> None:
@@ -404,7 +403,7 @@ def test_a_storage_that_is_not_durable_is_kept_elsewhere(run: Run, tape: Any, ev
         snapshot_file.is_due = True
         bench.apply(tape.put())
         await bench.committer.visible(2)
-        await eventually(lambda: bench.machine.durable.index == 2)
+        await until(lambda: bench.machine.durable.index == 2)
         assert snapshot_file.kept == 2
         await bench.close()
 

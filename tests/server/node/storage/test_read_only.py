@@ -21,6 +21,7 @@ from raftkv_server.node import runtime as runtime_module
 from raftkv_server.node.runtime import NodeFailed, NodeRuntime
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.wal.disk import RealDisk
+from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -74,7 +75,7 @@ async def failed_write(start_node: Any, disk: Disk) -> None:
 
 
 def test_a_commit_without_room_stops_the_node_and_the_reserve_replays_it(
-    run: Run, start_node: Any, disk: Disk, eventually: Any
+    run: Run, start_node: Any, disk: Disk
 ) -> None:
     """The acknowledged write is in the log. The next start releases the reserve and recovers it."""
 
@@ -89,7 +90,7 @@ def test_a_commit_without_room_stops_the_node_and_the_reserve_replays_it(
             with pytest.raises(NoSpace):
                 await node.store.propose(commands.put(b"b", b"2"))
             disk.free = 1 << 30
-            await eventually(lambda: disk.restored and not node.parts.writes.space.growth_refused())
+            await until(lambda: disk.restored and not node.parts.writes.space.growth_refused())
             await node.store.propose(commands.put(b"b", b"2"))
 
     run(work())

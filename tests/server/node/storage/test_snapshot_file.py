@@ -24,6 +24,7 @@ from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.node.storage import snapshot_sender
 from raftkv_server.node.storage.snapshot_file import SnapshotFile
 from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
+from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -188,7 +189,7 @@ class Pins:
 
 
 def test_a_slow_receiver_is_served_from_a_spool_file(
-    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, eventually: Any
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path
 ) -> None:
     """The pin ends at its time limit, and the stream stays complete."""
 
@@ -196,7 +197,7 @@ def test_a_slow_receiver_is_served_from_a_spool_file(
         pins = Pins(storage)
         before = pins.open
         stream = await SnapshotSender.begin(pins.read, SenderLimits(tmp_path, tmp_path, 0.0))
-        await eventually(lambda: pins.open == before)
+        await until(lambda: pins.open == before)
         data = await collect(stream)
         await stream.close()
         assert stream.spooled
@@ -214,13 +215,13 @@ def free(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return found
 
 
-async def checked_again(free: Mock, eventually: Any) -> None:
+async def checked_again(free: Mock) -> None:
     calls = free.call_count
-    await eventually(lambda: free.call_count > calls + 30)
+    await until(lambda: free.call_count > calls + 30)
 
 
 def test_the_receiver_is_served_while_the_rest_is_spooled(
-    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: Any, eventually: Any
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: Any
 ) -> None:
     """Spooling a large store takes minutes, and a member gives up after seconds of silence."""
     chunks, taken, spooling = SnapshotSource.chunks, threading.Event(), threading.Event()
@@ -237,7 +238,7 @@ def test_the_receiver_is_served_while_the_rest_is_spooled(
     async def work() -> None:
         monkeypatch.setattr(SnapshotSource, "chunks", endless)
         stream = await SnapshotSender.begin(storage.read, SenderLimits(tmp_path, tmp_path, 0.0))
-        await eventually(spooling.is_set)
+        await until(spooling.is_set)
         async for chunk in stream.chunks():
             received.append(chunk)
             if len(received) > snapshot_sender.AHEAD_CHUNKS:
@@ -250,7 +251,7 @@ def test_the_receiver_is_served_while_the_rest_is_spooled(
 
 
 def test_a_pin_that_grows_the_store_ends_early(
-    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, free: Mock, eventually: Any
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, free: Mock
 ) -> None:
     """Each commit would add pages to the file for good. While nothing is written, no spool file is needed."""
 
@@ -258,10 +259,10 @@ def test_a_pin_that_grows_the_store_ends_early(
         pins = Pins(storage)
         before = pins.open
         stream = await SnapshotSender.begin(pins.read, SenderLimits(tmp_path, tmp_path, 3_600.0))
-        await checked_again(free, eventually)
+        await checked_again(free)
         assert (pins.open, stream.spooled) == (before + 1, False)
         (tmp_path / "data").write_bytes(os.urandom(2 << 20))
-        await eventually(lambda: pins.open == before)
+        await until(lambda: pins.open == before)
         assert len(await collect(stream)) == stream.length_bytes
         await stream.close()
 
@@ -270,7 +271,7 @@ def test_a_pin_that_grows_the_store_ends_early(
 
 @pytest.mark.parametrize("threat", ["none", "pinned pages", "size limit", "spool file"])
 def test_a_slow_receiver_takes_no_room_that_is_needed(
-    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, free: Mock, eventually: Any, threat: str
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, free: Mock, threat: str
 ) -> None:
     """The stream ends instead, and says why. One that takes no room goes on, however full the disk is."""
 
@@ -280,14 +281,14 @@ def test_a_slow_receiver_takes_no_room_that_is_needed(
         free.return_value = {"spool file": 2 * keep, "size limit": keep}.get(threat, 0)
         limits = SenderLimits(tmp_path, tmp_path, 0.0, keep, store_bytes_max=int(threat == "size limit"))
         stream = await SnapshotSender.begin(pins.read, limits)
-        await checked_again(free, eventually)
+        await checked_again(free)
         assert stream.spooled == (threat == "spool file")
         if threat == "none":
             assert len(await collect(stream)) == stream.length_bytes
         else:
             (tmp_path / "data").write_bytes(os.urandom(2 << 20))
             free.return_value = {"size limit": keep}.get(threat, keep - 1)
-            await eventually(stream._ended.is_set)
+            await until(stream._ended.is_set)
             with pytest.raises(StorageError, match="it would take space that writes need"):
                 await collect(stream)
         await stream.close()
@@ -297,7 +298,7 @@ def test_a_slow_receiver_takes_no_room_that_is_needed(
 
 
 def test_few_streams_run_at_once_and_none_stalls_for_ever(
-    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: Any, eventually: Any
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: Any
 ) -> None:
     """A receiver that takes nothing loses its place, even if it never goes away."""
 
@@ -308,7 +309,7 @@ def test_few_streams_run_at_once_and_none_stalls_for_ever(
         with pytest.raises(Overloaded, match="retry when one has ended"):
             await SnapshotSender.begin(storage.read, limits)
         monkeypatch.setattr(snapshot_sender, "RATE_WINDOW_S", 0.01)
-        await eventually(stalled._ended.is_set)
+        await until(stalled._ended.is_set)
         await (await SnapshotSender.begin(storage.read, limits)).close()
         with pytest.raises(StorageError, match="took less than 16 KiB a second"):
             await collect(stalled)
@@ -323,7 +324,6 @@ def test_two_slow_receivers_do_not_share_one_room(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     free: Mock,
-    eventually: Any,
 ) -> None:
     """Space that the first stream's file will take does not count as free for the second."""
     taken, take = [], os.posix_fallocate
@@ -339,10 +339,10 @@ def test_two_slow_receivers_do_not_share_one_room(
         pins = Pins(storage)
         before = pins.open
         first = await SnapshotSender.begin(pins.read, SenderLimits(tmp_path, tmp_path, 0.0))
-        await eventually(lambda: pins.open == before)
+        await until(lambda: pins.open == before)
         second = await SnapshotSender.begin(pins.read, SenderLimits(tmp_path, tmp_path, 0.0))
-        await eventually(lambda: second._chunks.qsize() == snapshot_sender.AHEAD_CHUNKS)
-        await checked_again(free, eventually)
+        await until(lambda: second._chunks.qsize() == snapshot_sender.AHEAD_CHUNKS)
+        await checked_again(free)
         assert (first.spooled, second.spooled) == (True, False)
         for stream in (second, first):
             assert len(await collect(stream)) == stream.length_bytes
@@ -369,7 +369,7 @@ def test_closing_early_releases_the_pin(
 
 
 def test_a_receiver_that_is_gone_before_the_beginning_leaves_nothing(
-    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, eventually: Any
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path
 ) -> None:
     """It leaves no pin and no thread, and does not spool the whole store needlessly."""
 
@@ -380,7 +380,7 @@ def test_a_receiver_that_is_gone_before_the_beginning_leaves_nothing(
         await asyncio.sleep(0)
         beginning.cancel()
         await asyncio.gather(beginning, return_exceptions=True)
-        await eventually(lambda: set(threading.enumerate()) <= threads)
+        await until(lambda: set(threading.enumerate()) <= threads)
         assert pins.open == open_before
 
     run(work())

@@ -21,6 +21,7 @@ from raftkv_server.node.writes.timekeeper import Timekeeper
 from tests.server.fsm.checks import Pending
 from tests.server.fsm.harness import Node, Storages, genesis
 from tests.server.node.conftest import Run
+from tests.support.waiting import until
 
 OURS, RELEASED = FORMATS_REPORTED, (1, 3, 4)
 
@@ -255,14 +256,14 @@ def test_times_survive_a_restore_and_end_with_the_history(leader: Leader) -> Non
     assert len(list(Pending(node.machine).scan("meta", b"time"))) == 1
 
 
-def test_a_node_gives_times_to_its_workers(run: Run, connected: Any, eventually: Any) -> None:
+def test_a_node_gives_times_to_its_workers(run: Run, connected: Any) -> None:
     """A new node does all of it by itself."""
 
     async def work() -> None:
         async with connected() as (node, store):
-            await eventually(lambda: node.parts.machine.state.form == 10)
+            await until(lambda: node.parts.machine.state.form == 10)
             await asyncio.gather(store.propose(c.put(b"a", b"1")), store.propose(c.delete(b"a")))
-            await eventually(lambda: node.parts.machine.times.revision == 2)
+            await until(lambda: node.parts.machine.times.revision == 2)
             deleted, put = (await store.history(b"a")).versions
             assert (deleted.record, put.record.value) == (None, b"1")
             assert await store.revision_at(deleted.time_ms) == 2
