@@ -21,14 +21,7 @@ from tests.robustness.stalls import BUDGET_S, PLANTED
 from tools.go.programs import build
 from tools.sidecar import PROGRAM
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.lmdb,
-    pytest.mark.http,
-    pytest.mark.etcd,
-    pytest.mark.timeout(300),
-    pytest.mark.parametrize("engine", ALL),
-]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300), pytest.mark.parametrize("engine", ALL)]
 UNSYNCED = replace(PROGRAM, overlay={"internal/logstore/disk.go": PLANTED / "no_sync.go"})
 """The sidecar with its log's file replaced."""
 ENOUGH_WRITES = 200
@@ -114,7 +107,7 @@ def test_acknowledgement_before_sync_is_caught(
             tmp_path,
             schedule,
             engine=engine,
-            extra=f'program_file = "{build(UNSYNCED)}"\n' if engine == "sidecar" else "",
+            options={"consensus.sidecar.program_file": build(UNSYNCED)} if engine == "sidecar" else {},
             environ=planted("no_sync"),
             mounts=mounts,
             patience_s=UNLIKE_S,
