@@ -22,7 +22,7 @@ from typing import Final
 
 from raftkv_consensus_sidecar_grpc.configuration import PROTOCOL
 
-from benchmarks.rig.large_nodes import Etcd, Member, Raftkv, wait_for
+from benchmarks.rig.large_nodes import Etcd, Member, Raftkv, retry_request
 from benchmarks.rig.observers import measure_observers
 from benchmarks.rig.peers import Measured, etcd_grpc, median
 from benchmarks.rig.relay import relayed
@@ -98,7 +98,7 @@ def start_floor(folder: Path, round_trip_ms: float, stack: ExitStack) -> Callabl
                 return [Measured(**found, errors=0)]
         return []
 
-    return lambda callers, seconds: wait_for(partial(at_leader, callers, seconds), "an election")[0]
+    return lambda callers, seconds: retry_request(partial(at_leader, callers, seconds), "an election")[0]
 
 
 def measure(members: Sequence[Member], role: str, operation: str, callers: int, seconds: float) -> Measured:

@@ -31,7 +31,7 @@ from typing import Final
 
 from benchmarks.rig.large_data import Data
 from benchmarks.rig.large_meter import COMMAND, Step, measuring
-from benchmarks.rig.large_nodes import Etcd, Member, Raftkv, wait_for
+from benchmarks.rig.large_nodes import Etcd, Member, Raftkv, retry_request
 from raftkv_server.process.python_build import this_python
 
 STORES: Final = ("sidecar", "pysyncobj", "etcd")
@@ -132,7 +132,7 @@ class Run:
         leader = self._leader()
         with measuring(self._members, self._data, leader) as meter:
             self._start([three])
-        wait_for(lambda: three.copies() > copies, "a copy to the member that was away")
+        retry_request(lambda: three.copies() > copies, "a copy to the member that was away")
         self._report("catch-up", meter.step, leader.name, three.name)
         self.figures["catch-up, disk in GB"] = meter.step.disk_bytes[three.name] / 1e9
 
@@ -149,7 +149,7 @@ class Run:
             running = [member for member in self._members if member.process]
             return [each for each in running if (status := each.status()).leader == status.header.member_id != 0]
 
-        return wait_for(find, "an election")[0]
+        return retry_request(find, "an election")[0]
 
     def _report(self, name: str, step: Step, *concerned: str) -> None:
         """Print a step, and keep the figures of the `concerned` members; by default of all."""

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 from urllib.request import Request, urlopen
 
-from benchmarks.rig.large_nodes import wait_for
+from benchmarks.rig.large_nodes import retry_request
 from benchmarks.rig.peers import answer, need, progress, raftkv, wrk
 from raftkv_client import Client
 from raftkv_server.process.python_build import this_python
@@ -58,7 +58,7 @@ def main() -> None:
                 db.put_many({f"data/{batch:05}/{number:04}": "x" * 1_024 for number in range(BATCH_KEYS)})
         progress("")
         measure_rates(urls, arguments.seconds)
-        wait_for(lambda: not count_scrubs(urls), "the end of the scrubs that follow a start")
+        retry_request(lambda: not count_scrubs(urls), "the end of the scrubs that follow a start")
         before = [measure_rates(urls, arguments.seconds) for _ in range(arguments.rounds)]
         before_mib = memory_mib(urls)
         urlopen(Request(f"{urls[0]}/v1/scrub", method="POST")).close()

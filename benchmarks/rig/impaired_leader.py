@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benchmarks.rig.large_nodes import Etcd, Member, Raftkv, wait_for
+from benchmarks.rig.large_nodes import Etcd, Member, Raftkv, retry_request
 from benchmarks.rig.peers import answer, is_leader
 from benchmarks.rig.processes import processes
 from raftkv_testing.namespaces import Network, entered
@@ -50,7 +50,7 @@ def impair_leader(store: str, fault: str) -> float:
             member.configure(members)
             member.start()
             stack.callback(member.stop)
-        wait_for(lambda: all(map(put, members)), "a put at each member")
+        retry_request(lambda: all(map(put, members)), "a put at each member")
         *followers, leader = sorted(members, key=leads)
         assert leader.process is not None
         with FAULTS[fault](Victim(network, leader.name, processes(leader.process.pid), PEER_PORT)):

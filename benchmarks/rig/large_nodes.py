@@ -1,6 +1,7 @@
 """The members that benchmarks start and stop one by one: RaftKV's or etcd's, with default settings.
 
-Both are asked through etcd's gRPC API, so that they get the same requests.
+Both are queried through etcd's gRPC API, so that they get the same requests. RaftKV's members are no `Deployment`,
+because that changes defaults to suit tests.
 """
 
 from __future__ import annotations
@@ -22,9 +23,11 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from benchmarks.rig.large_data import NOISE
 from benchmarks.rig.peers import ETCD, answer
 from raftkv_testing.ports import free_ports
+from raftkv_testing.waiting import wait_for
+from tests.support.real_etcd import RealEtcd
 from tools.go.programs import build
 
-__all__ = ["PATIENCE_S", "Etcd", "Member", "Raftkv", "wait_for"]
+__all__ = ["PATIENCE_S", "Etcd", "Member", "Raftkv", "retry_request"]
 
 PATIENCE_S: Final = 3_600.0
 RAFTKV: Final = (sys.executable, "-m", "raftkv_server.cli")
@@ -37,15 +40,16 @@ _CHANNEL: Final = [
 T = TypeVar("T")
 
 
-def wait_for(ask: Callable[[], T], what: str, interval_s: float = 0.25) -> T:
-    """Return the first true answer. Until then, the node need not answer at all."""
-    end = time.monotonic() + PATIENCE_S
-    while time.monotonic() < end:
+def retry_request(request: Callable[[], T], what: str, interval_s: float = 0.25) -> T:
+    """Return the first true result of a request to a node, ignoring connection errors until then."""
+
+    def attempt() -> T | None:
         with suppress(grpc.RpcError, OSError):
-            if found := ask():
-                return found
-        time.sleep(interval_s)
-    sys.exit(f"{what} did not happen within {PATIENCE_S:.0f} s")
+            return request()
+        return None
+
+    result: T = wait_for(attempt, what, PATIENCE_S, interval_s=interval_s)
+    return result
 
 
 class Member(ABC):
@@ -109,17 +113,17 @@ class Member(ABC):
         self.call("KV/Put", pb.PutRequest(key=key, value=NOISE[:100]), pb.PutResponse)
 
     def status(self) -> Any:
-        return wait_for(lambda: self.call("Maintenance/Status", pb.StatusRequest(), pb.StatusResponse), "a status")
+        return retry_request(lambda: self.call("Maintenance/Status", pb.StatusRequest(), pb.StatusResponse), "a status")
 
     def wait_until_current(self) -> None:
         """Return once it answers a linearizable read."""
-        wait_for(lambda: self.call("KV/Range", pb.RangeRequest(key=b"x"), pb.RangeResponse), f"a read at {self.name}")
+        retry_request(lambda: self.call("KV/Range", pb.RangeRequest(key=b"x"), pb.RangeResponse), f"a read at {self.name}")
 
     def log_only(self, size: int) -> None:
         """Add an entry to the log that changes nothing in the store."""
         never = pb.Compare(key=b"x", target=pb.Compare.VERSION, result=pb.Compare.EQUAL, version=1)
         put = pb.RequestOp(request_put=pb.PutRequest(key=b"x", value=NOISE[:size]))
-        wait_for(
+        retry_request(
             lambda: self.call("KV/Txn", pb.TxnRequest(compare=[never], success=[put]), pb.TxnResponse), "a write"
         )
 
@@ -178,13 +182,13 @@ class Raftkv(Member):
             first = log["first_index"] if "first_index" in log else self.status().raftIndex - log["log_entries"]
             return bool(first > index + 8)
 
-        wait_for(is_gone, "the trimming of the log")
+        retry_request(is_gone, "the trimming of the log")
 
     def copies(self) -> int:
         return int(self._figures()["storage"]["generation"])
 
     def _figures(self) -> Any:
-        return wait_for(lambda: answer(f"http://{self.http}/v1/status")["figures"], "a status")
+        return retry_request(lambda: answer(f"http://{self.http}/v1/status")["figures"], "a status")
 
 
 class Etcd(Member):
@@ -192,7 +196,8 @@ class Etcd(Member):
 
     def __init__(self, folder: Path, name: str) -> None:
         super().__init__(folder, name)
-        self._program = build(ETCD)
+        self._etcd = RealEtcd(folder / "etcd" / name, program=build(ETCD))
+        self._etcd.url = f"http://{self.client}"
         self.configure([self])
 
     def configure(self, founders: Sequence[Member]) -> None:
@@ -201,9 +206,7 @@ class Etcd(Member):
 
     def start(self, *, short_log: bool = False) -> None:
         options = {
-            "name": self.name,
             "data-dir": self.data,
-            **dict.fromkeys(("listen-client-urls", "advertise-client-urls"), f"http://{self.client}"),
             "listen-peer-urls": f"http://{self.bind}",
             "initial-advertise-peer-urls": f"http://{self.peer}",
             "initial-cluster": ",".join(f"{each.name}=http://{each.peer}" for each in self._known),
@@ -212,7 +215,7 @@ class Etcd(Member):
             "max-txn-ops": 1_000,
             **({"snapshot-count": 10, "snapshot-catchup-entries": 1} if short_log else {}),
         }
-        self._spawn([str(self._program), *(f"--{name}={value}" for name, value in options.items())], {})
+        self._spawn(self._etcd.build_command(*(f"--{name}={value}" for name, value in options.items())), {})
 
     def load(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
         request, size = pb.TxnRequest(), 0
@@ -230,7 +233,7 @@ class Etcd(Member):
 
         def change(verb: str, body: Mapping[str, object]) -> dict[str, Any]:
             url = f"http://{self.client}/v3/cluster/member/{verb}"
-            return wait_for(lambda: answer(url, json.dumps(body).encode()), f"member {verb}", 1.0)
+            return retry_request(lambda: answer(url, json.dumps(body).encode()), f"member {verb}", 1.0)
 
         added = change("add", {"peerURLs": [f"http://{other.peer}"], "isLearner": True})
         self._known.append(other)

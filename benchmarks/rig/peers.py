@@ -11,16 +11,17 @@ import statistics
 import subprocess
 import sys
 import time
-import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from raftkv_testing.ports import free_http_port, free_ports
+from raftkv_testing.waiting import wait_for
+from tests.support.real_etcd import RealEtcd
 from tools.go.programs import GoProgram, build, run_program
 from tools.packaging.distributions import product
 
@@ -64,16 +65,14 @@ def progress(step: str) -> None:
 
 
 def wait_until_answered(url: str, process: subprocess.Popen[bytes], deadline_s: float = 600.0) -> None:
-    end = time.monotonic() + deadline_s
-    while time.monotonic() < end:
+    def responds() -> bool:
         if process.poll() is not None:
-            sys.exit(f"{process.args!r} ended with status {process.returncode} before it answered on {url}")
-        try:
-            with urllib.request.urlopen(url, timeout=1):
-                return
-        except (urllib.error.URLError, OSError):
-            time.sleep(0.005)
-    sys.exit(f"nothing answered on {url} within {deadline_s:.0f} s")
+            sys.exit(f"{process.args!r} exited with status {process.returncode} before it responded at {url}")
+        with suppress(OSError), urllib.request.urlopen(url, timeout=1):
+            return True
+        return False
+
+    wait_for(responds, f"a response at {url}", deadline_s)
 
 
 @contextmanager
@@ -175,19 +174,13 @@ def _metadata(source: Path, folder: Path) -> Path:
 def etcd(folder: Path, nodes: int = 1, *, installed: bool = False) -> Iterator[list[str]]:
     """Run a cluster of etcd: the pinned version, which is built when it is first needed, or the one that is
     `installed`. Yields the addresses of its nodes, the leader's first."""
-    environ = {} if installed else {"PATH": str(build(ETCD).parent)}
-    ports = free_ports(2 * nodes)
-    urls = [f"http://127.0.0.1:{port}" for port in ports[:nodes]]
-    peers = [f"http://127.0.0.1:{port}" for port in ports[nodes:]]
-    cluster = ",".join(f"etcd{number}={peer}" for number, peer in enumerate(peers))
+    program = "etcd" if installed else build(ETCD)
+    members = [RealEtcd(folder / f"etcd{number}", program=program) for number in range(nodes)]
     with ExitStack() as stack:
-        for number, (url, peer) in enumerate(zip(urls, peers, strict=True)):
-            argv = ["etcd", "--name", f"etcd{number}", "--data-dir", str(folder / f"etcd{number}")]
-            argv += ["--listen-client-urls", url, "--advertise-client-urls", url]
-            argv += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", cluster]
-            wait = [f"{url}/health" for url in urls] if number == nodes - 1 else []
-            stack.enter_context(running(argv, wait, folder / f"etcd{number}.log", environ))
-        yield sorted(urls, key=is_leader, reverse=True)
+        started = [stack.enter_context(member.started(members=members)) for member in members]
+        for member, process in zip(members, started, strict=True):
+            wait_until_answered(f"{member.url}/health", process)
+        yield sorted((member.url for member in members), key=is_leader, reverse=True)
 
 
 def is_leader(etcd_url: str) -> bool:

@@ -26,10 +26,8 @@ class RealEtcd:
         self._program = program
         self._certificates = certificates
 
-    @contextmanager
-    def started(self, *flags: str, members: Sequence[RealEtcd] = ()) -> Iterator[subprocess.Popen[bytes]]:
-        """Run the member, alone or as one of `members`, and kill it after the block. It may not serve yet when the
-        block starts. `flags` override those set here."""
+    def build_command(self, *flags: str, members: Sequence[RealEtcd] = ()) -> list[str]:
+        """Return the command that runs the member, alone or as one of `members`. `flags` override those set here."""
         options = {
             "name": self.name,
             "data-dir": self.data,
@@ -43,7 +41,12 @@ class RealEtcd:
             options["cert-file"] = self._certificates / "certificate.pem"
             options["key-file"] = self._certificates / "key.pem"
             options["trusted-ca-file"] = self._certificates / "authority.pem"
-        command = [*self.enter, self._program, *(f"--{name}={value}" for name, value in options.items()), *flags]
+        return [*self.enter, str(self._program), *(f"--{name}={value}" for name, value in options.items()), *flags]
+
+    @contextmanager
+    def started(self, *flags: str, members: Sequence[RealEtcd] = ()) -> Iterator[subprocess.Popen[bytes]]:
+        """Run the member, and kill it after the block. It may not serve yet when the block starts."""
+        command = self.build_command(*flags, members=members)
         with self.log.open("ab") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
             try:
                 yield process
