@@ -28,8 +28,8 @@ class AsyncView(BaseView[V]):
     """
 
     def __init__(self, follower: Follower[V]) -> None:
-        self._has_begun = False
-        self._is_beginning = False
+        self._is_started = False
+        self._is_starting = False
         self._task: asyncio.Task[None] | None = None
         self._callback: asyncio.Task[None] | None = None
         self._waiters: set[asyncio.Future[None]] = set()
@@ -42,18 +42,18 @@ class AsyncView(BaseView[V]):
         Also works after `close`. Raises RequestError.
         """
         self._notice_fork()
-        if self._is_beginning or (self._is_closed and self._is_following):
+        if self._is_starting or (self._is_closed and self._is_following):
             raise RuntimeError("another task is starting or closing the view")
-        if self._is_closed or not self._has_begun:
-            self._is_closed = self._has_begun = False
+        if self._is_closed or not self._is_started:
+            self._is_closed = self._is_started = False
             pool = AsyncPool()
-            self._is_beginning = True
+            self._is_starting = True
             try:
                 await pool.run(self._follower.begin())
             finally:
-                self._is_beginning = False
+                self._is_starting = False
                 pool.close()
-            self._has_begun = True
+            self._is_started = True
             if self._task is None:  # only a restart has changes to announce
                 self._announced = self._follower.state
         self._resume()
@@ -78,7 +78,7 @@ class AsyncView(BaseView[V]):
 
     def snapshot(self) -> Snapshot[V]:
         """See `View.snapshot`. Raises RuntimeError before the view has been started, as every read does."""
-        if not self._has_begun:
+        if not self._is_started:
             raise RuntimeError("the view has not read its keys yet; use it in `async with`, or await `begin()`")
         return super().snapshot()
 
@@ -109,22 +109,22 @@ class AsyncView(BaseView[V]):
 
     def _resume(self) -> None:
         self._notice_fork()
-        if not self._is_following and self._has_begun and not self._is_closed:
+        if not self._is_following and self._is_started and not self._is_closed:
             with suppress(RuntimeError):  # this thread has no event loop
                 self._task = asyncio.get_running_loop().create_task(self._follow())
 
     async def _follow(self) -> None:
         pool = AsyncPool()
         try:
-            await self._announce()
+            await self._run_callbacks()
             while not self._is_closed:
                 with background_work():
                     await pool.run(self._follower.advance())
-                await self._announce()
+                await self._run_callbacks()
         finally:
             pool.close()
 
-    async def _announce(self) -> None:
+    async def _run_callbacks(self) -> None:
         state = self._follower.state
         for callback in self._due_callbacks(state):
             # In a task of its own, so that a CancelledError from the callback does not end the view.

@@ -64,7 +64,7 @@ def from_plain(plain: Any, kind: Any, place: str = "the value") -> Any:
     """Convert parsed JSON to a type. Raises ValueError if it does not fit, and TypeError for an unknown type."""
     origin, arguments = get_origin(kind) or kind, get_args(kind)
     if origin in (Union, UnionType):
-        return _to_member(plain, kind, place)
+        return _to_union_member(plain, kind, place)
     if origin in (Any, object) or (origin is Literal and plain in arguments):
         return plain
     if hasattr(kind, "model_validate_json"):
@@ -78,10 +78,10 @@ def from_plain(plain: Any, kind: Any, place: str = "the value") -> Any:
     if origin is not Literal:
         with suppress(ValueError):
             return _to_leaf(plain, kind)
-    raise _misfit(plain, kind, place)
+    raise _type_mismatch_error(plain, kind, place)
 
 
-def _to_member(plain: Any, union: Any, place: str) -> Any:
+def _to_union_member(plain: Any, union: Any, place: str) -> Any:
     """Convert JSON to the union member that preserves the most fields."""
     kinds, fitting = get_args(union), []
     for kind in kinds:
@@ -95,7 +95,7 @@ def _to_member(plain: Any, union: Any, place: str) -> Any:
             kept = _count_kept(plain, again)
         fitting.append((kept, value))
     if not fitting:
-        raise _misfit(plain, union, place)
+        raise _type_mismatch_error(plain, union, place)
     return max(fitting, key=lambda each: each[0])[1]
 
 
@@ -165,7 +165,7 @@ def _to_key(name: str, kind: Any, place: str) -> Any:
         return from_plain(name, kind, place)
     with suppress(ValueError):
         return from_plain(json.loads(name), kind, place)
-    raise _misfit(name, kind, f"a key of {place}")
+    raise _type_mismatch_error(name, kind, f"a key of {place}")
 
 
 def _to_leaf(plain: Any, kind: Any) -> Any:
@@ -185,11 +185,11 @@ def _to_leaf(plain: Any, kind: Any) -> Any:
 
 def _expect(plain: Any, kind: type, place: str) -> Any:
     if type(plain) is not kind:
-        raise _misfit(plain, kind, place)
+        raise _type_mismatch_error(plain, kind, place)
     return plain
 
 
-def _misfit(plain: Any, kind: Any, place: str) -> ValueError:
+def _type_mismatch_error(plain: Any, kind: Any, place: str) -> ValueError:
     """Return the error for a type mismatch. It omits the value, which may be a secret."""
     wanted = kind.__name__ if isinstance(kind, type) else kind
     return ValueError(f"{place} is a {type(plain).__name__} that does not fit {wanted}")

@@ -176,14 +176,14 @@ def error_of(status: int, body: bytes) -> RequestError:
         outcome: Outcome = "unknown" if problem["outcome"] == "unknown" else "not_applied"
         retryable = bool(problem["retryable"])
     except (ValueError, KeyError, TypeError):  # a proxy's own page
-        return _foreign(status)
+        return _proxy_error(status)
     kind = OutcomeUnknown if outcome == "unknown" else _BY_CODE.get(code) or _BY_STATUS.get(status, InvalidRequest)
     error = kind(detail, code=code, outcome=outcome, retryable=retryable)
     error.details = problem
     return error
 
 
-def _foreign(status: int) -> RequestError:
+def _proxy_error(status: int) -> RequestError:
     """Return the exception for an error page from a proxy or another server. The node may have got the request."""
     is_passing = status in (408, 429, 502, 503, 504)
     what = f"this does not answer like a RaftKV node (HTTP {status}); check the URL and any proxy in between"

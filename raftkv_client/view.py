@@ -117,7 +117,7 @@ class View(BaseView[V]):
         try:
             with suppress(Stopped):
                 while not self._is_closed and pool is self._pool:
-                    self._announce()
+                    self._run_callbacks()
                     with background_work():
                         pool.run(self._follower.advance(), self._pause)
         finally:
@@ -131,11 +131,11 @@ class View(BaseView[V]):
                 if clock() >= until:
                     raise self._timeout_error(timeout)
                 self._pool.run(self._follower.advance())
-                self._announce()
+                self._run_callbacks()
         finally:
             self._role.is_follower = False
 
-    def _announce(self) -> None:
+    def _run_callbacks(self) -> None:
         state, process = self._follower.state, os.getpid()
         for callback in self._due_callbacks(state):
             try:

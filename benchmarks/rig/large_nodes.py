@@ -10,7 +10,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -113,11 +112,15 @@ class Member(ABC):
         self.call("KV/Put", pb.PutRequest(key=key, value=NOISE[:100]), pb.PutResponse)
 
     def status(self) -> Any:
-        return retry_request(lambda: self.call("Maintenance/Status", pb.StatusRequest(), pb.StatusResponse), "a status")
+        return retry_request(
+            lambda: self.call("Maintenance/Status", pb.StatusRequest(), pb.StatusResponse), "a status"
+        )
 
     def wait_until_current(self) -> None:
         """Return once it answers a linearizable read."""
-        retry_request(lambda: self.call("KV/Range", pb.RangeRequest(key=b"x"), pb.RangeResponse), f"a read at {self.name}")
+        retry_request(
+            lambda: self.call("KV/Range", pb.RangeRequest(key=b"x"), pb.RangeResponse), f"a read at {self.name}"
+        )
 
     def log_only(self, size: int) -> None:
         """Add an entry to the log that changes nothing in the store."""

@@ -10,7 +10,6 @@ import shutil
 import statistics
 import subprocess
 import sys
-import time
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raftkv_testing.ports import free_http_port, free_ports
+from raftkv_testing.ports import free_http_port
 from raftkv_testing.waiting import wait_for
 from tests.support.real_etcd import RealEtcd
 from tools.go.programs import GoProgram, build, run_program

@@ -48,9 +48,9 @@ class _Release:
         return self.abandoned_at + GIVE_UP_S - clock()
 
 
-_Lane = tuple[int, Operations, int]
+_WorkerKey = tuple[int, Operations, int]
 """Identifies a release thread: process id, client and thread number."""
-_QUEUES: Final[dict[_Lane, deque[_Release]]] = {}
+_QUEUES: Final[dict[_WorkerKey, deque[_Release]]] = {}
 """The pending releases of each thread, which works on the first in its queue."""
 
 
@@ -65,7 +65,7 @@ def release_later(hold: Hold) -> Latch:
         else:
             queue = deque([release])
             with suppress(RuntimeError):  # the program is ending, and the claim will expire
-                start_daemon(partial(_work, lane, queue))
+                start_daemon(partial(_run_worker, lane, queue))
                 _QUEUES[lane] = queue
     return release.done
 
@@ -96,7 +96,7 @@ def wait_for_releases(operations: Operations | None = None) -> None:
         release.done.wait(release.grace_s)
 
 
-def _work(lane: _Lane, queue: deque[_Release]) -> None:
+def _run_worker(lane: _WorkerKey, queue: deque[_Release]) -> None:
     with closing(BlockingPool()) as pool, background_work():
         while queue:
             release = queue[0]

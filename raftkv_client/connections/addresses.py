@@ -78,7 +78,7 @@ class Race:
             try:
                 sock = socket.socket(family, kind, protocol)
             except OSError as error:  # for example, this machine has no IPv6
-                self._note(node, error)
+                self._record_error(node, error)
                 continue
             self.pending[sock.fileno()] = node, sock
             sock.setblocking(False)
@@ -104,8 +104,8 @@ class Race:
     def _fail(self, number: int, code: int) -> None:
         node, sock = self.pending.pop(number)
         sock.close()
-        self._note(node, system.error_of_socket(code))
+        self._record_error(node, system.error_of_socket(code))
 
-    def _note(self, node: Node, error: OSError) -> None:
+    def _record_error(self, node: Node, error: OSError) -> None:
         if node is self._node:
             self._error, self._next = error, 0.0

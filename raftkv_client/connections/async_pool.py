@@ -54,7 +54,7 @@ class AsyncConnection(asyncio.Protocol):
         self._is_complete = False
         self.transport: asyncio.Transport | None = None
         self.answer = Response()
-        self._over: asyncio.Future[Response] | None = None
+        self._response_future: asyncio.Future[Response] | None = None
 
     def ask(self, data: bytes) -> asyncio.Future[Response]:
         """Send a request, or with empty `data` keep waiting for the previous one.
@@ -63,7 +63,7 @@ class AsyncConnection(asyncio.Protocol):
         """
         if data:
             self.answer, self._is_complete = Response(self.route), False
-        self._over = over = asyncio.get_running_loop().create_future()
+        self._response_future = over = asyncio.get_running_loop().create_future()
         if self._is_complete:
             over.set_result(self.answer)
         elif self.transport is None:
@@ -83,8 +83,8 @@ class AsyncConnection(asyncio.Protocol):
             self.fail(error)
             self.close()
         else:
-            if self._is_complete and self._over is not None and not self._over.done():
-                self._over.set_result(self.answer)
+            if self._is_complete and self._response_future is not None and not self._response_future.done():
+                self._response_future.set_result(self.answer)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.close()  # after a TLS error, Python 3.10 would warn of an unclosed transport
@@ -95,8 +95,8 @@ class AsyncConnection(asyncio.Protocol):
             self.fail(exc)
 
     def fail(self, error: Exception) -> None:
-        if self._over is not None and not self._over.done():
-            self._over.set_exception(error)
+        if self._response_future is not None and not self._response_future.done():
+            self._response_future.set_exception(error)
 
     def limit(self, timeout: float, silence_s: float) -> None:
         """Start `timer`, which fails the request after `timeout`, or after `silence_s` without a response."""
@@ -125,7 +125,7 @@ class AsyncConnection(asyncio.Protocol):
             self.transport.abort()
 
 
-_Home = tuple[int, asyncio.AbstractEventLoop]
+_LoopKey = tuple[int, asyncio.AbstractEventLoop]
 """A process id and an event loop. Connections cannot be used in any other."""
 _Pool = tuple[FifoSemaphore, list[AsyncConnection]]
 """The connections to one node: a limit on their number, and those that are idle."""
@@ -140,13 +140,13 @@ class AsyncPool:
         Further requests wait for one, and that counts towards their timeout.
         """
         self._maximum = maximum
-        self._homes: dict[_Home, defaultdict[Node, _Pool]] = {}
+        self._pools_by_loop: dict[_LoopKey, defaultdict[Node, _Pool]] = {}
 
-    def _add_loop(self, home: _Home) -> None:
-        for process, loop in list(self._homes):
+    def _add_loop(self, home: _LoopKey) -> None:
+        for process, loop in list(self._pools_by_loop):
             if process != home[0] or loop.is_closed():
-                self._homes.pop((process, loop), None)
-        self._homes[home] = defaultdict(lambda: (FifoSemaphore(self._maximum), []))
+                self._pools_by_loop.pop((process, loop), None)
+        self._pools_by_loop[home] = defaultdict(lambda: (FifoSemaphore(self._maximum), []))
 
     async def run(self, steps: Steps[T]) -> T:
         """Drive a request generator: perform the requests and sleeps that it yields, and return its result."""
@@ -187,10 +187,10 @@ class AsyncPool:
     async def _exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals) -> Response:
         """Send a request and return the response. Raises OSError."""
         home = (os.getpid(), asyncio.get_running_loop())
-        if home not in self._homes:
+        if home not in self._pools_by_loop:
             self._add_loop(home)
         until = time.monotonic() + timeout
-        semaphore, idle = self._homes[home][node]
+        semaphore, idle = self._pools_by_loop[home][node]
         if not await semaphore.acquire(timeout):
             raise NotSent(f"all {self._maximum} connections to it were in use")
         try:
@@ -200,7 +200,7 @@ class AsyncPool:
                 kept = None if node.is_removed() else _take(node, idle)
                 connection = kept or await _connect(node, until - time.monotonic(), rivals)
             try:
-                answer = await self._ask(connection, data, until - time.monotonic(), rivals.silence_s)
+                answer = await self._send_request(connection, data, until - time.monotonic(), rivals.silence_s)
             except Silent:
                 raise
             except OSError as error:
@@ -218,7 +218,9 @@ class AsyncPool:
             semaphore.release()
         return answer
 
-    async def _ask(self, connection: AsyncConnection, data: bytes, timeout: float, silence_s: float) -> Response:
+    async def _send_request(
+        self, connection: AsyncConnection, data: bytes, timeout: float, silence_s: float
+    ) -> Response:
         over = connection.ask(data)
         connection.limit(timeout, silence_s)
         try:
@@ -233,7 +235,7 @@ class AsyncPool:
 
     def close(self) -> None:
         """Close the idle connections of this event loop."""
-        for _semaphore, idle in self._homes.get((os.getpid(), asyncio.get_running_loop()), {}).values():
+        for _semaphore, idle in self._pools_by_loop.get((os.getpid(), asyncio.get_running_loop()), {}).values():
             while idle:
                 idle.pop().close()
 

@@ -65,7 +65,7 @@ SETTLE_ALONE_S: Final = 1.0
 _SETTLE_POLL_S: Final = 0.02
 
 _NODE_FAILURES: Final = (502, 503, 504)
-_FULL: Final = ("overloaded", "dedupe_full", "too_many_leases", "too_many_watches")
+_OVERLOAD_CODES: Final = ("overloaded", "dedupe_full", "too_many_leases", "too_many_watches")
 
 
 class Pause(NamedTuple):
@@ -147,7 +147,7 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
     # Releasing a lock lets others write, so it counts as a write here.
     if nodes.sequence_numbers.abandoned and (call.is_sequenced or call.request.method == "DELETE"):
         yield from settle(nodes, until - began, clock)
-    progress = _Progress(nodes, call, clock, began, until)
+    progress = _RetryState(nodes, call, clock, began, until)
     try:
         while True:
             node = nodes.current
@@ -168,7 +168,7 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
             else:
                 progress.note_answer(answer)
                 if answer.status < 300:
-                    return _read_answer(call, node, answer)
+                    return _parse_response(call, node, answer)
                 refusal, progress.error = answer, error_of(answer.status, bytes(answer.body))
                 if progress.error.code in call.absent:
                     return call.absent[progress.error.code]
@@ -180,7 +180,7 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
         progress.close_overdue()
 
 
-class _Progress:
+class _RetryState:
     """The retry state of one request: its deadline, idempotency key, and the outcome of earlier attempts."""
 
     error: RequestError
@@ -201,7 +201,7 @@ class _Progress:
         """Whether an attempt other than `overdue` may have been applied."""
         self._is_in_flight = False
         self._timeouts = 0
-        self._answer_s = 0.0
+        self._response_s = 0.0
         """The least time for a further attempt, once a node has refused the write."""
 
     @property
@@ -236,8 +236,8 @@ class _Progress:
         patience = PATIENCE if call.needs_outcome else 1.0
         if left_s <= 1.0:
             share_s = left_s
-        elif call.waits or self._answer_s or left_s < 2 * share_s:
-            share_s = min(left_s, call.waits + max(self._answer_s, min(share_s, left_s / 2) * patience))
+        elif call.waits or self._response_s or left_s < 2 * share_s:
+            share_s = min(left_s, call.waits + max(self._response_s, min(share_s, left_s / 2) * patience))
         else:  # the same result, but `min` and `max` would slow down every request
             share_s *= patience
         if not has_one_address:
@@ -314,7 +314,9 @@ class _Progress:
                 self._note_failure(is_answered=answer is not None)
                 if verdict is Verdict.GIVE_UP:
                     self._give_up()
-                yield from self._wait(self._stay_for_rate() if verdict is Verdict.SAME_NODE else self._leave_node())
+                yield from self._wait(
+                    self._rate_limit_backoff_s() if verdict is Verdict.SAME_NODE else self._leave_node()
+                )
         finally:
             del self.error  # it would form a reference cycle with its traceback
 
@@ -334,20 +336,20 @@ class _Progress:
         if not is_answered:
             self._rivals = self._rivals.without(self._node)  # a hung node still accepts connections
         elif call.needs_outcome:
-            self._answer_s = max(self._answer_s, retry_needs_s(self.request, self._clock() - call.sent))
+            self._response_s = max(self._response_s, retry_needs_s(self.request, self._clock() - call.sent))
         if error.outcome == "unknown" and call.only_reads:  # a proxy's page; a read changes nothing
             self.error = Unavailable(str(error), code=error.code, retryable=error.retryable)
         elif error.outcome == "unknown" and self._is_in_flight:  # otherwise it has become `overdue`
             self._has_unknown_attempt = True
         self._is_in_flight = False
 
-    def _stay_for_rate(self) -> float:
+    def _rate_limit_backoff_s(self) -> float:
         """Return the backoff after a rate limit error. The retry goes to the same node."""
         call = self._call
         call.tried -= 1  # nothing has failed
         self.refusals += 1
         asked_s: float = min(self.error.details.get("retry_after_s", 1), RATE_PAUSE_MAX_S)
-        pause_s = asked_s + _pause(self.refusals - 2, 0, self.error)
+        pause_s = asked_s + _backoff_s(self.refusals - 2, 0, self.error)
         if call.is_patient or self._nodes.is_patient:
             self._until += self._clock() - call.sent + pause_s
         return pause_s
@@ -357,7 +359,7 @@ class _Progress:
         if self._call.tried >= len(self._nodes.all):
             self._nodes.outage_log.note_failure("requests to %s fail: %s", str(self._nodes), self.error.code)
         self._nodes.leave(self._node, reason=self.error.code)
-        return _pause(*divmod(self._call.tried, len(self._nodes.all)), self.error)
+        return _backoff_s(*divmod(self._call.tried, len(self._nodes.all)), self.error)
 
     def _wait(self, pause_s: float) -> Steps[None]:
         """Sleep before the next attempt, or raise the last error if too little time would remain."""
@@ -367,7 +369,7 @@ class _Progress:
             has_tried_all = False
         window_s = retry_window_s(
             self._until - self._began,
-            answer_s=self._answer_s,
+            answer_s=self._response_s,
             may_be_applied=self._may_be_applied,
             is_first_write=self.sequence is not None and self.sequence.number == 1,
             finds_no_node=has_tried_all and call.timeout is None and not nodes.have_answered,
@@ -381,13 +383,13 @@ class _Progress:
             call.request = call.with_wait(call.waits)
 
     def _give_up(self) -> NoReturn:
-        self.error = _last(self.error, is_unknown=self._may_be_applied)
+        self.error = _final_error(self.error, is_unknown=self._may_be_applied)
         if self.sequence:
             self._nodes.sequence_numbers.release(self.sequence, self.error)
         raise self.error from None  # its message includes that of the connection's error
 
 
-def _read_answer(call: Call[T], node: Node, answer: Response) -> T:
+def _parse_response(call: Call[T], node: Node, answer: Response) -> T:
     try:
         return call.read(answer)
     except (KeyError, TypeError, ValueError) as foreign:
@@ -538,17 +540,17 @@ def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestErro
     )
 
 
-def _pause(rounds: int, others: int, error: RequestError) -> float:
+def _backoff_s(rounds: int, others: int, error: RequestError) -> float:
     """Return the backoff in seconds, with jitter so that clients do not retry together; 0 until all nodes were
     tried.
     """
     if others:
         return 0.0
-    longest = PAUSE_MAX_S if error.code in _FULL else PAUSE_S * 2.0 ** min(rounds, 10)
+    longest = PAUSE_MAX_S if error.code in _OVERLOAD_CODES else PAUSE_S * 2.0 ** min(rounds, 10)
     return min(longest, PAUSE_MAX_S) * (0.5 + os.urandom(1)[0] / 512)
 
 
-def _last(error: RequestError, *, is_unknown: bool) -> RequestError:
+def _final_error(error: RequestError, *, is_unknown: bool) -> RequestError:
     """Return the error to raise: if an earlier attempt may have been applied, a later refusal does not change that.
 
     `precondition_failed` is the exception: it applies to all attempts, as they share one idempotency key.

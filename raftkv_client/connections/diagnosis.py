@@ -44,10 +44,10 @@ def diagnose(node: Node, raised: BaseException) -> str:
         )
     if isinstance(error, NoHttp):
         return f"the server at {node.url} does not speak HTTP. {LISTENERS}"
-    return "" if node.tls is None else _refusal(node, error)
+    return "" if node.tls is None else _explain_tls_error(node, error)
 
 
-def _refusal(node: Node, error: BaseException | None) -> str:
+def _explain_tls_error(node: Node, error: BaseException | None) -> str:
     """Explain why a TLS handshake failed; empty for other errors."""
     import ssl  # noqa: PLC0415 - already imported, as the node uses TLS
 

@@ -97,7 +97,7 @@ class Nodes:
         given = urls.split(",") if isinstance(urls, str) else urls
         if isinstance(given, os.PathLike):
             raise TypeError(f"expected URLs, not a path; for a store in that folder, write {f'file:{given}'!r}")
-        self._token = None if token is None else _in_head(token)
+        self._token = None if token is None else _to_header_value(token)
         self._token_file = None if token else token_file or os.environ.get("RAFTKV_TOKEN_FILE")
         self._ca_file = ca_file or os.environ.get("RAFTKV_CA_FILE") or None
         self._tls: TlsFiles | None = None
@@ -166,14 +166,14 @@ class Nodes:
             tokens = [line for line in lines if line and not line.startswith("#")]
             if not tokens:
                 raise ValueError(f"token file {self._token_file} contains no token")
-            self._token = _in_head(tokens[0])
+            self._token = _to_header_value(tokens[0])
         self.send_token(self._token or "")
 
     def send_token(self, token: str) -> None:
         """Use this bearer token for all further requests, until a node rejects it."""
         self.has_token = bool(token)
         self._authorization = f"authorization: Bearer {token}\r\n" if token else ""
-        self._write_heads()
+        self._update_headers()
 
     def refuse_epoch(self, epoch: str) -> None:
         """Add a header to later requests that makes nodes of `epoch` reject them, as a recovered cluster has
@@ -181,9 +181,9 @@ class Nodes:
         """
         if epoch not in self.refused_epochs and epoch.isalnum():
             self.refused_epochs = (*self.refused_epochs[-_REFUSED_EPOCHS_MAX + 1 :], epoch)
-            self._write_heads()
+            self._update_headers()
 
-    def _write_heads(self) -> None:
+    def _update_headers(self) -> None:
         refused = f"raftkv-refused-epochs: {','.join(self.refused_epochs)}\r\n" if self.refused_epochs else ""
         for node in self.all:
             host = "localhost" if node.local else node.url.partition("://")[2]
@@ -215,7 +215,7 @@ class Nodes:
         return self._tls
 
 
-def _in_head(token: str) -> str:
+def _to_header_value(token: str) -> str:
     """The token as it goes into a header. Raises ValueError if it is not one line of text."""
     if not token.isprintable():
         raise ValueError("the token must be one line without a line end; to read it from a file, use token_file")

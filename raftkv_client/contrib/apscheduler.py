@@ -43,7 +43,7 @@ __all__ = ["JobStore"]
 
 _RANDOM_ID: Final = re.compile("[0-9a-f]{12}4[0-9a-f]{19}")
 """What APScheduler gives a job without an id."""
-_TURN_S: Final = 0.2
+_TIME_SLICE_S: Final = 0.2
 """How long the leader may keep starting jobs before it releases the scheduler's lock for other threads."""
 _STARTED: Final[WeakSet[JobStore]] = WeakSet()
 
@@ -115,7 +115,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         if not self._is_running():
             self._step_down()
             return
-        until = monotonic() + _TURN_S
+        until = monotonic() + _TIME_SLICE_S
         is_on_loop = isinstance(self._scheduler, AsyncIOScheduler)
         try:
             for job in self._take_from_thread() if is_on_loop else self._runs.take_due(now):
@@ -271,7 +271,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
             return
         is_replacing = job is self._conflicting
         if is_replacing:
-            if not self._is_next_run_given and _rule(job.trigger) == _rule(stored.trigger):
+            if not self._is_next_run_given and _schedule_of(job.trigger) == _schedule_of(stored.trigger):
                 job.next_run_time = stored.next_run_time
         elif self._looked_up and self._looked_up[0] is job and self._looked_up[1] == job.next_run_time:
             job.next_run_time = stored.next_run_time
@@ -301,7 +301,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         return job
 
 
-def _rule(trigger: Any) -> object:
+def _schedule_of(trigger: Any) -> object:
     """Return a comparable summary of a trigger's schedule.
 
     An interval's start is left out: by default it depends on the moment at which the trigger was made.
@@ -311,5 +311,5 @@ def _rule(trigger: Any) -> object:
     if isinstance(trigger, CalendarIntervalTrigger):
         return {**trigger.__getstate__(), "start_date": None}
     if parts := getattr(trigger, "triggers", None):
-        return type(trigger), [*map(_rule, parts)], trigger.jitter
+        return type(trigger), [*map(_schedule_of, parts)], trigger.jitter
     return repr(trigger)

@@ -57,7 +57,7 @@ class Runs:
         self._leadership = Leadership(client, prefix, ttl)
         self._outage_log = OutageLog()
         self._timetable: Timetable | None = None
-        self._unfit: dict[str, float] = {}
+        self._unrunnable: dict[str, float] = {}
         """The due jobs that this process cannot run, each with the time of the next try."""
         self._offered: list[str] | None = None
         """None if the list in the store must be read again."""
@@ -111,7 +111,7 @@ class Runs:
         self._has_more = False
 
     def _forget(self) -> None:
-        timetable, self._timetable, self._unfit = self._timetable, None, {}
+        timetable, self._timetable, self._unrunnable = self._timetable, None, {}
         if timetable is not None:
             timetable.view.close()
 
@@ -123,10 +123,10 @@ class Runs:
         self._offer(timetable, now_s)  # here too, as a busy leader may never finish the loop
         while (first := timetable.first())[0] <= now_s:
             name = first[1]
-            if name in self._unfit:  # nobody took the job; a revert or a delete may have removed the offer
+            if name in self._unrunnable:  # nobody took the job; a revert or a delete may have removed the offer
                 self._offered = None
             job = self._record(name, now)
-            timetable.move(name, self._unfit.get(name, now_s + POLL_INTERVAL_S))
+            timetable.move(name, self._unrunnable.get(name, now_s + POLL_INTERVAL_S))
             if job is not None:
                 yield job
         self._offer(timetable, now_s)
@@ -136,8 +136,8 @@ class Runs:
 
         The list is stored under the bare prefix, as no job has an empty id.
         """
-        due = {name: at for name in self._unfit if (at := timetable.view.get(name, math.inf)) <= now_s}
-        self._unfit = {name: self._unfit[name] for name in due}
+        due = {name: at for name in self._unrunnable if (at := timetable.view.get(name, math.inf)) <= now_s}
+        self._unrunnable = {name: self._unrunnable[name] for name in due}
         names = sorted(due, key=lambda name: (due[name], name))[-_OFFERS_MAX:]
         if names != self._offered:
             listing = _NEVER + json.dumps(names).encode() if names else None
@@ -155,9 +155,9 @@ class Runs:
             names = [*map(str, json.loads(listing.value.removeprefix(_NEVER)))] if listing else []
         except (TypeError, ValueError):
             raise ClientError(f"the key {self._prefix!r} is no list of jobs; delete it") from None
-        self._unfit = {name: until_s for name, until_s in self._unfit.items() if now.timestamp() < until_s}
+        self._unrunnable = {name: until_s for name, until_s in self._unrunnable.items() if now.timestamp() < until_s}
         for name in names:
-            if name not in self._unfit and (job := self._record(name, now)):
+            if name not in self._unrunnable and (job := self._record(name, now)):
                 yield job
 
     def _record(self, name: str, now: datetime) -> DueJob | None:
@@ -166,7 +166,7 @@ class Runs:
         Raises RequestError.
         """
         key = self._prefix + name
-        self._unfit.pop(name, None)
+        self._unrunnable.pop(name, None)
         if (entry := self._client.get(key)) is None:
             return None
         try:
@@ -181,14 +181,14 @@ class Runs:
             raise
         except Exception:  # noqa: BLE001 - a trigger may raise anything, and the other jobs must start
             log.exception("the next run of the job %r is unknown, so it does not start", key)
-        self._unfit[name] = now.timestamp() + _SKIP_S
+        self._unrunnable[name] = now.timestamp() + _SKIP_S
         return None
 
     def _advance(self, job: DueJob, entry: Entry, now: datetime) -> DueJob | None:
         following, job.run_times = copy(job), []
         while next_run_s(following) <= now.timestamp():
             job.run_times.append(following.next_run_time)
-            following.next_run_time = _ask_trigger(following, now)
+            following.next_run_time = _following_run_time(following, now)
         if not job.run_times:
             return None
         change = put(entry.key, encode(following, now)) if following.next_run_time else delete(entry.key)
@@ -198,7 +198,7 @@ class Runs:
         return job if done.succeeded else None
 
 
-def _ask_trigger(job: Job, now: datetime) -> Any:
+def _following_run_time(job: Job, now: datetime) -> Any:
     """Return the run time after the job's next one, or None. Raises ValueError if the trigger does not advance."""
     try:
         later = job.trigger.get_next_fire_time(job.next_run_time, now)

@@ -27,7 +27,7 @@ def findings(survey: Survey) -> Iterator[Finding]:
         yield from _readiness(node_id, status, survey)
         for check in (_space, _sync_times, _listeners):
             yield from check(node_id, status)
-    yield from _gaps(survey)
+    yield from _skipped_checks(survey)
 
 
 def _readiness(node_id: str, status: Status, survey: Survey) -> Iterator[Finding]:
@@ -70,7 +70,7 @@ def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
     no_credential = [name for name, each in exposed.items() if not each["asks_for_credential"]]
     for name in dict.fromkeys([*no_credential, *status.get("insecure_listeners", ())]):
         summary = f"{node_id} lets everybody on the network in at {name}"
-        yield Finding("open_listener", "critical", node_id, summary, *_close(name))
+        yield Finding("open_listener", "critical", node_id, summary, *_listener_remedy(name))
     for name, each in exposed.items():
         if each["is_encrypted"] is False:
             remedy = "Set tls_cert_file and tls_key_file for the transport, restart the node, and use https:// URLs"
@@ -83,7 +83,7 @@ def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
             yield Finding("clear_text", "warning", node_id, summary, remedy)
 
 
-def _close(listener: str) -> tuple[str, str]:
+def _listener_remedy(listener: str) -> tuple[str, str]:
     """Return the remedy text and the command for securing an unauthenticated listener."""
     if listener.startswith("raft "):
         return (
@@ -98,7 +98,7 @@ def _close(listener: str) -> tuple[str, str]:
     )
 
 
-def _gaps(survey: Survey) -> Iterator[Finding]:
+def _skipped_checks(survey: Survey) -> Iterator[Finding]:
     """Report the checks that could not run, so that missing data is not mistaken for health."""
     if survey.own.get("digest") == "":
         summary = "digests, listeners and the configuration were not checked"

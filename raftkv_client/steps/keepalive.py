@@ -32,12 +32,12 @@ class Renewer:
         self, operations: Operations, home: object, hold: Hold, lost: LostFlag[Any], life_min_s: float
     ) -> None:
         self._operations = operations
-        self._home = home
+        self._owner = home
         self._holds = {hold: lost}
         self.ttl = hold.ttl
-        self._every = hold.ttl / RENEWALS
-        self._next = clock() + self._every
-        self._stay_s = min(life_min_s, self._every / 10)
+        self._interval_s = hold.ttl / RENEWALS
+        self._next = clock() + self._interval_s
+        self._linger_s = min(life_min_s, self._interval_s / 10)
         """While this is not 0, the renewer keeps running even without leases."""
         self.has_ended = False
         self._lock = threading.Lock()
@@ -51,10 +51,10 @@ class Renewer:
 
     def accept(self, home: object, hold: Hold, lost: LostFlag[Any]) -> bool:
         """Add a lease and return True, unless this renewer is unusable or its next renewal might be too late."""
-        if self._home != home:  # after a fork, the thread is gone and the lock may be stuck
+        if self._owner != home:  # after a fork, the thread is gone and the lock may be stuck
             return False
         with self._lock:
-            if self.has_ended or hold.until < self._next + self._every:
+            if self.has_ended or hold.until < self._next + self._interval_s:
                 return False
             self._holds[hold] = lost
             return True
@@ -63,7 +63,7 @@ class Renewer:
         self.check_home()
         with self._lock:
             self._holds.pop(hold, None)
-            if not self._holds and not self._stay_s:
+            if not self._holds and not self._linger_s:
                 self.has_ended = True
                 self.stop()
 
@@ -77,19 +77,19 @@ class Renewer:
 
     def rounds(self) -> Steps[None]:
         """Renew periodically until no leases are left. Failed renewals are retried until the leases expire."""
-        if self._stay_s:
-            yield Pause(self._stay_s)
-            self._stay_s = 0.0
-        while holds := self._held():
+        if self._linger_s:
+            yield Pause(self._linger_s)
+            self._linger_s = 0.0
+        while holds := self._list_live_holds():
             first = min(hold.until for hold in holds)
-            due = first - self.ttl + self._every
-            self._next = min(first, max(due, clock() + self._every / 10))
+            due = first - self.ttl + self._interval_s
+            self._next = min(first, max(due, clock() + self._interval_s / 10))
             yield Pause(max(0.0, self._next - clock()))
-            if holds := self._held():  # the machine may have been suspended
+            if holds := self._list_live_holds():  # the machine may have been suspended
                 with suppress(RequestError):
                     yield from renew(self._operations, holds)
 
-    def _held(self) -> list[Hold]:
+    def _list_live_holds(self) -> list[Hold]:
         """Drop the leases that are lost or inherited through a fork (as under gevent), and return the others."""
         self.check_home()
         with self._lock:

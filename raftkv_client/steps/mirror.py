@@ -180,13 +180,13 @@ class Follower(Generic[V]):
 
     def _read_revision(self) -> Steps[_Page]:
         """Fetch the store's revision. The read is linearizable, and within the prefix that the caller may read."""
-        return self._ask(f"/v1/kv{query(**self._bounds, limit=1, keys_only='true')}", 0.0)
+        return self._fetch_page(f"/v1/kv{query(**self._bounds, limit=1, keys_only='true')}", 0.0)
 
     def _read_changes(self, wait: float | None) -> Steps[_Page]:
         options = query(**self._bounds, after=self.state.snapshot.revision, wait_s=wait, limit=PAGE)
-        return self._ask(f"/v1/changes{options}", wait or 0.0)
+        return self._fetch_page(f"/v1/changes{options}", wait or 0.0)
 
-    def _ask(self, target: str, wait: float) -> Steps[_Page]:
+    def _fetch_page(self, target: str, wait: float) -> Steps[_Page]:
         unchanged = _Page(self.state.snapshot.revision, "", [])
         call = Call(Request("GET", target), _read_page, timeout=wait + ANSWER_S, waits=wait, is_patient=True)
         call.absent = {"too_many_watches": unchanged}

@@ -25,7 +25,7 @@ __all__ = ["doctor"]
 
 _COLOURS: Final = {"critical": "red", "warning": "yellow", "note": None}
 _INDENT: Final = 10
-_PATIENCE_S: Final = 60.0
+_SELF_CHECK_TIMEOUT_S: Final = 60.0
 """How long to wait for members that are checking their files. That takes a second on an idle machine."""
 
 Scrub = Annotated[
@@ -56,7 +56,7 @@ def doctor(
             with connect() as db:
                 db.ask("POST", "/v1/scrub", read=lambda _answer: None)
         _wait_for_scrubs(lambda: ask()[0])
-    survey, more = _finished(ask)
+    survey, more = _poll_until_checked(ask)
     if (key_file := os.environ.get("RAFTKV_BACKUP_KEY_FILE")) and (backups := find_backups()):
         more += backups.findings(survey, Path(key_file))
     found = report(survey, more, needs_all=True)
@@ -89,9 +89,9 @@ def _wait_for_scrubs(ask: Callable[[], Survey]) -> None:
         typer.echo(printable(f"not scrubbed, as that needs release 0.1.5: {', '.join(older)}"), err=True)
 
 
-def _finished(ask: Callable[[], tuple[Survey, list[Finding]]]) -> tuple[Survey, list[Finding]]:
+def _poll_until_checked(ask: Callable[[], tuple[Survey, list[Finding]]]) -> tuple[Survey, list[Finding]]:
     """Poll the members until all have finished their self-checks. Each request waits up to two seconds for that."""
-    deadline = time.monotonic() + _PATIENCE_S
+    deadline = time.monotonic() + _SELF_CHECK_TIMEOUT_S
     while (found := ask())[0].checking and time.monotonic() < deadline:
         time.sleep(0.1)
     return found

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 __all__ = ["use_folder"]
 
-_OF_OPTIONS: Final = re.compile(
+_CONFIGURATION_CHECKS: Final = re.compile(
     r"clear_text|configuration|open_listener|shared_options|sign_ins|unenforced_rules|write_checks|(?!spare)\w+_members"
 )
 """The checks whose remedy is a change of the nodes' options or plugins."""
@@ -41,7 +41,7 @@ def use_folder(report: dict[str, Any]) -> None:
             command = command.replace("raftkv members remove", f"raftkv init {name} --remove")
         if command.startswith("raftkv init ") and not is_trial:  # for a trial, `init` prints the next steps
             command += f" && {then}"
-        elif not command and _OF_OPTIONS.fullmatch(finding["check"]):
+        elif not command and _CONFIGURATION_CHECKS.fullmatch(finding["check"]):
             finding["remedy"] += f". Make the change in {folder / 'raftkv.toml'} or in a node's own file, and run"
             command = f"raftkv init {name} --update" if is_trial else deploy
         elif not (command or is_trial) and finding["check"] == "releases":

@@ -64,7 +64,7 @@ def _change(connect: Connect, method: str, path: str, timeout_s: float, **parame
         ) from error
 
 
-def _example(connect: Connect, command: str) -> Connect:
+def _with_example(connect: Connect, command: str) -> Connect:
     """Add an example with --url to the error for an unreachable node."""
     return partial(connect, example=f"raftkv members {command} --url {MOVED_URL}")
 
@@ -88,19 +88,19 @@ def members(connect: Connect, context: typer.Context, *, config: Config = None, 
 def list_members(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
     """Show the members with their roles, whether they are reachable, and how far they are behind."""
     with suggesting_config("members"):
-        found = ask_locally(context, config).members if config else _read_members(_example(connect, "list"))
+        found = ask_locally(context, config).members if config else _read_members(_with_example(connect, "list"))
     if as_json:
         typer.echo(json.dumps(found, indent=2))
         return
     columns = ("node_id", "address", "role", "reachable", "match_index", "lag")
-    rows = [[_shown(each[name]) for name in columns] for each in found]
+    rows = [[_format_cell(each[name]) for name in columns] for each in found]
     print_table(rows, ("node", "address", "role", "reachable", "match index", "lag"))
 
 
 app.command("list")(management_command(list_members))
 
 
-def _shown(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, int):
@@ -127,8 +127,8 @@ def add(
     The command waits for a node that is still starting. Nodes with JOIN_ADDR
     add themselves.
     """
-    connect = _example(connect, f"add {node_id} {address}")
-    _admit(connect, timeout, node_id=node_id, address=address, **({"role": "observer"} if observer else {}))
+    connect = _with_example(connect, f"add {node_id} {address}")
+    _add_member(connect, timeout, node_id=node_id, address=address, **({"role": "observer"} if observer else {}))
     print_result({"added": node_id}, f"{node_id} is {'an observer' if observer else 'a member'}", as_json=as_json)
 
 
@@ -136,14 +136,14 @@ def add(
 @management_command
 def promote(connect: Connect, node_id: NodeId, *, as_json: Json = False, timeout: Timeout = CHANGE_S) -> None:
     """Give an observer a vote, once it has caught up."""
-    _set_role(_example(connect, f"promote {node_id}"), node_id, "voter", timeout, as_json=as_json)
+    _set_role(_with_example(connect, f"promote {node_id}"), node_id, "voter", timeout, as_json=as_json)
 
 
 @app.command()
 @management_command
 def demote(connect: Connect, node_id: NodeId, *, as_json: Json = False, timeout: Timeout = CHANGE_S) -> None:
     """Make a voter an observer. A leader first transfers leadership to another member."""
-    _set_role(_example(connect, f"demote {node_id}"), node_id, "observer", timeout, as_json=as_json)
+    _set_role(_with_example(connect, f"demote {node_id}"), node_id, "observer", timeout, as_json=as_json)
 
 
 def _set_role(connect: Connect, node_id: str, role: str, timeout_s: float, *, as_json: bool) -> None:
@@ -176,14 +176,14 @@ def replace_member(
     interrupted, run the same command again. A NEW that is already a member at
     another address is refused.
     """
-    connect = _example(connect, f"replace {old} {new} {address}".strip())
+    connect = _with_example(connect, f"replace {old} {new} {address}".strip())
     _check_newcomer(old, new, address, _read_members(connect))
-    _admit(connect, timeout, node_id=new, replaces=old, **({"address": address} if address else {}))
+    _add_member(connect, timeout, node_id=new, replaces=old, **({"address": address} if address else {}))
     text = f"{new} has replaced {old}; never start a node on the data directory of {old} again"
     print_result({"added": new, "removed": old}, text, as_json=as_json)
 
 
-def _admit(connect: Connect, timeout_s: float | None, **parameters: str) -> None:
+def _add_member(connect: Connect, timeout_s: float | None, **parameters: str) -> None:
     """Add a member.
 
     Retries until the timeout, as the new node may still be starting; the request is idempotent, and a snapshot
@@ -242,7 +242,7 @@ def remove(
 
     A leader first transfers leadership to another member.
     """
-    connect = _example(connect, f"remove {node_id}")
+    connect = _with_example(connect, f"remove {node_id}")
     with progress(f"removing {node_id}"):
         _change(connect, "DELETE", "/v1/members", timeout, node_id=node_id, **({"force": "true"} if force else {}))
     text = f"{node_id} is no longer a member; stop it, and never start a node on its data directory again"
@@ -262,7 +262,7 @@ def transfer(
     timeout: Timeout = CHANGE_S,
 ) -> None:
     """Make another member the leader. No writes are lost."""
-    connect = _example(connect, f"transfer {node_id}".strip())
+    connect = _with_example(connect, f"transfer {node_id}".strip())
     with progress("transferring leadership"):
         _change(connect, "POST", "/v1/leader", timeout, **({"node_id": node_id} if node_id else {}))
     text = f"leadership was transferred{f' to {node_id}' if node_id else ''}"

@@ -33,10 +33,10 @@ class Newcomer:
         self._node_id = node_id
         self._connect = connect
         self._show = show
-        self._showing = threading.Lock()
+        self._draw_lock = threading.Lock()
         self._printed = ("", "", 0.0)
         """The step, text and time of the last line."""
-        self._copy: Mapping[str, Any] | None = None
+        self._snapshot_progress: Mapping[str, Any] | None = None
         self._failure = ""
         """The leader's report of why snapshot transfers to the new member fail."""
         self._surveyed_at = -math.inf
@@ -51,7 +51,7 @@ class Newcomer:
         def watch() -> None:
             while not done.wait(_POLL_INTERVAL_S):
                 with suppress(ClientError):  # the change reports its own errors
-                    self._look()
+                    self._poll()
 
         watching = threading.Thread(target=watch)
         watching.start()
@@ -71,10 +71,10 @@ class Newcomer:
             typer.echo(printable(text), err=True)
 
     def _draw(self, done: int, total: int, title: str) -> None:
-        with self._showing:  # the command's thread and the watching one both draw
+        with self._draw_lock:  # the command's thread and the watching one both draw
             self._show(done, total, title)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         node_id = self._node_id
         with self._connect() as db:
             members = db.ask("GET", "/v1/members", read=document)["members"]
@@ -82,12 +82,12 @@ class Newcomer:
         if member is None or member["role"] != "learner":
             return
         if member["match_index"] and member["lag"] is not None:
-            self._note(self._done_bytes, member["lag"])
+            self._record_progress(self._done_bytes, member["lag"])
             self.say("log", f"{node_id}: {member['lag']:,} entries behind")
             return
         self._survey()
-        if (copy := self._copy) is not None:
-            self._note(copy["done_bytes"], self._lag)
+        if (copy := self._snapshot_progress) is not None:
+            self._record_progress(copy["done_bytes"], self._lag)
         if self._failure:
             self.say("failure", self._failure + (f"; now {copy_text(copy)}" if copy else ""))
         elif copy is not None:
@@ -103,14 +103,14 @@ class Newcomer:
     def _survey(self) -> None:
         """Fetch the snapshot transfer's progress from the cluster status, at most once per `_SURVEY_INTERVAL_S`."""
         if time.monotonic() >= self._surveyed_at + _SURVEY_INTERVAL_S:
-            self._surveyed_at, self._copy = time.monotonic(), None
+            self._surveyed_at, self._snapshot_progress = time.monotonic(), None
             with suppress(ClientError), self._connect() as db:  # a join token lacks the permission for this request
                 survey = ask_node(db)
-                self._copy = copy_to(survey, self._node_id)
+                self._snapshot_progress = copy_to(survey, self._node_id)
                 findings = survey.statuses.get(survey.leader or "", {}).get("findings", ())
                 self._failure = "; ".join(each["summary"] for each in findings if each["check"] == "copy_failed")
 
-    def _note(self, done_bytes: int, lag: float) -> None:
+    def _record_progress(self, done_bytes: int, lag: float) -> None:
         if done_bytes > self._done_bytes or lag < self._lag:
             self.advanced_at = time.monotonic()
         self._done_bytes, self._lag = max(self._done_bytes, done_bytes), min(self._lag, lag)

@@ -74,7 +74,7 @@ def list_roles(connect: Connect, context: typer.Context, *, config: Config = Non
     if as_json:
         typer.echo(json.dumps(found["roles"], indent=2))
     elif found["roles"]:
-        print_table([_row(each) for each in found["roles"]], ("role", "rights", "users"))
+        print_table([_row(each) for each in found["roles"]], ("role", "permissions", "users"))
     else:
         typer.echo("there are no roles yet; `raftkv role add` makes one", err=True)
 
@@ -120,6 +120,6 @@ def remove(
 
 
 def _row(role: dict[str, Any]) -> tuple[str, str, str]:
-    rights = ["admin"] if role["admin"] else []
-    rights += describe_rules(role)
-    return role["role"], ", ".join(rights + role["ranges"]) or "-", ", ".join(role["users"]) or "-"
+    permissions = ["admin"] if role["admin"] else []
+    permissions += describe_rules(role)
+    return role["role"], ", ".join(permissions + role["ranges"]) or "-", ", ".join(role["users"]) or "-"

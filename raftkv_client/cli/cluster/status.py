@@ -41,7 +41,7 @@ def status(
     if as_json:
         typer.echo(json.dumps({**survey.own, "cluster": found}, indent=2))
         return
-    print_table([*_facts(survey.own), *_backups(found["backups"])])
+    print_table([*_summary_rows(survey.own), *_backups(found["backups"])])
     if found["members"]:
         typer.echo()
         rows = [_row(member, member["node_id"] in survey.unreachable) for member in found["members"]]
@@ -57,7 +57,7 @@ def status(
         typer.echo("`raftkv doctor` says what to do.")
 
 
-def _facts(own: Mapping[str, Any]) -> list[tuple[str, str]]:
+def _summary_rows(own: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Return the label and value of each summary line for the queried node's status."""
     reasons = "; ".join(own.get("reasons", ()))
     state = "ready" if own.get("ready") else f"not ready: {reasons or 'no reason given'}"
@@ -65,7 +65,10 @@ def _facts(own: Mapping[str, Any]) -> list[tuple[str, str]]:
         ("cluster", f"{own.get('cluster_name')} {own.get('cluster_id')}"),
         ("leader", f"{own.get('leader') or 'none'} in term {own.get('term')}"),
         ("node", f"{own.get('node_id')}, {own.get('role')}, {state}"),
-        ("revision", f"{own.get('revision')} (history from {own.get('compacted_revision')}{_reach(own)})"),
+        (
+            "revision",
+            f"{own.get('revision')} (history from {own.get('compacted_revision')}{_format_history_age(own)})",
+        ),
         ("applied index", str(own.get("applied_index"))),
         ("digest", str(own.get("digest"))),
         ("storage", str(own.get("storage"))),
@@ -98,7 +101,7 @@ def _backups(backups: Mapping[str, Any] | None) -> list[tuple[str, str]]:
     return [("backups", f"{changes}; {full}")]
 
 
-def _reach(own: Mapping[str, Any]) -> str:
+def _format_history_age(own: Mapping[str, Any]) -> str:
     """Format the age of the oldest retained revision, as in ", 3 h back"; "" if the node does not report it."""
     reach_s = own.get("history", {}).get("reach_s")
     if reach_s is None:

@@ -82,7 +82,7 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
     answers = _statuses_by_url(connect)
     statuses = {url: answer for url, answer in answers.items() if not isinstance(answer, ClientError)}
     errors = {url: answer for url, answer in answers.items() if isinstance(answer, ClientError)}
-    findings = [_failed(url, error, _why_not_ready(connect, url, error)) for url, error in errors.items()]
+    findings = [_url_finding(url, error, _why_not_ready(connect, url, error)) for url, error in errors.items()]
     if not statuses:
         if not any(_has_no_leader(error) for error in errors.values()):
             error = min(errors.values(), key=lambda each: isinstance(each, Unavailable))
@@ -114,12 +114,12 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
         with connect(url=best) as db:
             survey = ask_node(db, needs_right=True)
     except Unavailable as error:  # the node has just failed, so use its earlier status
-        findings.append(_failed(best, error))
+        findings.append(_url_finding(best, error))
         own = statuses[best]
         survey = Survey(own["node_id"], {own["node_id"]: own}, own["members"], has_asked_all=False)
     merged = dict(survey.statuses)
     for url, status in statuses.items():
-        if stranger := _stranger(url, status, survey):
+        if stranger := _check_membership(url, status, survey):
             findings.append(stranger)
         elif not merged.get(status["node_id"]):
             merged[status["node_id"]] = status
@@ -166,7 +166,7 @@ def _why_not_ready(connect: Connect, url: str, error: ClientError) -> str:
     return ""
 
 
-def _failed(url: str, error: ClientError, reason: str = "") -> Finding:
+def _url_finding(url: str, error: ClientError, reason: str = "") -> Finding:
     remedy = (
         "Wait if that node is starting; otherwise start it, or repair its listener. If it is no member any more, "
         "take its URL out of RAFTKV_URL; `raftkv init FOLDER --remove HOST` does that in admin.env"
@@ -185,7 +185,7 @@ def _failed(url: str, error: ClientError, reason: str = "") -> Finding:
     return Finding("url", "warning", None, summary, remedy)
 
 
-def _stranger(url: str, status: dict[str, Any], survey: Survey) -> Finding | None:
+def _check_membership(url: str, status: dict[str, Any], survey: Survey) -> Finding | None:
     """Return a finding unless the node at `url` is a member of the surveyed cluster."""
     node_id, history_id = status["node_id"], status.get("history_id")
     if history_id and history_id == survey.own.get("succeeds"):

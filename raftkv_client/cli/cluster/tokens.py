@@ -79,7 +79,7 @@ def add(
     done = ask_node(connect, context, config, request, lambda users: users.add(name, **given))
     warn_of_rules([*(read or []), *(write or [])])
     if not (no_token or as_json):
-        until = f", valid until {_moment(done['expires'])}" if "expires" in done else ""
+        until = f", valid until {_format_time(done['expires'])}" if "expires" in done else ""
         typer.echo(f"{name} has a new token with the id {done['id']}{until}; it is shown only once", err=True)
     print_result(done, done["token"] or f"{name} is updated", as_json=as_json)
     note_unconfirmed(done)
@@ -93,32 +93,32 @@ def list_names(connect: Connect, context: typer.Context, *, config: Config = Non
     if as_json:
         typer.echo(json.dumps(found["names"], indent=2))
     elif found["names"]:
-        print_table([_row(each) for each in found["names"]], ("name", "rights", "tokens"))
+        print_table([_row(each) for each in found["names"]], ("user", "permissions", "tokens"))
     else:
         typer.echo("there are no users yet; `raftkv token add` makes one", err=True)
 
 
 def _row(known: dict[str, Any]) -> tuple[str, str, str]:
-    rights = [right for right in ("admin", "metrics", "backup") if known.get(right)]
-    rights += describe_rules(known)
-    rights += [f"role {shlex.quote(role)}" for role in known.get("roles", ())]
+    permissions = [right for right in ("admin", "metrics", "backup") if known.get(right)]
+    permissions += describe_rules(known)
+    permissions += [f"role {shlex.quote(role)}" for role in known.get("roles", ())]
     if limits := known.get("limits"):
-        rights.append(f"at most {describe_limits(limits)}")
+        permissions.append(f"at most {describe_limits(limits)}")
     tokens = [*map(_describe_token, known["tokens"])]
     if known["subject"]:
         tokens.append(f"certificate of {shlex.quote(known['subject'])}")
-    return known["name"], ", ".join(rights) or "-", ", ".join(tokens) or "-"
+    return known["name"], ", ".join(permissions) or "-", ", ".join(tokens) or "-"
 
 
 def _describe_token(token: dict[str, Any]) -> str:
     if "password" in token:
         return f"{token['id']} ({'its password' if token['password'] else 'no password'})"
-    until = f", until {_moment(token['expires'])}" if "expires" in token else ""
+    until = f", until {_format_time(token['expires'])}" if "expires" in token else ""
     origin = "".join(f", {part} {shlex.quote(token[part])}" for part in ("issuer", "person") if token.get(part))
     return f"{token['id']} ({time.strftime('%Y-%m-%d', time.gmtime(token['created']))}{until}{origin})"
 
 
-def _moment(time_s: int) -> str:
+def _format_time(time_s: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_s))
 
 

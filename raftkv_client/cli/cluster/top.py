@@ -41,7 +41,7 @@ def top(
     """
     is_live = sys.stdout.isatty() and not (once or as_json)
     with connect(if_missing=IfMissing.CREATE_AND_WARN if is_live else IfMissing.READ_EMPTY) as db:
-        found = _ask(db)
+        found = _fetch_usage(db)
         if as_json:
             typer.echo(json.dumps(found, indent=2))
         elif not is_live:
@@ -51,7 +51,7 @@ def top(
                 _show_live(db, found)
 
 
-def _ask(db: CliClient) -> Any:
+def _fetch_usage(db: CliClient) -> Any:
     return db.ask("GET", "/v1/top", read=document)
 
 
@@ -63,7 +63,7 @@ def _show_live(db: CliClient, found: Any) -> None:
         typer.echo(failure, nl=False)
         time.sleep(INTERVAL_S)
         try:
-            found, failure = _ask(db), ""
+            found, failure = _fetch_usage(db), ""
         except Unavailable as error:
             failure = printable(f"these figures are old: {error}")
 
@@ -88,15 +88,15 @@ def _show(found: Mapping[str, Any], rows_max: int) -> None:
 
 
 def _caller_row(caller: Mapping[str, Any]) -> list[str]:
-    counts = [_figure(caller, kind) for kind in ("watches", "leases", "refusals")]
+    counts = [_format_usage(caller, kind) for kind in ("watches", "leases", "refusals")]
     return [caller["name"] or caller["address"] or "(others)", *_rates(caller), *counts]
 
 
 def _rates(row: Mapping[str, Any]) -> list[str]:
-    return [_figure(row, kind) for kind in ("writes", "write_bytes", "reads")]
+    return [_format_usage(row, kind) for kind in ("writes", "write_bytes", "reads")]
 
 
-def _figure(row: Mapping[str, Any], kind: str) -> str:
+def _format_usage(row: Mapping[str, Any], kind: str) -> str:
     numbers = [each for each in (row[kind], row.get("limits", {}).get(kind)) if each is not None]
     return " / ".join(size(each) if kind == "write_bytes" else _number(each) for each in numbers)
 

@@ -35,7 +35,7 @@ _OTHER_FILES: Final = (
     (rb"\xd0\xcf\x11\xe0", "it is an Excel or Office file; save the sheet as CSV"),
     (rb".{257}ustar(\0|  \0)", "it is a tar archive; unpack it, and import the files in it"),
 )
-_MARKS: Final = (
+_BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -72,7 +72,7 @@ def refuse_other_files(head: bytes) -> None:
 def decode(data: bytes) -> str:
     """Return a file's text, without a byte order mark. Raises BadFile if it is not text."""
     refuse_other_files(data)
-    encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "utf-8")
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "utf-8")
     try:
         text = data.decode(encoding).lstrip("\ufeff")
     except UnicodeDecodeError as error:

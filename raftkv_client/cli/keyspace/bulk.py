@@ -155,7 +155,7 @@ def import_keys(
             except OSError as error:
                 raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
         db = stack.enter_context(connect(if_missing=IfMissing.READ_EMPTY if dry_run else IfMissing.CREATE))
-        parts = _parts(source)
+        parts = _read_chunks(source)
         head = _first_line(parts)
         start = head.decode("utf-8-sig", "replace")
         may_stream = prefix is None and not (dry_run or typed)
@@ -163,7 +163,7 @@ def import_keys(
             may_stream
             and given in (None, Format.ndjson)
             and not continue_revisions
-            and _node_reads(start, "" if given else file)
+            and _is_streamable(start, "" if given else file)
         ):
             if not given and (warning := warn_of_base64(start)):
                 _note(warning)
@@ -236,7 +236,7 @@ def _note(text: str) -> None:
     typer.echo(printable(text), err=True)
 
 
-def _parts(file: BufferedReader) -> Iterator[bytes]:
+def _read_chunks(file: BufferedReader) -> Iterator[bytes]:
     lines = 0
     while True:
         try:
@@ -249,7 +249,7 @@ def _parts(file: BufferedReader) -> Iterator[bytes]:
         lines += part.count(b"\n")
 
 
-def _node_reads(start: str, name: str) -> bool:
+def _is_streamable(start: str, name: str) -> bool:
     """Return whether the file can be streamed to the node unparsed: it is NDJSON without bare CR line endings."""
     is_ndjson = format_of_lines(start) is Format.ndjson and not may_be_settings(start, name)
     return is_ndjson and not re.search(r"\}\r+\{", start)

@@ -132,7 +132,7 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
     stored, revision = syncing.read_keys(db, sources)
     if leased := [entry for entry in (*sources.values(), *stored.values()) if entry.lease]:
         raise ClientError(
-            f"{_some(leased)} a lease or a time to live, so nothing was changed. Wait until it ends, or put the key "
+            f"{_format_subject(leased)} a lease or a time to live, so nothing was changed. Wait until it ends, or put the key "
             "again without one"
         )
     same = {
@@ -141,7 +141,9 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
         if (entry.value, entry.content_type) == (sources[key].value, sources[key].content_type)
     }
     if not overwrite and (others := [entry for key, entry in stored.items() if key not in same]):
-        raise ClientError(f"{_some(others)} another value, so nothing was changed. Pass --overwrite to replace it")
+        raise ClientError(
+            f"{_format_subject(others)} another value, so nothing was changed. Pass --overwrite to replace it"
+        )
     writes = []
     for key, entry in sources.items():
         if moves or key not in same:
@@ -163,7 +165,7 @@ def _read_sources(db: CliClient, names: _Names) -> list[Entry]:
     raise ClientError(f"{key_name(names.source)}: the key does not exist; for a folder, end both names with /")
 
 
-def _some(entries: list[Entry]) -> str:
+def _format_subject(entries: list[Entry]) -> str:
     """Return the start of an error message, such as "'a' has" or "'a' and 2 more have"."""
     others = len(entries) - 1
     return f"{key_name(octets(entries[0].key))} {f'and {others:,} more have' if others else 'has'}"

@@ -83,7 +83,7 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
             raise PreconditionFailed(f"the key is at revision {changed}, not at the requested one")
     else:
         keys = db.range(os.fsencode(prefix), keys_only=True)
-        entries, revision = _outlast_compaction(db, os.fsencode(prefix), keys), keys.revision
+        entries, revision = _iterate_across_compaction(db, os.fsencode(prefix), keys), keys.revision
     count, rows = 0, []
     for entry in entries:
         count += 1
@@ -96,7 +96,9 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
         if key
         else (
             each.key
-            for each in _outlast_compaction(db, os.fsencode(prefix), db.range(os.fsencode(prefix), keys_only=True))
+            for each in _iterate_across_compaction(
+                db, os.fsencode(prefix), db.range(os.fsencode(prefix), keys_only=True)
+            )
         )
     )
     ask_checks(db, map(transactions.delete, names))
@@ -116,7 +118,7 @@ def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
 
     def deletions() -> Iterator[Operation]:
         nonlocal leased, undo_bytes
-        for count, entry in enumerate(_outlast_compaction(db, os.fsencode(prefix), keys)):
+        for count, entry in enumerate(_iterate_across_compaction(db, os.fsencode(prefix), keys)):
             leased += entry.lease is not None
             undo_bytes += _CHANGE_BYTES + len(octets(entry.key))
             if count % _REPORT_EVERY == 0:
@@ -153,7 +155,7 @@ def _count(db: CliClient, prefix: str) -> int:
         return 0
 
 
-def _outlast_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]) -> Iterator[Entry]:
+def _iterate_across_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]) -> Iterator[Entry]:
     """Iterate over `keys`, even if their revision is compacted meanwhile, as deleted values fill the history.
 
     The rest then comes from a newer list, without the keys that were created since: a steady writer would otherwise

@@ -92,7 +92,7 @@ def revert(
                     older = db.range(start=key, end=key + b"\0", revision=revision)
                     preview = _compare(db, key, older, stack, exact=True, err=as_json)
                 else:
-                    preview = _ask_node(db, key, revision, err=as_json)
+                    preview = _plan_on_node(db, key, revision, err=as_json)
             except Compacted as error:
                 words = [prefix, *["--exact"] * exact, "--to", "TIME" if is_revision else to, *db.options]
                 error.args = (
@@ -118,7 +118,7 @@ def revert(
     print_result(result, f"{summary}, revision {newest}", as_json=as_json)
 
 
-def _ask_node(db: CliClient, prefix: bytes, to: int, *, err: bool) -> _Preview:
+def _plan_on_node(db: CliClient, prefix: bytes, to: int, *, err: bool) -> _Preview:
     with progress("comparing"):
         plan = db.plan_revert(prefix, to)
     differences = [Difference(octets(key), current, old) for key, current, old in plan.changes]

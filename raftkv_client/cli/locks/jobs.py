@@ -48,12 +48,12 @@ def jobs(
     elif found:
         cells = []
         for key, job, leader in found:
-            due = "paused" if job.paused else _shown(job.next_run)
-            cells.append((key, _shown(job.last_run), due, leader or "-", str(job.schedule or "-")))
+            due = "paused" if job.paused else _format_time(job.next_run)
+            cells.append((key, _format_time(job.last_run), due, leader or "-", str(job.schedule or "-")))
         print_table(cells, ("job", "last run (UTC)", "next run (UTC)", "leader", "schedule"))
     else:
         typer.echo("no jobs of Celery beat or APScheduler")
 
 
-def _shown(time: datetime | None) -> str:
+def _format_time(time: datetime | None) -> str:
     return f"{time:%Y-%m-%d %H:%M:%S}" if time else "-"

@@ -78,7 +78,7 @@ def run(
                 signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         try:
             terminate, kill = (partial(ours.send, bytes([number])) for number in (reaper.END_ALL, signal.SIGKILL))
-            was_lost = lost is not None and _end_with(lost, ttl, partial(_can_read, ours), terminate, kill)
+            was_lost = lost is not None and _terminate_when_lost(lost, ttl, partial(_can_read, ours), terminate, kill)
             complaint = _read_all(ours)
         finally:
             ours.close()  # makes the reaper end all processes, if there was an error
@@ -110,7 +110,7 @@ def _run_without_reaper(
     with ExitStack() as undo:
         for number in (signal.SIGINT, signal.SIGTERM):
             undo.callback(signal.signal, number, signal.signal(number, lambda _number, _frame: process.terminate()))
-        was_lost = lost is not None and _end_with(lost, ttl, has_ended, process.terminate, process.kill)
+        was_lost = lost is not None and _terminate_when_lost(lost, ttl, has_ended, process.terminate, process.kill)
         return _exit_status(process.wait(), was_lost=was_lost)
 
 
@@ -133,7 +133,7 @@ def _exit_status(status: int, *, was_lost: bool) -> int:
     return 128 - status if status < 0 else status
 
 
-def _end_with(
+def _terminate_when_lost(
     lost: Flag,
     ttl: float,
     has_ended: Callable[[float], bool],

@@ -104,7 +104,7 @@ def jobs_run(store: Any, seed: int, db: Client, patch: pytest.MonkeyPatch) -> li
             return now.astimezone(tz)
 
     patch.setattr("apscheduler.schedulers.base.datetime", Clock)
-    patch.setattr("raftkv_client.contrib.apscheduler._TURN_S", 600)
+    patch.setattr("raftkv_client.contrib.apscheduler._TIME_SLICE_S", 600)
     for _restart in range(4):
         options = {"executors": {"default": {"type": "debug"}}, "job_defaults": {"misfire_grace_time": None}}
         scheduler = ByHand(jobstores={"default": store}, timezone=timezone.utc, **options)
