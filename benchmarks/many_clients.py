@@ -33,7 +33,7 @@ from urllib.parse import urlsplit
 from benchmarks.rig.etcd_watch import CREATED, EtcdClient, watch_request
 from benchmarks.rig.http_client import Client
 from benchmarks.rig.peers import etcd, need, raftkv, wrk
-from benchmarks.rig.processes import command_line, cpu_seconds, members, own_memory_mib, processes
+from benchmarks.rig.processes import cpu_seconds, etcd_processes, members, own_memory_mib
 from raftkv_server.process.python_build import this_python
 
 PUTS = 500
@@ -267,7 +267,7 @@ def main() -> None:
                 peer: Peer
                 if name == "etcd":
                     [url] = stack.enter_context(etcd(Path(folder)))
-                    pids = [pid for pid in processes(os.getpid()) if command_line(pid).startswith("etcd ")]
+                    pids = etcd_processes()
                     peer = Etcd(url, pids.copy)
                 else:
                     [url], process = stack.enter_context(raftkv(Path(folder), "lmdb", source=arguments.source))

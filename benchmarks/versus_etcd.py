@@ -25,7 +25,6 @@ import argparse
 import base64
 import http.client
 import json
-import os
 import sys
 import tempfile
 import time
@@ -52,7 +51,7 @@ from benchmarks.rig.peers import (
     raftkv,
     wrk,
 )
-from benchmarks.rig.processes import command_line, cpu_seconds, processes
+from benchmarks.rig.processes import cpu_seconds, etcd_processes, processes
 from raftkv_core.registry import Registry
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block
@@ -202,7 +201,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as path, ExitStack() as stack:
         folder = Path(path)
         urls = {"etcd": stack.enter_context(etcd(folder, arguments.nodes))}
-        roots = {"etcd": [pid for pid in processes(os.getpid()) if command_line(pid).startswith("etcd ")]}
+        roots = {"etcd": etcd_processes()}
         urls["etcd gRPC"] = urls["etcd"]
         for peer in (arguments.peers or PEERS[arguments.nodes]).split(","):
             for engine in (arguments.engines or "").split(","):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -11,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from benchmarks.rig.peers import etcd, etcd_urls, raftkv
-from benchmarks.rig.processes import processes
+from benchmarks.rig.processes import etcd_processes
 from benchmarks.rig.work import Server
 from raftkv_testing.ports import free_block
 from tools.go.programs import ROOT
@@ -46,8 +45,7 @@ def start_arm(arm: Arm, engine: str) -> Iterator[Server]:
         folder = Path(name)
         if arm is ETCD_ARM:
             with etcd(folder, nodes) as members:
-                roots = [pid for pid in processes(os.getpid()) if Path(f"/proc/{pid}/comm").read_text() == "etcd\n"]
-                yield Server(arm.name, members[0], members[0], tuple(roots), tuple(members))
+                yield Server(arm.name, members[0], members[0], tuple(etcd_processes()), tuple(members))
             return
         port = free_block(range(nodes))
         settings = arm.settings(folder, engine) if arm.settings else {}

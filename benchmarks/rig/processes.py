@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,7 @@ __all__ = [
     "command_line",
     "count_wakeups",
     "cpu_seconds",
+    "etcd_processes",
     "members",
     "own_memory_mib",
     "processes",
@@ -27,6 +29,11 @@ def processes(root: int) -> list[int]:
             for task in Path(f"/proc/{pid}/task").iterdir():
                 found += map(int, (task / "children").read_text().split())
     return found
+
+
+def etcd_processes() -> list[int]:
+    """Return the etcd members that this program has started."""
+    return [pid for pid in processes(os.getpid()) if _text(pid, "comm") == "etcd\n"]
 
 
 def members(root: int) -> dict[str, int]:
