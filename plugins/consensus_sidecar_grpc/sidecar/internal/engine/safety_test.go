@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"time"
 
 	"github.com/hashicorp/raft"
 
+	"raftkv/sidecar/internal/config"
 	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/peerpb"
 	"raftkv/sidecar/internal/peers"
@@ -62,5 +64,19 @@ func TestEntryForwardedForAnEarlierTermIsRefused(t *testing.T) {
 	})
 	if err != nil || response.GetResults()[0].GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED {
 		t.Fatal(response, err)
+	}
+}
+
+// An entry that stalls every node, such as a large delete, causes no transfer of leadership.
+func TestStallOnAllMembersKeepsTheLeader(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, func(c *config.Config) { c.NodePatienceMS = 100 })
+	for _, m := range c.members {
+		defer m.node.Stall()()
+	}
+	term := leader.mustSubmit("stalls")[0].GetTerm()
+	time.Sleep(time.Second) // ten times the patience; that nothing happens cannot be awaited
+	if now := leader.engine.Standing().GetTerm(); now != term {
+		t.Fatal(term, now)
 	}
 }

@@ -105,29 +105,52 @@ func (e *Engine) passSilent(ctx context.Context, running *running) {
 	}
 }
 
-// watchNode makes a leader hand over if its node accepts no entries, and in the end stops the sidecar.
+// watchNode transfers leadership if this member's node does not apply entries that the other voters have applied, and
+// in the end stops the sidecar. An entry that is slow on all members, such as a large delete, moves nothing.
 func (e *Engine) watchNode(ctx context.Context, running *running) {
 	patience, timeout := config.Milliseconds(e.config.NodePatienceMS), config.Milliseconds(e.config.NodeTimeoutMS)
-	triedAt := time.Duration(0)
+	polledAt := time.Now()
+	var pending uint64        // covers the entries of the current call to the node
+	var excused time.Duration // the part of that call which does not count towards patience
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-time.After(patience / 10):
 		}
-		busy := running.feeder.Busy()
+		now, busy := time.Now(), running.feeder.Busy()
+		isNewCall := busy <= time.Since(polledAt)
+		polledAt = now
 		switch {
 		case busy > timeout:
 			e.faults.Fatal(report.ExitNode, fmt.Sprintf("the node took no entries for %v", timeout))
 			return
-		case busy <= patience:
-			triedAt = 0
-		case busy > triedAt+patience && running.raft.State() == raft.Leader && len(voters(running.raft)) > 1:
-			triedAt = busy
+		case isNewCall:
+			pending, excused = running.raft.CommitIndex(), 0
+		case !e.haveOtherVotersApplied(running.raft, pending):
+			excused = busy
+		case busy > excused+patience && running.raft.State() == raft.Leader:
+			excused = busy
 			e.logger.Warn("the node takes no entries, so this member leads no more", "for", busy.String(), "check", "stalls")
 			go e.handOver(ctx, running.raft, patience)
 		}
 	}
+}
+
+// haveOtherVotersApplied reports whether another voter is reachable, and all such voters have applied an index.
+func (e *Engine) haveOtherVotersApplied(raftNode *raft.Raft, index uint64) bool {
+	servers, reachable := voters(raftNode), 0
+	e.probes.mu.Lock()
+	defer e.probes.mu.Unlock()
+	for _, server := range servers {
+		if response := e.probes.all[server.ID].said; response != nil {
+			if response.GetAppliedIndex() < index {
+				return false
+			}
+			reachable++
+		}
+	}
+	return reachable > 0
 }
 
 func (e *Engine) keepProbing(ctx context.Context) {
