@@ -107,6 +107,8 @@ class Acquisition(Generic[F]):
         self.runner = self.caller
         """Differs from `caller` if a subtask or a thread runs the call, as in `asyncio.gather` and `to_thread`."""
         self.is_for_block = hold.block is not None
+        self.was_released_for_task = False
+        """Whether a thread released it for its task. That thread cannot remove it from the task's context."""
         self.replaced_by: Acquisition[F] | None = None
         """The claim that replaces this record: its block has released the lock and acquired it again, or this record
         is a task's placeholder and the call has succeeded."""
@@ -185,6 +187,8 @@ class Ledger(Generic[F]):
         def call(*arguments: P.args, **options: P.kwargs) -> R:
             # A program may store the method and call it for later claims, so an outdated choice does not count.
             is_outdated = own.replaced_by is not None or was_granted != (own.state is _State.GRANTED)
+            if own.current.state is _State.GRANTED and find_running_task() is None:
+                own.current.was_released_for_task = True
             previous = TASK_RECORD.set((self, None if is_outdated else own))
             try:
                 return release(*arguments, **options)
@@ -307,7 +311,9 @@ class Ledger(Generic[F]):
         if own and own.state is _State.GRANTED:
             return own
         error = sys.exc_info()[1]
-        return self._unused if isinstance(error, RequestError) and error in self._errors else own
+        if isinstance(error, RequestError) and error in self._errors:
+            return self._unused
+        return None if own and own.was_released_for_task else own
 
     def _has_acquire_failed(self) -> bool:
         return any(each.current.state is _State.FAILED and not each.is_for_block for each in self._read_context())

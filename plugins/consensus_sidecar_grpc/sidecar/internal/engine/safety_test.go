@@ -40,7 +40,9 @@ func TestLeaderServesNoReadBeforeItsFirstCommit(t *testing.T) {
 	c := &cluster{t: t, members: []*member{leader, follower}}
 	go voteButStoreNothing(openTransport(t, follower))
 	leader.open()
-	c.bootstrap(leader)
+	if err := leader.engine.Bootstrap(c.wanted(), &pb.Position{}); err != nil {
+		t.Fatal(err)
+	}
 	leader.start()
 	waitFor(t, "the election", func() bool { return leader.engine.Status().GetRole() == pb.Role_ROLE_LEADER })
 	if response := leader.engine.ReadIndex(context.Background(), 300); response.GetReason() == "" {
