@@ -1,7 +1,8 @@
-"""Keeps the modules of earlier releases importable under their old paths. Nothing of ours uses these paths.
+"""Keeps the modules of earlier releases importable under their old paths. RaftKV itself does not use these paths.
 
 An old module is the same object as the new one. An old package, or a module that was split or has renamed names, is a
-stand-in that looks each name up in the new modules. A plugin with old paths imports `raftkv_core` in its `__init__`.
+proxy module that looks each name up in the new modules. A plugin with old paths imports `raftkv_core` in its
+`__init__`.
 """
 
 from __future__ import annotations
@@ -119,7 +120,7 @@ _BY_PACKAGE = {
         keys management members=management""",
     ("raftkv_transport_http_falcon.serving", "raftkv_transport_http_falcon.serving"): "added=plugin_routes",
 }
-"""By old and new package: the modules that moved, as `name` or `old_name=new_name`."""
+"""Maps (old package, new package) to the modules that moved, each as `name` or `old_name=new_name`."""
 
 MOVED = {
     f"{old}.{names.partition('=')[0]}": f"{new}.{names.rpartition('=')[2]}"
@@ -133,7 +134,7 @@ MOVED = {
     "raftkv_core.testing": "raftkv_testing",
     "raftkv_server.node.preferred_leader": "raftkv_server.node.leadership",
 }
-"""The new path of each old one; several for a module that was split."""
+"""Maps each old module path to its new path, or to several space-separated paths if the module was split."""
 
 RENAMED: dict[str, dict[str, str]] = {
     "raftkv_core.testing.store": {"Store": "LocalCluster"},
@@ -145,13 +146,13 @@ RENAMED: dict[str, dict[str, str]] = {
     "raftkv_server.node.preferred_leader": {"PreferredLeader": "Leadership"},
     "raftkv_core.serving.failures": {"told": "to_request_error"},
 }
-"""By old path: the new name of each public name that changed with its module."""
+"""Maps an old module path to the public names that were renamed in the move, as {old name: new name}."""
 
 _PYTEST_PLUGIN = "raftkv_core.testing.plugin"
 
 
 class Finder:
-    """Finds and loads the old paths, from `sys.meta_path`."""
+    """Import hook on `sys.meta_path` that resolves the module paths of earlier releases."""
 
     def find_spec(self, name: str, _path: object = None, _target: object = None) -> ModuleSpec | None:
         if name not in MOVED:
@@ -160,7 +161,7 @@ class Finder:
         return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]  # importing Loader is slow
 
     def create_module(self, _spec: ModuleSpec) -> None:
-        """Let Python make the module."""
+        """Use Python's default module creation."""
 
     def exec_module(self, module: ModuleType) -> None:
         old = module.__name__
@@ -169,7 +170,7 @@ class Finder:
         if old == _PYTEST_PLUGIN:  # pytest refuses one module under two names, so this one loads the other
             vars(module)["pytest_plugins"] = [MOVED[old]]
         elif len(homes) == 1 and not hasattr(module, "__path__") and not renamed:
-            sys.modules[old] = homes[0]  # a thread that waits for this import still gets the stand-in
+            sys.modules[old] = homes[0]  # a thread that waits for this import still gets the proxy module
         elif len(homes) > 1:  # pluggy finds no hooks through `__getattr__`
             vars(module).update(item for home in homes for item in vars(home).items() if item[0][0] != "_")
         else:
@@ -190,6 +191,6 @@ class Finder:
         vars(module)["__getattr__"] = find
 
     def get_code(self, name: str) -> CodeType:
-        """Serve `python -m` with an old path."""
+        """Return code that runs the new module, so that `python -m` works with an old path."""
         run = f"import runpy; runpy.run_module({MOVED[name]!r}, run_name='__main__', alter_sys=True)"
         return compile(run, name, "exec")

@@ -1,6 +1,7 @@
 """Reads the release's version.
 
-It stands in `raftkv_client/VERSION`, because that folder must also build alone. A wheel has a copy beside this file.
+The version is stored in `raftkv_client/VERSION`, because that package must also build on its own. A wheel has a copy
+beside this file.
 """
 
 from __future__ import annotations

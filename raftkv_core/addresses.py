@@ -27,7 +27,7 @@ class Address(NamedTuple):
             raise ValueError(f"expected host:port, an IPv6 address in brackets ([::1]:8080), not {text!r}")
         host = host.strip("[]")
         try:
-            host.encode("idna")  # as a name look-up would
+            host.encode("idna")  # as a DNS lookup would
         except UnicodeError:
             raise ValueError(
                 f"{host!r} is not a valid host name: each part needs 1 to 63 letters; correct it, or use an IP "
@@ -37,12 +37,12 @@ class Address(NamedTuple):
 
     @property
     def is_wildcard(self) -> bool:
-        """Whether this means every interface."""
+        """Whether the address binds all network interfaces."""
         return self.host in {"", "*"} or self._has("is_unspecified")
 
     @property
     def is_loopback(self) -> bool:
-        """Whether only this machine can reach it."""
+        """Whether the address is reachable only from this host."""
         return self.port == -1 or self.host.lower() == "localhost" or self._has("is_loopback")
 
     def overlaps(self, other: Address) -> bool:

@@ -34,7 +34,7 @@ __all__ = ["BufferedWrite"]
 
 
 class BufferedWrite(WriteTransaction):
-    """Keeps its changes in memory until the commit, and merges them into what it reads from a snapshot.
+    """A write transaction that buffers changes in memory until commit, and overlays them on reads from a snapshot.
 
     It also checks the names of tables and the sizes of rows. An engine implements the three abstract methods.
     """
@@ -47,8 +47,11 @@ class BufferedWrite(WriteTransaction):
         key_bytes_max: int = TABLE_KEY_BYTES_MAX,
         value_bytes_max: int = ROW_BYTES_MAX,
     ) -> None:
-        """`snapshot` shows the newest commit; this transaction closes it. `name` is the engine's, for messages. The
-        limits are those of its `Storage`."""
+        """Start a transaction on top of `snapshot`, a read transaction at the latest commit.
+
+        This transaction closes `snapshot`. `name` is the storage engine's name, for error messages. The size limits
+        are those of the engine's `Storage`.
+        """
         self._snapshot = snapshot
         self._name = name
         self._key_bytes_max = key_bytes_max
@@ -58,8 +61,11 @@ class BufferedWrite(WriteTransaction):
 
     @abstractmethod
     def write_batch(self, changes: Mapping[str, Mapping[bytes, bytes | None]]) -> None:
-        """Store all changes, or none and raise as `commit` does. They are by table and key, in no order, and may be
-        empty. None deletes a row, which need not exist. The snapshot is closed by now."""
+        """Write all changes atomically, or write none and raise the same errors as `commit`.
+
+        `changes` maps table to key to value, is unordered, and may be empty. None deletes a row, which need not
+        exist. The snapshot is already closed.
+        """
 
     @abstractmethod
     def check_storage(self) -> None:

@@ -10,11 +10,11 @@ RaftkvError
 │   ├── IdentityMismatch        it belongs to another cluster, node, epoch or engine
 │   └── LogDamaged              a synced log frame cannot be read back
 ├── MachineFault                the state machine cannot continue; the node stops (exit code 6)
-│   └── StreamNeeded            the log alone cannot rebuild this store: it needs a stream with the initial data
+│   └── StreamNeeded            the log alone cannot rebuild this store: it needs a snapshot with the initial data
 ├── StorageError                the storage engine failed
-│   ├── StorageFull             no room left in the file, the map or the file system
-│   ├── StorageDamaged          its files are damaged, incomplete or another engine's (exit code 3)
-│   └── StreamInvalid           a stream is damaged, cut short or of an unknown format
+│   ├── StorageFull             no space left in the file, the map or the file system
+│   ├── StorageDamaged          its files are corrupt, incomplete or another engine's (exit code 3)
+│   └── StreamInvalid           a snapshot is corrupt, truncated or of an unknown format
 └── RequestError                one request failed; `outcome` says whether it was applied
     ├── InvalidRequest          refused before anything was proposed
     ├── NotApplied              certainly not applied: safe to retry
@@ -69,7 +69,7 @@ def debugging() -> bool:
 
 
 class RaftkvError(Exception):
-    """Base class. The message is one line for people and names a remedy."""
+    """Base class of all RaftKV errors. The message is one human-readable line that says how to fix the problem."""
 
     exit_code = 1
 
@@ -91,7 +91,7 @@ class DataDirectoryError(RaftkvError):
 
 
 class DirectoryLocked(DataDirectoryError):
-    """Another node is running on the directory."""
+    """Another running node holds the lock on the data directory."""
 
 
 class DirectoryFull(DataDirectoryError):
@@ -99,23 +99,28 @@ class DirectoryFull(DataDirectoryError):
 
 
 class IdentityMismatch(DataDirectoryError):
-    """The directory belongs to another cluster, node, epoch or engine."""
+    """The data directory belongs to another cluster, node, epoch (Raft log) or engine."""
 
 
 class LogDamaged(DataDirectoryError):
-    """A synced frame of the log cannot be read back; the message names the file and offset."""
+    """A synced record of the write-ahead log is corrupt; the message names the file and offset."""
 
 
 class MachineFault(RaftkvError):
-    """An entry cannot be applied (damaged, from another epoch, out of order, or in an unknown format), or the
-    state contradicts itself. Nothing of the entry was applied; the node stops."""
+    """Fatal state machine error: a log entry cannot be applied, or the state is inconsistent.
+
+    The entry may be corrupt, from another epoch, out of order, or in an unknown format. Nothing of it was applied;
+    the node stops.
+    """
 
     exit_code = 6
 
 
 class StreamNeeded(MachineFault):
-    """An empty store received the first entry of an epoch that began on restored data. The consensus engine must
-    send such a member a snapshot first (see `interfaces.consensus.Machine.apply`)."""
+    """An empty store cannot be rebuilt from the log, because the cluster was bootstrapped from restored data.
+
+    The consensus engine must send such a member a snapshot first (see `interfaces.consensus.Machine.apply`).
+    """
 
 
 class StorageError(RaftkvError):
@@ -134,11 +139,11 @@ class StorageDamaged(StorageError):
 
 
 class StreamInvalid(StorageError):
-    """A snapshot is damaged, truncated, or in a format that this release does not know."""
+    """A snapshot is corrupt, truncated, or in a format that this release does not know."""
 
 
 class RequestError(RaftkvError):
-    """One request failed.
+    """Base class of errors that fail a single client request.
 
     code: a stable, machine-readable name (`key_too_long`, `no_leader`, …).
     outcome: `not_applied` or `unknown`.
@@ -194,12 +199,15 @@ def node_stopping() -> Unavailable:
 
 
 def damaged_store() -> Unavailable:
-    """Return the error for requests that meet damage in this node's store."""
+    """Return the error for requests that hit corrupt data in this node's store."""
     return Unavailable("this node's store is damaged; ask another node, and run `raftkv doctor`", code="faulty")
 
 
 UNKNOWN_REMEDY = "the change may have been made, or may still be; retry with the same idempotency key, if it had one"
-"""Ends the node's messages of OutcomeUnknown. A read is no remedy: the change may come after it."""
+"""Advice appended to OutcomeUnknown messages.
+
+It suggests no read, because the write may be applied after the read.
+"""
 
 
 class OutcomeUnknown(RequestError):

@@ -1,4 +1,4 @@
-"""Lets a service follow the changes of a prefix, from a position that the store keeps for it.
+"""A resumable watch on a prefix for service plugins, with its checkpoint saved in the store.
 
 async def run(store, settings):
     async for changes in follow(store, "webhook", b"app/"):
@@ -28,11 +28,11 @@ async def follow(
 ) -> AsyncGenerator[list[Change], None]:
     """Yield the changes under `prefix` in order, each at least once, also across restarts and failovers.
 
-    The first run begins now. Changes count as handled when the loop asks for more. The key `raftkv/positions/NAME`
-    records that at most once a second, so the next run may repeat the last changes.
+    The first run starts at the current revision. Changes count as handled when the loop requests the next batch. The
+    key `raftkv/positions/NAME` records that at most once a second, so the next run may repeat the last changes.
 
-    If the history no longer reaches the position, changes may be missing. That raises Compacted, unless `on_gap` is
-    given: it should read the prefix anew, and the changes then go on from just before its call.
+    If the checkpoint has been compacted, changes may be missing. That raises Compacted, unless `on_gap` is given:
+    that callback should re-read the prefix, and the watch then resumes from just before the call.
     """
     position = _Position(store, POSITIONS + name)
     stem = prefix.rstrip(b"\xff")
@@ -59,7 +59,10 @@ async def follow(
 
 
 class _Position:
-    """Two nodes may save at once. Either value is right, as its writer has handled all changes up to it."""
+    """The checkpoint of `follow`: the last handled revision, saved in a key.
+
+    Two nodes may save concurrently. Either value is correct, because its writer has handled all changes up to it.
+    """
 
     def __init__(self, store: Store, key: str) -> None:
         self._store = store
@@ -78,12 +81,15 @@ class _Position:
             raise InvalidRequest(f"the key {self._key!r} holds no revision of this store; delete it to begin now")
 
     async def advance(self, revision: int, *, has_changes: bool) -> None:
-        """Save after changes. A quiet prefix saves once its position is in the older half of the history."""
+        """Advance the checkpoint to `revision`, and save it at most once per `SAVE_INTERVAL_S`.
+
+        Without changes, it is saved only when the saved revision falls into the older half of the retained history.
+        """
         self.reached = max(self.reached, revision)
         self._is_behind |= has_changes or self.reached - self._saved > self._saved - self._store.standing().compacted
         if self._is_behind and (now := asyncio.get_running_loop().time()) >= self._save_at:
             self._save_at = now + SAVE_INTERVAL_S
-            with suppress(NotApplied, OutcomeUnknown):  # as in an election; the next page tries again
+            with suppress(NotApplied, OutcomeUnknown):  # such as during an election; the next page retries
                 await self.save(self.reached)
 
     async def save(self, revision: int) -> None:
@@ -91,6 +97,6 @@ class _Position:
         self._note_saved(revision, raise_for_status(outcome).revision)
 
     def _note_saved(self, revision: int, saved_at: int) -> None:
-        """The save is a revision itself, which the position passes if nothing came between."""
+        """Record a saved checkpoint, skipping the revision of the save itself if no other write came between."""
         self.reached = self._saved = saved_at if saved_at == revision + 1 else revision
         self._is_behind = False

@@ -1,8 +1,8 @@
-"""Manages the files of storage engines, so that exactly one store in the directory is valid at any time.
+"""Atomic replacement of a storage engine's files. Each version of the store is a numbered directory: a generation.
 
     CURRENT            one line of JSON: the valid generation, and the engine that wrote its files
     generation-3/      the engine's own files
-    unfinished/        a store that is being created; nobody reads it
+    unfinished/        a store that is being created; it has no readers
 
 The writer:
 
@@ -70,12 +70,12 @@ class Current(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OtherEngine(StorageDamaged):
-    """The store is whole, but the settings select an engine that cannot read it. No repair is tried."""
+    """The store is intact, but the configured storage engine cannot read its format. No repair is attempted."""
 
 
 @contextmanager
 def os_errors(name: str, operation: str) -> Iterator[None]:
-    """Convert OSError to the core's errors. `name` is the engine, `operation` describes the current operation."""
+    """Convert OSError to StorageFull or StorageError. `name` (the engine) and `operation` go into the message."""
     try:
         yield
     except OSError as error:
@@ -85,22 +85,24 @@ def os_errors(name: str, operation: str) -> Iterator[None]:
 
 
 class Generations:
-    """The writer's view. Every method is safe against crashes at any step, and none touches the valid store's
-    files."""
+    """Creates, activates and removes the numbered store directories (generations) in the writer process.
+
+    Every method is crash-safe at any step, and none touches the current store's files.
+    """
 
     number = 0
-    """The valid generation, for `Storage.generation`."""
+    """The number of the current generation, for `Storage.generation`."""
 
     def __init__(self, directory: Path, *, name: str, engine: str) -> None:
-        """`name` is for messages. A store that another `engine` wrote is refused."""
+        """`name` appears in error messages. `engine` names the file format; a store in another format is rejected."""
         self._directory = directory
         self._name = name
         self._engine = engine
 
     def open(self, create: Callable[[Path], None]) -> Path:
-        """Return the folder of the valid store. If there is none yet, call `create` with a new folder to fill.
+        """Return the current store's directory, cleaning up after any crash.
 
-        Removes the remains of a crash.
+        If there is no store yet, call `create` with a new directory to initialize.
         """
         with os_errors(self._name, f"opening {self._directory}"):
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -123,7 +125,10 @@ class Generations:
         return folder
 
     def begin(self) -> Path:
-        """Create an empty folder for a new store. Removes an older unfinished one, whose files must be closed."""
+        """Create an empty staging directory for a new store.
+
+        Removes an older unfinished one, whose files must be closed.
+        """
         with os_errors(self._name, "beginning a new store"):
             self.discard()
             folder = self._directory / _UNFINISHED
@@ -131,12 +136,11 @@ class Generations:
         return folder
 
     def discard(self) -> None:
-        """Remove the folder that `begin` created. The store in it must be closed."""
+        """Remove the staging directory that `begin` created. The store in it must be closed."""
         shutil.rmtree(self._directory / _UNFINISHED, ignore_errors=True)
 
     def finish(self) -> Path:
-        """Sync the store in the folder of `begin` and rename the folder. The store must be complete, its files
-        closed."""
+        """Sync the staging directory and rename it to the next generation. Its store must be complete and closed."""
         with os_errors(self._name, "finishing a new store"):
             unfinished = self._directory / _UNFINISHED
             for path in [*unfinished.rglob("*"), unfinished]:
@@ -148,14 +152,14 @@ class Generations:
         return folder
 
     def switch(self) -> None:
-        """Make the finished store the valid one, durably."""
+        """Durably point CURRENT at the generation that `finish` created."""
         with os_errors(self._name, "switching to a new store"):
             current = Current(engine=self._engine, generation=self.number + 1)
             write_file(self._directory / _CURRENT, msgspec.json.encode(current) + b"\n")
         self.number += 1
 
     def tidy(self) -> None:
-        """Remove every store except the valid one and those that are held. Call this again from time to time.
+        """Remove old generations that no reader has locked. Call this periodically.
 
         Open files in removed stores stay usable until they are closed, but no file can be created there.
         """
@@ -166,8 +170,10 @@ class Generations:
                     self._retire(_folder(self._directory, number))
 
     def _retire(self, folder: Path) -> None:
-        """Remove a store unless a reader holds it. It is renamed first, so that a new reader finds all of it or
-        nothing."""
+        """Remove a generation's directory unless a reader has locked it.
+
+        It is renamed first, so that a new reader finds all of it or nothing.
+        """
         descriptor = system.open_file(folder, os.O_RDONLY)
         try:
             system.lock(descriptor)
@@ -179,7 +185,7 @@ class Generations:
         shutil.rmtree(self._directory / _RETIRED, ignore_errors=True)
 
     def _orphan(self) -> bool:
-        """Return whether there is a store that only lacks its CURRENT; if so, `switch` will make it valid."""
+        """Return whether a crash left a generation without a CURRENT file; if so, prepare `switch` to adopt it."""
         found = self._numbers()
         if len(found) > 1:
             raise StorageDamaged(
@@ -196,13 +202,16 @@ class Generations:
 
 
 class HeldGeneration:
-    """The store that is valid now: `tidy` does not remove its folder before `close`. Any process may hold it.
+    """Pins the current store directory, so that `Generations.tidy` does not remove it before `close`.
 
-    This is a lock on the folder, which the kernel releases when the process ends, even if it is killed.
+    Any process may take this shared lock. The kernel releases it when the process exits, even if it is killed.
     """
 
     def __init__(self, directory: Path, *, name: str, engine: str) -> None:
-        """Raises StorageError if there is no store yet, or if another engine wrote it. Creates nothing."""
+        """Lock the current store directory.
+
+        Raises StorageError if there is no store yet, or if another engine wrote it. Creates nothing.
+        """
         with os_errors(name, f"opening {directory}"):
             while True:
                 current = _read_current(directory, name)
@@ -223,7 +232,7 @@ class HeldGeneration:
                 os.close(self._descriptor)
 
     def close(self) -> None:
-        """Release the folder. May be called twice."""
+        """Release the lock on the directory. Idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
@@ -234,7 +243,7 @@ def _folder(directory: Path, generation: int) -> Path:
 
 
 def _read_current(directory: Path, name: str) -> Current | None:
-    """Return the content of CURRENT, or None if there is no store yet. Raises StorageError for a damaged file."""
+    """Return the content of CURRENT, or None if there is no store yet. Raises StorageError for a corrupt file."""
     path = directory / _CURRENT
     try:
         return msgspec.json.decode(path.read_bytes(), type=Current)

@@ -72,15 +72,17 @@ class NoSettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class StoragePlugin:
-    """A storage engine. `load` names a subclass of `raftkv_core.interfaces.storage.Storage`."""
+    """Plugin descriptor of a storage engine. `load` names a subclass of `raftkv_core.interfaces.storage.Storage`."""
 
     name: str
     """The name for `[storage] use`."""
     load: str
     """`package.module:attribute`, imported only when the configuration selects the plugin."""
     capabilities: Callable[[Any], frozenset[StorageCapability]]
-    """The capabilities with these settings, which may be fewer than the engine's best. An engine that wraps another
-    may ask `Registry.discover()` for it here."""
+    """Returns the engine's capabilities under the given settings.
+
+    An engine that wraps another may look that one up with `Registry.discover()` here.
+    """
     settings: type[msgspec.Struct] = NoSettings
     """Schema of `[storage.<name>]`, with `forbid_unknown_fields=True` and a description for each field
     (`msgspec.Meta(description=…)`)."""
@@ -88,53 +90,63 @@ class StoragePlugin:
     """One line of description, for `raftkv plugins --json`."""
     kind: Literal["storage"] = "storage"
     check: Callable[[Any], None] = field(default=lambda _settings: None)
-    """Raises ConfigError if this machine lacks something that these settings name, as for a transport."""
+    """Raises ConfigError if this host lacks a resource that the settings name; see `TransportPlugin.check`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConsensusPlugin:
-    """A consensus engine. `load` names a subclass of `raftkv_core.interfaces.consensus.Consensus`."""
+    """Plugin descriptor of a consensus engine.
+
+    `load` names a subclass of `raftkv_core.interfaces.consensus.Consensus`.
+    """
 
     name: str
     """The name for `[consensus] use`."""
     load: str
     """`package.module:attribute`, imported only when the configuration selects the plugin."""
     capabilities: Callable[[Any], frozenset[ConsensusCapability]]
-    """The capabilities with these settings, which may be fewer than the engine's best."""
+    """Returns the engine's capabilities under the given settings."""
     settings: type[msgspec.Struct] = NoSettings
-    """Schema of `[consensus.<name>]`, as for storage."""
+    """Schema of `[consensus.<name>]`, like `StoragePlugin.settings`."""
     summary: str = ""
     """One line of description, for `raftkv plugins --json`."""
     kind: Literal["consensus"] = "consensus"
     protected: Callable[[Any], bool] = field(default=lambda _settings: False)
     """Whether these settings authenticate peers without the cluster's secret, which is then optional."""
     check: Callable[[Any], None] = field(default=lambda _settings: None)
-    """Raises ConfigError, with a remedy, if this machine lacks something that these settings need, such as a program.
+    """Raises ConfigError, with a remedy, if this host lacks something that these settings need, such as a program.
+
     Called before a node starts, by `raftkv config check`, by `raftkv plugins` with default settings, and by
-    `raftkv migrate` before it changes anything."""
+    `raftkv migrate` before it changes anything.
+    """
     prepare: Callable[[Any], None] = field(default=lambda _settings: None)
     """Installs or builds what `check` would report as missing, if possible; raises the same errors. Called in the
     foreground, before `check`, and only where the engine will run: before a node starts, and by `raftkv migrate`. It
     may take minutes, and reports its progress on standard error."""
     listeners: Callable[[Any], Sequence[Listener]] = field(default=lambda _settings: ())
-    """Returns the addresses at which these settings take writes from clients, as for a transport; not `raft_bind`."""
+    """Returns the addresses on which the engine itself accepts client writes, excluding `raft_bind`."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransportPlugin:
-    """A transport for clients. It runs either in its own processes (`command`) or in the node's (`load`); set exactly
-    one."""
+    """Plugin descriptor of a transport: a server for one client protocol.
+
+    It runs either in its own processes (`command`) or in the node's process (`load`); set exactly one.
+    """
 
     name: str
     """The name for `[transport] use`."""
     settings: type[msgspec.Struct] = NoSettings
-    """Schema of `[transport.<name>]`, as for storage."""
+    """Schema of `[transport.<name>]`, like `StoragePlugin.settings`."""
     command: Callable[[Any], Sequence[str]] | None = None
-    """Returns the command line for these settings. The supervisor runs it with RAFTKV_RESOLVED set to the path of the
-    resolved configuration, and its processes call `raftkv_server.frontend.worker.connect()`. A process that does
-    so ends with the supervisor; it must stop its own children."""
+    """Returns the command line for these settings.
+
+    The supervisor runs it with RAFTKV_RESOLVED set to the path of the resolved configuration, and its processes call
+    `raftkv_server.frontend.worker.connect()`. A process that does so exits with the supervisor; it must stop its own
+    children.
+    """
     load: str = ""
-    """The path of an `InProcessTransport`."""
+    """The import path of an `InProcessTransport` subclass."""
     listeners: Callable[[Any], Sequence[Listener]] = field(default=lambda _settings: ())
     """Returns the addresses that these settings bind, so that the core can check ports and credentials before the
     start."""
@@ -142,13 +154,17 @@ class TransportPlugin:
     """One line of description, for `raftkv plugins --json`."""
     kind: Literal["transport"] = "transport"
     stop_s: Callable[[Any], float] = field(default=lambda _settings: 30.0)
-    """Seconds that its processes may take to end after SIGTERM, including running requests; then they are killed."""
+    """Returns the grace period in seconds between SIGTERM and SIGKILL, in which running requests must finish."""
     waits: bool = False
-    """Whether its first process calls `raftkv_server.process.children.wait_for_node()` before it listens. The
-    supervisor then starts it together with the node, so that both import at the same time."""
+    """Whether the transport's first process calls `raftkv_server.process.children.wait_for_node()` before it listens.
+
+    The supervisor then starts it together with the node, so that both import at the same time.
+    """
     check: Callable[[Any], None] = field(default=lambda _settings: None)
-    """Raises ConfigError, with a remedy, if this machine lacks something that these settings name, such as a token
-    file. Called before a node starts and by `raftkv config check`."""
+    """Raises ConfigError, with a remedy, if this host lacks something that these settings name, such as a token file.
+
+    Called before a node starts and by `raftkv config check`.
+    """
     dry_run: str = ""
     """`package.module:function`, which `raftkv config check` calls with the `Config` and the `Registry`. It loads the
     code that only the transport's processes would, returns warnings, and raises ConfigError if they could not start.
@@ -164,20 +180,23 @@ class Listener:
     bind: str
     """`host:port` or `unix:/path`."""
     protected: bool = False
-    """It requires a credential or uses TLS."""
+    """Whether the listener requires a credential or uses TLS."""
     insecure: bool = False
-    """The configuration allows it beyond loopback without a credential or TLS."""
+    """Whether the configuration allows a non-loopback address without a credential or TLS."""
     advertise: str = ""
     """The address for clients, `host:port`; empty: `bind`."""
     asks_for_credential: bool | None = None
-    """Whether clients need one; with TLS alone they do not. None: guessed from the names of the settings."""
+    """Whether clients must authenticate; TLS alone does not count. None: inferred from the plugin's settings."""
     is_encrypted: bool | None = None
-    """Whether it uses TLS. None: guessed likewise."""
+    """Whether the listener uses TLS. None: inferred from the plugin's settings."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandPlugin:
-    """A command of `raftkv`. `load` names a typer app or a click command, imported when it is invoked."""
+    """Plugin descriptor of a `raftkv` subcommand.
+
+    `load` names a typer app or a click command, imported when it is invoked.
+    """
 
     name: str
     load: str
@@ -186,12 +205,15 @@ class CommandPlugin:
     """One line for `raftkv --help`, which does not import the command."""
     kind: Literal["command"] = "command"
     group: str = ""
-    """Its heading in `raftkv --help`, such as `Keys` or a new one; by default, one that names its distribution."""
+    """The command's heading in `raftkv --help`, such as `Keys` or a new one. The default names its distribution."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExtensionPlugin:
-    """The fields that the next four descriptors share. `raftkv_core.interfaces.extensions` has their contracts."""
+    """Base of the service, sign-in, write-check and middleware descriptors.
+
+    See `raftkv_core.interfaces.extensions`.
+    """
 
     kind: ClassVar[str]
     name: str
@@ -199,23 +221,26 @@ class ExtensionPlugin:
     load: str
     """`package.module:attribute`, imported only when the configuration selects the plugin."""
     settings: type[msgspec.Struct] = NoSettings
-    """Schema of `[<kind>.<name>]`, as for storage."""
+    """Schema of `[<kind>.<name>]`, like `StoragePlugin.settings`."""
     summary: str = ""
     """One line of description, for `raftkv plugins --json`."""
     requires: Mapping[str, str] = field(default_factory=dict)
-    """Optional libraries that it needs: each top-level module, with what pip installs for it (`pyjwt>=2`)."""
+    """The plugin's optional dependencies: maps each top-level module to its pip requirement (`pyjwt>=2`)."""
     check: Callable[[Any], None] = field(default=lambda _settings: None)
-    """Raises ConfigError if this machine lacks something that these settings name, as for a transport."""
+    """Raises ConfigError if this host lacks a resource that the settings name; see `TransportPlugin.check`."""
 
     def why_incomplete(self) -> str:
-        """Say how to install the libraries of `requires` that are missing; "" if none is."""
+        """Return a message with the pip command for any missing dependency in `requires`; "" if none is missing."""
         missing = {module: what for module, what in self.requires.items() if not _is_installed(module)}
         command = shlex.join([sys.executable, "-m", "pip", "install", *dict.fromkeys(missing.values())])
         return f"module {next(iter(missing))!r} is missing; install it with: {command}" if missing else ""
 
 
 def _is_installed(module: str) -> bool:
-    """Find a module without importing it. Distributions share a namespace package, so its next level counts too."""
+    """Return whether a module is installed, without importing it.
+
+    Distributions can share a namespace package, so its next level is checked too.
+    """
     top, *inner = module.split(".")
     spec = find_spec(top)
     if spec is None or spec.origin or not inner:
@@ -226,26 +251,26 @@ def _is_installed(module: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ServicePlugin(ExtensionPlugin):
-    """A job beside the node. `load` names a `Service`."""
+    """Plugin descriptor of a background job that runs alongside the node. `load` names a `Service`."""
 
     kind = "service"
     leader_only: bool = False
-    """Run it only while this node is the leader."""
+    """Run the service only while this node is the leader."""
 
 
 class SignInPlugin(ExtensionPlugin):
-    """A further kind of credential. `load` names a subclass of `SignIn`."""
+    """Plugin descriptor of an authentication method, such as JWT. `load` names a subclass of `SignIn`."""
 
     kind = "sign_in"
 
 
 @dataclass(frozen=True, slots=True)
 class WriteCheckPlugin(ExtensionPlugin):
-    """A check of puts. `load` names a subclass of `WriteCheck`."""
+    """Plugin descriptor of a validator that may reject writes. `load` names a subclass of `WriteCheck`."""
 
     kind = "write_check"
     rules_prefix: bytes = b""
-    """That of the class, so that the doctor finds stored rules while the check is not selected."""
+    """A copy of `WriteCheck.rules_prefix`, so that `raftkv doctor` finds stored rules while the check is disabled."""
 
 
 class MiddlewarePlugin(ExtensionPlugin):
@@ -285,12 +310,12 @@ def raftkv_register_service(register: Register) -> None:
 
 @hookspec
 def raftkv_register_sign_in(register: Register) -> None:
-    """Call register(SignInPlugin(...)) once per sign-in."""
+    """Call register(SignInPlugin(...)) once per authentication method."""
 
 
 @hookspec
 def raftkv_register_write_check(register: Register) -> None:
-    """Call register(WriteCheckPlugin(...)) once per write check."""
+    """Call register(WriteCheckPlugin(...)) once per write validator."""
 
 
 @hookspec

@@ -1,6 +1,8 @@
-"""The system calls that differ between Linux, macOS and Windows, for a node in one process and its storage engines.
+"""Portable wrappers of the system calls that differ between Linux, macOS and Windows.
 
-Clusters, and nodes with several processes, run only on Linux; their modules call it directly. Functions on files
+They serve single-process nodes and storage engines.
+
+Clusters, and nodes with several processes, run only on Linux; their modules call Linux directly. Functions on files
 block, and raise OSError.
 """
 
@@ -59,14 +61,14 @@ boottime: Callable[[], float]
 
 
 def require_linux(what: str) -> None:
-    """Raise ConfigError on other systems."""
+    """Raise ConfigError, naming the feature `what`, unless this is Linux."""
     if not IS_LINUX:
         raise ConfigError(f"{what} needs Linux; on this system, `raftkv up` runs one node for development")
 
 
 def sync_file(descriptor: int) -> None:
     """Make a file's content and attributes survive a power loss."""
-    if sys.platform == "darwin":  # its fsync leaves the data in the drive's cache
+    if sys.platform == "darwin":  # on macOS, fsync leaves the data in the drive's cache
         try:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
         except OSError as error:
@@ -81,7 +83,7 @@ if sys.platform != "win32":
     import fcntl
 
     def open_file(path: Path, flags: int) -> int:
-        """Open a file or folder, which can be renamed or removed meanwhile. A new file is private to its owner."""
+        """Open a file or directory so that it can be renamed or removed while open. A new file gets mode 0600."""
         return os.open(path, flags, 0o600)
 
     def read_at(descriptor: int, size: int, offset: int) -> bytes:
@@ -93,13 +95,17 @@ if sys.platform != "win32":
         return os.pwrite(descriptor, data, offset)
 
     def lock(descriptor: int, *, shared: bool = False) -> None:
-        """Lock a file or folder until it is closed. A `shared` lock, only for folders, waits; an exclusive one raises
-        BlockingIOError instead."""
+        """Lock a file or directory until it is closed.
+
+        A `shared` lock, only for directories, blocks; an exclusive lock raises BlockingIOError instead.
+        """
         fcntl.flock(descriptor, fcntl.LOCK_SH if shared else fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def guard_lock_file(path: Path) -> int:
-        """Return a descriptor that keeps a second holder out even if somebody tries to remove this locked file: a
-        lock on its folder. Raises BlockingIOError."""
+        """Lock the directory of a lock file, so that deleting the file cannot let a second process in.
+
+        Returns the descriptor to keep open. Raises BlockingIOError.
+        """
         descriptor = os.open(path.parent, os.O_RDONLY)
         try:
             lock(descriptor)
@@ -113,7 +119,7 @@ if sys.platform != "win32":
         return status.st_blocks * 512
 
     def can_map(size: int) -> bool:
-        """Return whether the process has that much address space left."""
+        """Return whether the process has `size` bytes of address space left for a memory map."""
         try:
             mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=0).close()
         except OSError:
@@ -121,11 +127,11 @@ if sys.platform != "win32":
         return True
 
     def unix_socket() -> socket.socket:
-        """Raises OSError on Windows."""
+        """Create a Unix domain socket. Raises OSError on Windows."""
         return socket.socket(socket.AF_UNIX)
 
     DETACHED: Final[dict[str, Any]] = {"start_new_session": True}
-    """Options of Popen for a process that the keys of this terminal do not reach."""
+    """Popen options that detach a process from the terminal, so that Ctrl-C does not reach it."""
     OPEN_TO_SYNC: Final = os.O_RDONLY
 
 else:
@@ -136,7 +142,7 @@ else:
     _READ, _WRITE, _SHARE_ALL, _OPEN_EXISTING, _ALSO_FOLDERS = 1 << 31, 1 << 30, 7, 3, 1 << 25
     _LOCK_VIOLATION: Final = 33
     _LOCKED_OFFSET: Final = 1 << 30
-    """Beyond the content, because others cannot read locked bytes."""
+    """Offset of the locked byte. It lies beyond the content, because other processes cannot read locked bytes."""
     _kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
     _kernel.CreateFileW.restype = ctypes.c_ssize_t
     _seeking: Final = threading.Lock()
@@ -205,7 +211,7 @@ if sys.platform == "linux":
         os.fdatasync(descriptor)
 
     def allocate(descriptor: int, offset: int, size: int) -> None:
-        """Take the disk space for a part of a file. New bytes are zeros."""
+        """Preallocate disk space for a byte range of a file. New bytes are zeros."""
         os.posix_fallocate(descriptor, offset, size)
 
     def free_bytes(directory: Path) -> int:
@@ -232,7 +238,7 @@ else:
 
 
 def unlock_copies(descriptor: int) -> None:
-    """Call this before closing a locked file, so that forked children do not keep the lock."""
+    """Release a file lock explicitly before closing the file, so that forked children do not keep the lock."""
     if sys.platform != "win32":
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
@@ -254,7 +260,7 @@ def first_hole(descriptor: int) -> int:
 
 
 def block_sigpipe() -> None:
-    """Keep this thread's writes to a closed connection from ending a program that does not ignore SIGPIPE."""
+    """Block SIGPIPE in this thread, so that a write to a closed connection cannot kill the process."""
     if sys.platform == "linux":  # macOS sends it to any thread
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE})
 

@@ -39,7 +39,7 @@ new: Final = tuple.__new__
 requires all fields, including those with defaults."""
 
 WRITER: Final = "raftkv.writer"
-"""The attribute in which the state machine notes a record's writer."""
+"""Name of the record attribute that holds the user who wrote the record."""
 
 
 class EntryKind(IntEnum):
@@ -47,12 +47,12 @@ class EntryKind(IntEnum):
 
     COMMAND = 0
     CONFIG = 1
-    """The engine's own entry (a membership change); the machine only moves its position."""
+    """The consensus engine's own entry (a membership change); the state machine only advances its position."""
     NOOP = 2
 
 
 class Position(NamedTuple):
-    """A place in the log. Indexes start at 1; (0, 0) is before the first entry."""
+    """A Raft log position: index and term. Indexes start at 1; (0, 0) is before the first entry."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed
     term: int
@@ -86,27 +86,27 @@ class Status(IntEnum):
     SEALED = 8
     """The store was sealed and accepts no more commands."""
     NO_GENESIS = 9
-    """The store has no epoch yet, or it has one and this is a second genesis."""
+    """The store is not initialized yet, or it is and this is a second genesis command."""
     LEASE_NOT_FOUND = 10
     LEASE_EXISTS = 11
     NOT_A_NUMBER = 12
     """The existing value, or the result of `add`, is not a decimal 64-bit number."""
     TURN_PASSED = 13
-    """The client's next write was already applied, or the previous one is unknown."""
+    """The sequence number is out of order: the client's next write was applied, or its previous one is unknown."""
     KEY_NOT_FOUND = 14
     """A put asked to keep the value or the lease of a key that does not exist."""
     NO_SUCH_NAME = 15
     NOT_GRANTED = 16
-    """The user does not have the rule, right or credential that the command would remove."""
+    """The user does not have the permission or credential that the command would remove."""
     FORBIDDEN = 17
     """The lease belongs to another user, or has keys that its user may no longer write."""
     RIGHTS_CHANGED = 18
-    """The user has lost some of its rights since the command was checked."""
+    """The user has lost a permission since the command was authorized."""
     QUOTA_EXCEEDED = 19
     NO_SUCH_QUOTA = 20
     TOO_MANY_LEASES = 21
     MOVING = 22
-    """The store follows another one, and takes no writes until that move has ended."""
+    """A migration from another store is in progress; writes are rejected until it finishes."""
     USER_EXISTS = 23
     ROLE_EXISTS = 24
     NO_SUCH_ROLE = 25
@@ -116,13 +116,13 @@ class Status(IntEnum):
 
 
 class Outcome(NamedTuple):
-    """The answer to one command. `revision` is the store's revision after it.
+    """The result of applying one command. `revision` is the store's revision after it.
 
     payload: PUT → previous row (encoded record) or None; DELETE → [number removed, previous rows or None]; ADD → the
-    new number; LEASE_KEEPALIVE → the time to live of each lease in ms, 0 for one that has ended; LEASE_REVOKE → the
-    number of keys removed so far; TXN → [succeeded, [payload of each operation]], a GET's being [[key, encoded
+    new number; LEASE_KEEPALIVE → the time to live of each lease in ms, 0 for one that no longer exists; LEASE_REVOKE
+    → the number of keys removed so far; TXN → [succeeded, [payload of each operation]], a GET's being [[key, encoded
     record], …], a RANGE's [such rows, more, count or None], a nested transaction's like TXN; any refusal → a
-    sentence for people.
+    human-readable message.
 
     `replayed`: the result of an earlier command with the same idempotency key; large payloads are not remembered and
     return as None.
@@ -140,7 +140,7 @@ def raise_for_status(outcome: Outcome) -> Outcome:
         return outcome
     is_known = outcome.status in set(Status)  # else the node runs a later release
     code = Status(outcome.status).name.lower() if is_known else Refused.code
-    if outcome.status == Status.TURN_PASSED:  # it may be a late copy of an applied write
+    if outcome.status == Status.TURN_PASSED:  # it may be a delayed duplicate of an applied write
         raise OutcomeUnknown(str(outcome.payload), code=code, retryable=False)
     passes = outcome.status in (Status.DEDUPE_FULL, Status.NO_GENESIS, Status.RIGHTS_CHANGED, Status.TOO_MANY_LEASES)
     raise Refused(str(outcome.payload), code=code, retryable=passes)
@@ -150,12 +150,12 @@ carried_out = raise_for_status  # its name up to 0.1.2
 
 
 class Standing(NamedTuple):
-    """Facts about the node that some protocols report with each answer."""
+    """Node state that some protocols include in each response header."""
 
     term: int = 0
     """The newest term that this node knows. Terms start again in a new epoch."""
     history_id: bytes = b""
-    """16 bytes; b"" until it is known."""
+    """The 16-byte id of the epoch; b"" until it is known."""
     compacted: int = 0
     """The compacted revision that this node's storage shows."""
 
@@ -166,25 +166,27 @@ class LeaderState(IntEnum):
     PRESENT = 0
     """The node knows a leader, or it is starting or stopping."""
     ELECTION = 1
-    """It has just lost its leader."""
+    """The node has just lost its leader."""
     CUT_OFF = 2
-    """It has had none for three seconds, which is longer than an election takes; or it receives no log entries."""
+    """The node has had no leader for three seconds (longer than an election takes), or receives no log entries."""
 
 
 class NamesNews(NamedTuple):
-    """The users as a node reports them to `raftkv_server.auth`."""
+    """A versioned copy of the user list, which the node sends to `raftkv_server.auth`."""
 
     number: int
-    """The number of changes to the users so far."""
+    """The version of the user list: the number of changes so far."""
     row: bytes
     """The encoded users; b"" if the caller already has them."""
     trusted_until: float
-    """The time on the boot clock until which the users may be used; -inf if the node cannot tell yet."""
+    """The `boottime` until which this copy may be used to authenticate; -inf if the node cannot confirm it yet."""
 
 
 class Finding(NamedTuple):
-    """Something about one node that an operator should know, in plain text. Only admins see the texts, unless it is
-    an alarm."""
+    """A diagnostic about one node, as reported by `raftkv doctor`.
+
+    Only admins see its texts, unless it is an alarm.
+    """
 
     check: str
     """A fixed name in snake_case; it becomes a label of the metric `raftkv_node_findings`."""
@@ -196,16 +198,19 @@ class Finding(NamedTuple):
     remedy: str
     """What to do, as sentences without the last full stop."""
     command: str = ""
-    """The command that belongs to the remedy. Words in capitals stand for what the operator must choose."""
+    """The shell command that carries out the remedy. Upper-case words are placeholders."""
     member: str = ""
-    """The other member that it concerns, if any. While that one is down, `raftkv doctor` reports only that."""
+    """The other member that the finding concerns, if any.
+
+    While it is down, `raftkv doctor` reports only the outage.
+    """
     listed_in: Literal["", "alarms", "warnings"] = ""
     """The field of the node's status that repeats the summary. Anybody may read `alarms`, so their texts must name
     no file or key. `warnings` are risks of the configuration: only admins learn of them, and they raise no alert."""
 
 
 class Record(NamedTuple):
-    """The newest or an older state of one key."""
+    """One version of a key: its value, revisions and lease."""
 
     create_revision: int
     mod_revision: int
@@ -217,24 +222,24 @@ class Record(NamedTuple):
 
     @property
     def writer(self) -> str:
-        """The name of the user who wrote this state; "" if the caller was no user."""
+        """The user who wrote this version; "" if the write was not made by a named user."""
         return self.attributes.get(WRITER, "") if self.attributes else ""
 
 
 class Lease(NamedTuple):
-    """A time to live that several keys share."""
+    """A lease: a TTL shared by the keys attached to it."""
 
     lease: int
     """The lease's id."""
     ttl_ms: int
     left_ms: int
-    """Time until it ends unless it is kept alive, accurate to about one `tick_ms`; 0: it is ending."""
+    """Remaining TTL, accurate to about one `tick_ms`; 0 if the lease is expiring."""
     keys: list[bytes]
-    """The keys that end with it, at most `COMMAND_KEYS_MAX` of them."""
+    """The attached keys, at most `COMMAND_KEYS_MAX` of them."""
 
 
 class Quota(NamedTuple):
-    """The keys below a prefix, the bytes of those keys and their values, and the limits on both; None: no limit."""
+    """Usage and limits of a key prefix, in keys and in bytes of keys plus values. None means no limit."""
 
     prefix: bytes
     keys: int
@@ -242,11 +247,14 @@ class Quota(NamedTuple):
     keys_max: int | None
     bytes_max: int | None
     is_counting: bool
-    """The quota is new: its use is too low so far, and it refuses nothing."""
+    """Whether existing keys are still being counted.
+
+    Until then, usage is understated and the quota is not enforced.
+    """
 
 
 class Change(NamedTuple):
-    """One event. Events are ordered by (revision, sub)."""
+    """A watch event: the put or deletion of one key. Events are ordered by (revision, sub)."""
 
     revision: int
     sub: int
@@ -257,7 +265,7 @@ class Change(NamedTuple):
 
 
 class ChangesPage(NamedTuple):
-    """Changes after a revision. A page never splits a revision, so a wide one makes it exceed its limit.
+    """A batch of watch events. A batch never splits a revision, so a large revision can exceed the page limit.
 
     `revision` is the newest revision that the page covers; request the next page with it.
     """
@@ -267,13 +275,13 @@ class ChangesPage(NamedTuple):
 
 
 class Version(NamedTuple):
-    """The state in which one revision left a key."""
+    """One entry in a key's history: its state after a given revision."""
 
     revision: int
     record: Record | None
     """None if the revision deleted the key."""
     writer: str
-    """The user who made the change; "" if the caller was no user, or a delete is older than format 5."""
+    """The user who made the change; "" if it was not a named user, or a delete is older than format 5."""
     time_ms: int | None
     """Milliseconds since 1970 by the leader's clock, accurate to about a second; None if the change has no time."""
 

@@ -1,1 +1,1 @@
-"""Private helpers of the core: files, tables with a schema, and suggestions for misspelt words."""
+"""Private helpers of the core: file I/O, schema validation of configuration tables, and spelling suggestions."""

@@ -17,12 +17,17 @@ from raftkv_core.system import free_bytes
 __all__ = ["UNFINISHED", "free_bytes", "make_folder", "saving", "sync", "used_bytes", "write_file"]
 
 UNFINISHED: Final = re.compile(r"\.raftkv-[0-9a-f]{8}\.new$")
-"""The end of the name of a file that is being saved."""
+"""Matches the suffix of the temporary file that `saving` writes before it renames the file."""
 ABANDONED_S: Final = 3_600.0
-"""An unfinished file that was not written to for so long belongs to a killed process. A lock would tell sooner, but
-backups often go to shares whose locks other hosts do not see."""
+"""Seconds without a write after which a temporary file is assumed to belong to a killed process.
+
+A file lock would reveal that sooner, but backups often go to network shares whose locks other hosts do not see.
+"""
 _UNSUPPORTED: Final = (errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP, errno.ENOSYS)
-"""Not every file system has hard links or syncs folders, and a user who may write into a folder need not read it."""
+"""Error numbers that are tolerated when hard-linking a file or syncing a directory.
+
+Not every file system supports these operations, and a writable directory may not be readable.
+"""
 
 
 def used_bytes(directory: Path) -> int:
@@ -49,10 +54,13 @@ def write_file(path: Path, data: bytes) -> None:
 
 @contextmanager
 def saving(path: Path, *, replace: bool = True, mode: int = 0o600) -> Iterator[BinaryIO]:
-    """Open a new file that becomes `path` once it is synced, unless the block raises. Each writer has its own, so
-    `path` is always one writer's whole file. Without `replace`, raises FileExistsError if `path` exists by then.
+    """Write a file atomically: yield a temporary file, then sync it and move it to `path` unless the block raises.
 
-    It first removes the files that killed writers have left in the folder, whatever their names were to be."""
+    Each writer has its own temporary file, so `path` always holds one writer's complete output. Without `replace`,
+    raises FileExistsError if `path` exists by then.
+
+    First removes all temporary files that killed writers have left in the directory, whatever their targets were.
+    """
     _remove_abandoned(path.parent)
     unfinished = path.parent / f"{path.name[:56]}.raftkv-{os.urandom(4).hex()}.new"  # within 255 bytes
     try:
@@ -67,13 +75,13 @@ def saving(path: Path, *, replace: bool = True, mode: int = 0o600) -> Iterator[B
             error.filename = str(path)
         raise
     finally:
-        with suppress(OSError):  # it was renamed, or never made
+        with suppress(OSError):  # the file was renamed, or never created
             unfinished.unlink()
     _sync_name(path)
 
 
 def make_folder(path: Path) -> None:
-    """Create a private folder and those above it, unless they exist, so that they survive a power loss."""
+    """Create a directory with mode 0700 and any missing parents, and sync them so that they survive a power loss."""
     missing = [each for each in (path, *path.parents) if not each.exists()]
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     for each in missing:
@@ -89,15 +97,15 @@ def _sync_name(path: Path) -> None:
 
 
 def _remove_abandoned(folder: Path) -> None:
-    with suppress(OSError):  # a user who may write into a folder need not read it
+    with suppress(OSError):  # a writable directory may not be readable
         for path in folder.iterdir():
-            with suppress(OSError):  # it is another user's, or gone
+            with suppress(OSError):  # the file belongs to another user, or is gone
                 if UNFINISHED.search(path.name) and path.lstat().st_mtime < time.time() - ABANDONED_S:
                     path.unlink()
 
 
 def _link(source: Path, path: Path) -> bool:
-    """Give a file a second name, or return False if its file system cannot. Raises FileExistsError."""
+    """Hard-link `source` to `path`; return False if the file system has no hard links. Raises FileExistsError."""
     try:
         os.link(source, path)
     except OSError as error:
@@ -108,7 +116,7 @@ def _link(source: Path, path: Path) -> bool:
 
 
 def sync(path: Path) -> None:
-    """Make a file's content survive a power loss, or the names in a folder."""
+    """Flush a file's content or a directory's entries to disk, so that they survive a power loss."""
     descriptor = system.open_file(path, system.OPEN_TO_SYNC)
     try:
         system.sync_file(descriptor)

@@ -27,7 +27,7 @@ _INLINE = (
     re.compile(r"((?:authorization|cookie|-key|-token):\s*).+", re.I),
     re.compile(r"(PRIVATE KEY-----).+", re.S),
 )
-"""Credentials in connection strings, header lines and PEM. Each follows the first group."""
+"""Patterns for credentials in connection strings, headers and PEM. The secret follows the first capture group."""
 
 
 def is_secret(key: str) -> bool:
@@ -37,8 +37,10 @@ def is_secret(key: str) -> bool:
 
 
 def mask_secrets(value: Any, key: str = "", *, is_hidden: bool = False) -> Any:
-    """Return a copy of a plain value without anything that may be a credential. All values below a key that suggests
-    one are masked, such as those in a table `headers`."""
+    """Return a copy of a configuration value with every possible credential masked.
+
+    If a key's name suggests a credential, such as `headers`, all values nested under that key are masked.
+    """
     name = _WORD_BOUNDARY.sub("_", key).lower()
     is_hidden = is_hidden or is_secret(name) or bool(_ALSO_MASKED.search(name))
     if isinstance(value, Mapping):

@@ -1,4 +1,4 @@
-"""Reads tables with their msgspec schema; errors name the key and the expected value.
+"""Validates configuration tables against their msgspec schema; errors name the key and the expected value.
 
 msgspec validates and converts. This module adds suggestions for misspelt keys, values as text (environment, options),
 sizes with a unit, paths relative to the configuration file, and a list of all keys with their descriptions, which the
@@ -73,7 +73,7 @@ class Field:
 
 @cache
 def fields(schema: type[msgspec.Struct]) -> Mapping[str, Field]:
-    """Return every key of the schema as written in a file, in order."""
+    """Return the schema's fields in order, keyed by their names in the configuration file."""
     result = {}
     for info in msgspec.structs.fields(schema):
         kind = inspect.type_info(info.type)
@@ -144,10 +144,12 @@ def choices(key: str, known: Mapping[str, Any]) -> str:
 
 
 def convert_value(field: Field, value: Any, *, text: bool = False, base: Path | None = None) -> Any:
-    """Convert one value to plain data, as in TOML and JSON. Raises ValueError with the expected value.
+    """Validate one option and convert it to TOML/JSON-compatible data.
 
-    text: the value comes from the environment or an option, where everything is a string.
-    base: the folder that relative paths start from.
+    Raises ValueError describing the valid values.
+
+    text: the value comes from the environment or an option, where everything is a string. base: the directory that
+    relative paths start from.
     """
     kind = field.type
     if field.is_size and isinstance(value, str):
@@ -163,7 +165,7 @@ def convert_value(field: Field, value: Any, *, text: bool = False, base: Path | 
 
 
 def with_absolute_paths(field: Field, value: Any, base: Path) -> Any:
-    """Resolve the paths in a plain value, also within lists and tables."""
+    """Resolve the paths in an option's value against `base`, including those nested in lists and tables."""
 
     def resolve(path: str) -> str:
         return os.path.normpath(base.absolute() / Path(path).expanduser())
@@ -172,7 +174,7 @@ def with_absolute_paths(field: Field, value: Any, base: Path) -> Any:
 
 
 def map_paths(field: Field, value: Any, change: Callable[[str], object], *, by_name: bool) -> Any:
-    """Replace each `Path` in a plain value. `by_name`: also each str whose name makes it a path."""
+    """Apply `change` to each `Path` in an option's value; with `by_name`, also to `*_file` and `*_dir` strings."""
 
     def type_of(field: Field) -> inspect.Type:
         return inspect.CustomType(Path) if by_name and field.is_path else field.type
@@ -201,7 +203,7 @@ def expected(field: Field) -> str:
 
 
 def hint(field: Field) -> str:
-    """Return `expected` if it says more than the type, such as a range or choices; else ""."""
+    """Describe the option's allowed range or choices; return "" if it has neither."""
     kind = field.type
     if isinstance(kind, inspect.IntType | inspect.FloatType):
         return _range(kind, field.is_size).strip()
@@ -252,7 +254,7 @@ def _is(kind: inspect.Type, cls: type[inspect.Type]) -> bool:
     return any(isinstance(_plain(option), cls) for option in options)
 
 
-def _words(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  (one line a type)
+def _words(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  (one return per type)
     kind = _plain(kind)
     if isinstance(kind, inspect.IntType | inspect.FloatType):
         what = "a number" if isinstance(kind, inspect.FloatType) else 'a size like "64MiB"' if size else "an integer"

@@ -23,6 +23,6 @@ def nearest(word: str, known: Iterable[str]) -> str:
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """Return a sentence to append to an error, or ""."""
+    """Return a "Did you mean …?" sentence to append to an error, or "" if no known word is similar."""
     name = nearest(word, known)
     return f" Did you mean {name!r}?" if name else ""

@@ -9,7 +9,8 @@ operation's arguments. They check a command before it is proposed and again when
 command gets the outcome `INVALID`.
 
 The operations inside a transaction have no idempotency keys of their own. `sequence_numbers.py` describes the prefix
-of a command whose idempotency key is a sequence number, and `principal.py` that of a user's.
+of a command whose idempotency key is a sequence number, and `principal.py` the prefix that identifies the sending
+user.
 """
 
 from __future__ import annotations
@@ -128,13 +129,13 @@ __all__ = [
 
 
 class Compare(tuple[Any, ...]):
-    """A condition made by `compare`, which has checked it."""
+    """A validated transaction condition, as returned by `compare`."""
 
     __slots__ = ()
 
 
 class Operation(tuple[Any, ...]):
-    """An operation made by one of the `op_…` functions, which has checked it."""
+    """A validated transaction operation, as returned by the `op_…` functions."""
 
     __slots__ = ()
 
@@ -171,11 +172,11 @@ def put(
     want_previous: bool = False,
     idempotency_key: bytes | None = None,
 ) -> bytes:
-    """Set a key. The key leaves the lease that it had.
+    """Build a command that sets a key, detaching the key from its previous lease.
 
-    With `lease`, the key ends with that lease, which must exist. With `ttl_ms`, it gets a new lease of its own, which
-    also ends with the key or with its next put. `lease` is then the id of the new lease, for callers that need to
-    know it.
+    With `lease`, the key is attached to that lease, which must exist. With `ttl_ms`, the key gets a new lease of its
+    own, which is removed when the key is deleted or overwritten. `lease` is then the id of the new lease, for callers
+    that need to know it.
     """
     if ttl_ms == 0 and is_plain_put(key, value, lease, attributes, want_previous):
         return _encode(Op.PUT, idempotency_key, key, value, 0, None, False)
@@ -191,7 +192,7 @@ def _put(  # noqa: PLR0917 - in the order of the encoding
     want_previous: bool,
     idempotency_key: bytes | None = None,
 ) -> KeyWrite:
-    """A put without a lease uses PUT, which members of every release know."""
+    """Return a `PutLeased` if the put has a lease or TTL, else a `Put`, which members of every release can read."""
     if lease == 0 and ttl_ms == 0:
         return Put(key, value, lease, _plain(attributes), want_previous)
     if lease == 0:
@@ -208,8 +209,10 @@ def _plain(attributes: Mapping[str, str] | None) -> Any:
 
 
 def add(key: bytes, delta: int, *, idempotency_key: bytes | None = None) -> bytes:
-    """Add `delta` to the decimal number in a key's value, or to 0 if there is no key. Its lease and attributes
-    stay."""
+    """Build a command that adds `delta` to a key's decimal value.
+
+    A missing key counts as 0. The key keeps its lease and attributes.
+    """
     return _command(Add(key, delta), idempotency_key)
 
 
@@ -220,18 +223,19 @@ def delete(
     want_previous: bool = False,
     idempotency_key: bytes | None = None,
 ) -> bytes:
-    """Delete one key, or with `end` all keys with key <= k < end (b"": to the last one)."""
+    """Build a command that deletes one key, or the range [key, end). An `end` of b"" means no upper bound."""
     return _command(Delete(key, end, want_previous), idempotency_key)
 
 
 def compare(
     key: bytes, target: Target, operator: Operator, operand: int | bytes, *, end: bytes | None = None
 ) -> Compare:
-    """Build a condition of a transaction. For a missing key all numbers are 0, and it has no value, so only NOT_EQUAL
-    holds.
+    """Build a transaction condition.
 
-    With `end` it must hold for all keys with key <= k < end (b"": to the last one), and the transaction is wide. In
-    an empty range all numbers are 0, and no compare of values holds.
+    For a missing key, revisions, version and lease are 0, and a value comparison holds only with NOT_EQUAL.
+
+    With `end`, the condition must hold for every key in [key, end), where b"" means no upper bound, and the
+    transaction becomes a `WideTxn`. In an empty range all numeric targets are 0, and no value comparison holds.
     """
     for given, kind in ((target, Target), (operator, Operator)):
         if not isinstance(given, kind):
@@ -254,8 +258,11 @@ def op_put(
     attributes: Mapping[str, str] | None = None,
     want_previous: bool = False,
 ) -> Operation:
-    """Build a put like `put`. With `ttl_ms`, a transaction with an idempotency key also needs `lease`, from a
-    `LeaseIdGenerator` for that key."""
+    """Build a put operation for a transaction; the arguments are those of `put`.
+
+    If the transaction has an idempotency key, `ttl_ms` also requires a `lease` from a `LeaseIdGenerator` for that
+    key.
+    """
     if ttl_ms == 0 and is_plain_put(key, value, lease, attributes, want_previous):
         return Operation((1, key, value, 0, None, False))
     return _operation(_put(key, value, lease, ttl_ms, attributes, want_previous))
@@ -264,17 +271,17 @@ def op_put(
 def op_puts(keys: Sequence[bytes], values: Sequence[bytes]) -> list[Operation]:
     """Build an `op_put` for each key and its value."""
     if not are_plain(keys, values):
-        return [*map(op_put, keys, values)]  # for a long one, or to raise the error for an invalid one
+        return [*map(op_put, keys, values)]  # handles large keys and values, and raises for invalid ones
     return [*map(Operation, zip(repeat(1), keys, values, repeat(0), repeat(None), repeat(False)))]
 
 
 def op_add(key: bytes, delta: int) -> Operation:
-    """Build an addition like `add`."""
+    """Build a counter increment for a transaction; the arguments are those of `add`."""
     return _operation(Add(key, delta))
 
 
 def op_delete(key: bytes, end: bytes | None = None, *, want_previous: bool = False) -> Operation:
-    """Build a delete like `delete`."""
+    """Build a delete operation for a transaction; the arguments are those of `delete`."""
     return _operation(Delete(key, end, want_previous))
 
 
@@ -292,24 +299,29 @@ def op_range(
     keys_only: bool = False,
     count: bool = False,
 ) -> Operation:
-    """Build a read for a wide transaction: of the first `limit` keys (None: all), as they were at `revision` (0:
-    now, after the earlier operations). `count` counts the whole range, which may be empty or inverted."""
+    """Build an etcd-style range read for a transaction, which makes the transaction a `WideTxn`.
+
+    Reads the first `limit` keys (None: all) at `revision` (0: the current state, including earlier operations of the
+    transaction). `count` also counts the whole range. The range may be empty or inverted.
+    """
     return _operation(GetRange(key, end, revision, limit, keys_only, count))
 
 
 def op_delete_range(key: bytes, end: bytes, *, want_previous: bool = False) -> Operation:
-    """Build a delete of up to `WIDE_KEYS_MAX` keys, for a wide transaction. The range may be empty or inverted."""
+    """Build a range delete of up to `WIDE_KEYS_MAX` keys, for a `WideTxn`. The range may be empty or inverted."""
     return _operation(DeleteRange(key, end, want_previous))
 
 
 def op_put_keeping(key: bytes, value: bytes | None, *, lease: int | None, want_previous: bool = False) -> Operation:
-    """Build a put of an existing key, for a wide transaction. None keeps the value with its attributes, or the
-    lease."""
+    """Build a put that keeps an existing key's value or lease, like etcd's `ignore_value` and `ignore_lease`.
+
+    `value=None` keeps the value and attributes; `lease=None` keeps the lease. The transaction becomes a `WideTxn`.
+    """
     return _operation(PutKeeping(key, value, lease, want_previous))
 
 
 def op_txn(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation] = ()) -> Operation:
-    """Build a transaction within a wide one. Its compares see the keys as they were before the whole command."""
+    """Build a nested transaction. Its compares see the keys as they were before the outermost transaction."""
     _check_made(compares, then, otherwise)
     return Operation((int(Op.TXN_WIDE), tuple(compares), tuple(then), tuple(otherwise)))
 
@@ -329,38 +341,42 @@ def txn(
     idempotency_key: bytes | None = None,
     is_strict: bool = False,
 ) -> bytes:
-    """Execute `then` if all compares hold, and `otherwise` if not. All of it is atomic, in one revision.
+    """Build a transaction that runs `then` if all compares hold, else `otherwise`, atomically in one revision.
 
-    It uses the oldest operation that can express it. A wide transaction is refused until all members can read it.
-    With `is_strict`, a compare of `MOD` must also hold for the revision of each deletion in its range, and for the
-    compacted revision, up to which deletions are unknown. That raises the store to format 5.
+    The encoding uses the oldest opcode that can express the transaction. A `WideTxn` (nesting, large ranges) is
+    refused until all members can read it. With `is_strict`, a compare of `MOD` must also hold for the revision of
+    each deletion in its range, and for the compacted revision, up to which deletions are unknown. That raises the
+    store to format 5.
     """
     _check_made(compares, then, otherwise)
     used = {operation[0] for operation in (*then, *otherwise)}
     if not is_strict and used <= LeasedTxn.allowed and max(map(len, compares), default=4) == 4:
         op = Op.TXN if used <= Txn.allowed else Op.TXN_LEASED
         return _encode(op, idempotency_key, compares, then, otherwise)
-    WideTxn.parse((compares, then, otherwise))  # for the limits on all its levels together
+    WideTxn.parse((compares, then, otherwise))  # enforces the limits across all nesting levels
     return _encode(Op.TXN_STRICT if is_strict else Op.TXN_WIDE, idempotency_key, compares, then, otherwise)
 
 
 def lease_grant(lease: int, ttl_ms: int, *, idempotency_key: bytes | None = None) -> bytes:
-    """Create a lease. Keys that name it end with it. The caller chooses a random id from 1 to 2^63 - 1."""
+    """Build a command that grants a lease. The caller chooses a random id from 1 to 2^63 - 1.
+
+    Keys attached to the lease are deleted when it expires or is revoked.
+    """
     return _command(LeaseGrant(lease, ttl_ms), idempotency_key)
 
 
 def lease_keepalive(leases: Sequence[int]) -> bytes:
-    """Restart the full time to live of each lease."""
+    """Build a command that renews each lease for its full TTL."""
     return _command(LeaseKeepalive(leases))
 
 
 def lease_revoke(lease: int, *, idempotency_key: bytes | None = None) -> bytes:
-    """End a lease and delete its keys."""
+    """Build a command that revokes a lease and deletes its keys."""
     return _command(LeaseRevoke(lease), idempotency_key)
 
 
 def expire(lease: int, expiry_ms: int) -> bytes:
-    """End an expired lease, unless it was kept alive after this expiry was read."""
+    """Build a command that removes an expired lease, unless the lease was renewed after `expiry_ms` was read."""
     return _command(Expire(lease, expiry_ms))
 
 
@@ -370,47 +386,57 @@ def expire_part(lease: int, expiry_ms: int, keys_max: int) -> bytes:
 
 
 def compact(revision: int) -> bytes:
-    """Remove history at or below `revision`."""
+    """Build a command that compacts the history up to and including `revision`."""
     return _command(cluster.Compact(revision))
 
 
 def skip_revisions(revision: int) -> bytes:
-    """Let a store without keys continue at `revision` or above, with no history before that. It changes nothing if
-    the history begins there or later already, so it may be repeated."""
+    """Build a command that advances an empty store to at least `revision`, and compacts all earlier history.
+
+    The command is idempotent: it changes nothing if the history already starts at or after `revision`.
+    """
     return _command(cluster.SkipRevisions(revision))
 
 
 def move_copy(source: str, revision: int, keys: Sequence[MovedKey], *, is_last: bool) -> bytes:
-    """Set or delete up to 1,024 keys, as the store `source` has them at `revision`. The first part needs a store
-    without keys, which refuses other writes until `move_end`. Like all commands of a move, it may be repeated."""
+    """Build a migration command that sets or deletes up to 1,024 keys to match the store `source` at `revision`.
+
+    The first batch requires an empty store, which then rejects other writes until `move_end`. Like all migration
+    commands, it is idempotent.
+    """
     return _command(moves.MoveCopy(source, revision, keys, is_last))
 
 
 def move_replay(source: str, revision: int, keys: Sequence[MovedKey]) -> bytes:
-    """Make the changes of the next revision. It is refused unless they lead to the same numbers as in `source`."""
+    """Build a migration command that replays the next revision of the store `source`.
+
+    The command is rejected unless the resulting revisions and versions match those in `source`.
+    """
     return _command(moves.MoveReplay(source, revision, keys))
 
 
 def move_leases(source: str, ttls_ms: Mapping[int, int]) -> bytes:
-    """Set the time to live of up to 1,024 leases; 0 removes one that has no keys. Any user that may write all keys
-    of such a lease may use it."""
+    """Build a migration command that sets the TTL of up to 1,024 leases; a TTL of 0 removes a lease without keys.
+
+    Any user who may write all keys of a migrated lease may use that lease.
+    """
     return _command(moves.MoveLeases(source, [*ttls_ms], [*ttls_ms.values()]))
 
 
 def move_names(source: str, names: Sequence[MovedName], now_s: int, roles: Sequence[MovedRole] = ()) -> bytes:
-    """Replace all users and roles that the move has brought so far. Roles need format 9."""
+    """Build a migration command that replaces all users and roles imported so far. Roles need store format 9."""
     if roles:
         return _command(moves.MoveRoles(source, names, now_s, roles))
     return _command(moves.MoveNames(source, names, now_s))
 
 
 def move_end(source: str, revision: int) -> bytes:
-    """End the move at `revision`: clients may write, and leases begin to age."""
+    """Build the command that finishes a migration at `revision`: clients may write, and lease TTLs start to run."""
     return _command(moves.MoveEnd(source, revision))
 
 
 def settings(changes: Mapping[str, int]) -> bytes:
-    """Change replicated settings (`raftkv_core.commands.cluster_settings`)."""
+    """Build a command that changes replicated settings (`raftkv_core.commands.cluster_settings`)."""
     return _command(cluster.Settings(_dictionary(changes)))
 
 
@@ -427,7 +453,10 @@ def name_add(
     now_s: int = 0,
     expires_s: int = 0,
 ) -> bytes:
-    """Create a user or add to it. `digest` is the SHA-256 of a new token. See `raftkv_server.auth.Administration`."""
+    """Build a command that creates a user, or adds permissions or credentials to an existing user.
+
+    `digest` is the SHA-256 of a new token. See `raftkv_server.auth.Administration`.
+    """
     arguments = name, read, write, admin, metrics, subject, digest, now_s
     if not (backup or expires_s):
         return _command(users.NameAdd(*arguments))
@@ -435,13 +464,16 @@ def name_add(
 
 
 def name_add_exchanged(name: str, *, digest: bytes, now_s: int, expires_s: int, issuer: str, person: str) -> bytes:
-    """Give a user a token that was exchanged for a sign-in's credential."""
+    """Build a command that adds a token to a user, issued in exchange for an external credential such as a JWT."""
     no_rights = (), (), False, False, ""
     return _command(users.NameAddExchanged(name, *no_rights, digest, now_s, expires_s, issuer, person))
 
 
 def tokens_revoke(issuer: str = "", person: str = "") -> bytes:
-    """Remove, from all users, the exchanged tokens of an issuer, of a person, or of that issuer's person."""
+    """Build a command that revokes tokens issued in exchange for external credentials, across all users.
+
+    The tokens are selected by `issuer`, by `person`, or by both.
+    """
     return _command(users.TokensRevoke(issuer, person))
 
 
@@ -456,84 +488,90 @@ def name_remove(
     subject: bool = False,
     token_id: bytes = b"",
 ) -> bytes:
-    """Take rules, rights or credentials from a user; without any, remove the user."""
+    """Build a command that removes permissions or credentials from a user, or deletes the user if none are given."""
     kind = users.NameRemoveBackup if backup else users.NameRemove
     return _command(kind(name, read, write, admin, metrics, subject, token_id))
 
 
 def name_limit(name: str, limits: Mapping[str, int | None]) -> bytes:
-    """Change some limits of a user, by their kinds in `rules.LIMITS`. None lifts one."""
+    """Build a command that changes a user's rate and resource limits (`rules.LIMITS`). None removes a limit."""
     return _command(users.NameLimit(name, dict(limits)))
 
 
 def user_create(name: str, password_hash: str, now_s: int) -> bytes:
-    """Create a user with the bcrypt hash of its password. With "", it can never have a password, and its name
-    becomes its certificate's subject unless another user has that subject."""
+    """Build a command that creates a user with a bcrypt password hash.
+
+    With an empty hash, the user can never have a password, and the user name becomes the user's certificate subject
+    unless another user already has that subject.
+    """
     return _command(users.UserCreate(name, password_hash, now_s))
 
 
 def user_delete(name: str) -> bytes:
-    """Remove a user, unless it is the last admin."""
+    """Build a command that deletes a user. The last admin cannot be deleted."""
     return _command(users.UserDelete(name))
 
 
 def password_set(name: str, password_hash: str, now_s: int) -> bytes:
-    """Replace a user's password by a bcrypt hash, or remove it with "". A new hash ends the user's logins."""
+    """Build a command that sets a user's bcrypt password hash; "" removes the password.
+
+    A new hash invalidates the user's login sessions.
+    """
     return _command(users.PasswordSet(name, password_hash, now_s))
 
 
 def role_create(role: str) -> bytes:
-    """Create a role without permissions. It is refused if the role exists."""
+    """Build a command that creates a role without permissions. The command is rejected if the role exists."""
     return _command(roles.RoleCreate(role))
 
 
 def role_add(role: str, permissions: Sequence[Permission]) -> bytes:
-    """Create a role, or add permissions to it."""
+    """Build a command that creates a role, or adds permissions to an existing role."""
     return _command(roles.RoleAdd(role, permissions))
 
 
 def role_delete(role: str) -> bytes:
-    """Remove a role, and take it from its holders."""
+    """Build a command that deletes a role and revokes it from all users."""
     return _command(roles.RoleDelete(role))
 
 
 def role_grant(role: str, name: str) -> bytes:
-    """Give a role to a user. `ROOT_ROLE` makes it an admin."""
+    """Build a command that grants a role to a user. `ROOT_ROLE` makes the user an admin."""
     return _command(roles.RoleGrant(role, name))
 
 
 def role_revoke(role: str, name: str) -> bytes:
-    """Take a role from a user. The last admin keeps `ROOT_ROLE`."""
+    """Build a command that revokes a role from a user. The last admin keeps `ROOT_ROLE`."""
     return _command(roles.RoleRevoke(role, name))
 
 
 def permission_set(role: str, permission: Permission) -> bytes:
-    """Give a permission to an existing role, in place of the one for the same range."""
+    """Build a command that grants a permission to an existing role, replacing any permission for the same range."""
     return _command(roles.PermissionSet(role, [permission]))
 
 
 def permissions_remove(role: str, permissions: Sequence[Permission]) -> bytes:
-    """Take permissions from a role. It is refused if the role lacks one of them."""
+    """Build a command that revokes permissions from a role. The command is rejected if the role lacks any of them."""
     return _command(roles.PermissionsRemove(role, permissions))
 
 
 def names_seen(node_id: str, number: int) -> bytes:
-    """Report that all workers of a member enforce the changes of users up to `number`."""
+    """Build a member's acknowledgement that all its worker processes enforce version `number` of the user list."""
     return _command(users.NamesSeen(node_id, number))
 
 
 def quota_set(prefix: bytes, keys_max: int | None = None, bytes_max: int | None = None) -> bytes:
-    """Create a quota, or change its limits. None keeps a limit as it is, and -1 lifts it."""
+    """Build a command that creates or changes the quota on a key prefix. None keeps a limit; -1 removes it."""
     return _command(cluster.QuotaSet(prefix, keys_max, bytes_max))
 
 
 def quota_remove(prefix: bytes) -> bytes:
-    """Remove a quota. It is refused if there is none."""
+    """Build a command that removes the quota on a key prefix. The command is rejected if there is no such quota."""
     return _command(cluster.QuotaRemove(prefix))
 
 
 def quota_count(prefix: bytes) -> bytes:
-    """Count the next keys of a new quota."""
+    """Build a command that adds the next batch of existing keys to the usage of a newly created quota."""
     return _command(cluster.QuotaCount(prefix))
 
 
@@ -550,7 +588,9 @@ def genesis(
     base_revision: int = 0,
     base: Base = NO_BASE,
 ) -> bytes:
-    """Build the first command of an epoch. Ids have 16 bytes, and `values` contains every setting.
+    """Build the first command of a new Raft log, which starts an epoch of the store.
+
+    Ids have 16 bytes, and `values` contains every setting.
 
     Revisions begin at `base_revision`, which must not be below the revision of the existing data. `base` describes
     that data.
@@ -561,68 +601,78 @@ def genesis(
 
 
 def report(node_id: str, formats: Sequence[int], *, low_space: bool, gone: bool = False) -> bytes:
-    """Report a member's formats and whether it is low on space. The leader reports for members that are away. `gone`
-    removes a report; no node proposes that, because the member's formats would then be unknown."""
+    """Build a command that records which entry formats a member can read, and whether it is low on disk space.
+
+    The leader reports on behalf of unreachable members. `gone` removes a report; no node proposes that, because the
+    member's formats would then be unknown.
+    """
     return _command(cluster.Report(node_id, formats, low_space, gone))
 
 
 def advertise(node_id: str, transport: str, urls: Sequence[str]) -> bytes:
-    """Add the URLs at which clients reach a member's transport to its report. No URLs withdraw them."""
+    """Build a command that publishes a member's client URLs for one transport. An empty list withdraws them."""
     return _command(cluster.Advertise(node_id, transport, urls))
 
 
 def check(node_id: str, index: int, digests: tuple[int, int]) -> bytes:
-    """Report a member's digests (`digest`, `digest_local`) right after the entry at `index`."""
+    """Build a consistency check with a member's state hashes (`digest`, `digest_local`) as of log entry `index`."""
     return _command(cluster.DigestReport(node_id, index, digests))
 
 
 def seal(history_id: bytes) -> bytes:
-    """End the store's epoch: later commands are refused. `history_id` is a new id of 16 bytes for the epoch that
-    `raftkv migrate` begins afterwards."""
+    """Build a command that seals the Raft log, so that all later commands are rejected.
+
+    `history_id` is a new 16-byte id for the epoch (the next log) that `raftkv migrate` starts afterwards.
+    """
     return _command(cluster.Seal(history_id))
 
 
 def format_5() -> bytes:
-    """Raise the store's format to 5, so that later commands follow the rules of that format."""
+    """Build a command that upgrades the store to format 5, whose semantics then apply to later commands."""
     return _command(cluster.Format5())
 
 
 def format_6() -> bytes:
-    """Raise the store to format 6. Releases before 0.1.4 cannot open it afterwards."""
+    """Build a command that upgrades the store to format 6. Releases before 0.1.4 cannot open it afterwards."""
     return _command(cluster.Format6())
 
 
 def format_7() -> bytes:
-    """Raise the store to format 7. Releases before 0.1.5 cannot open it afterwards."""
+    """Build a command that upgrades the store to format 7. Releases before 0.1.5 cannot open it afterwards."""
     return _command(cluster.Format7())
 
 
 def format_8() -> bytes:
-    """Raise the store to format 8. Releases before 0.1.6 cannot open it afterwards."""
+    """Build a command that upgrades the store to format 8. Releases before 0.1.6 cannot open it afterwards."""
     return _command(cluster.Format8())
 
 
 def format_9() -> bytes:
-    """Raise the store to format 9. Releases before 0.1.7 cannot open it afterwards."""
+    """Build a command that upgrades the store to format 9. Releases before 0.1.7 cannot open it afterwards."""
     return _command(cluster.Format9())
 
 
 def format_10() -> bytes:
-    """Raise the store to format 10, which finishes an upgrade. Releases before 0.1.8 cannot open it afterwards."""
+    """Build a command that upgrades the store to format 10, which finishes a rolling upgrade.
+
+    Releases before 0.1.8 cannot open it afterwards.
+    """
     return _command(cluster.Format10())
 
 
 def raise_limits(sizes: int) -> bytes:
-    """Let later commands have long keys, large values or both."""
+    """Build a command that raises the store's size limits. `sizes` is a bit mask: 1 for keys, 2 for values."""
     return _command(cluster.RaiseLimits(sizes))
 
 
 def time(after: int, revision: int, time_ms: int) -> bytes:
-    """Note that the store was at `revision` at this time, and that the revisions above `after` were made just
-    before it."""
+    """Build a command that timestamps the revisions in (`after`, `revision`] as written just before `time_ms`."""
     return _command(cluster.Time(after, revision, time_ms))
 
 
 def tick(term: int, interval_ms: int) -> bytes:
-    """Advance the cluster's clock by the interval that the proposer waited, if `term` is the entry's own term."""
+    """Build a command that advances the replicated clock by `interval_ms`, the time that the proposer waited.
+
+    The command takes effect only if `term` is the term of its log entry.
+    """
     return _command(cluster.Tick(term, interval_ms))

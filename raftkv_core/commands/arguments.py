@@ -1,4 +1,4 @@
-"""Checks the arguments that several operations have: first the type, then the limits.
+"""Validates the arguments that several operations share: first the type, then the limits.
 
 All checks accept any input, raise only InvalidRequest, and do not depend on the configuration.
 """
@@ -79,8 +79,10 @@ def check_range(key: bytes, end: bytes | None) -> None:
 
 
 def check_bound(bound: bytes) -> None:
-    """Raise InvalidRequest unless `bound` may begin or end a range for a read or a wide transaction. The longest key
-    may be followed by a zero byte, which gives the first bound above it."""
+    """Raise InvalidRequest unless `bound` is a valid range bound for a read or a `WideTxn`.
+
+    The longest key may be followed by a zero byte, which gives the first bound above it.
+    """
     if type(bound) is not bytes:
         raise _not_bytes("a range bound", bound)
     if bound[limits.LONG_KEY_BYTES_MAX :] not in (b"", b"\0"):
@@ -185,5 +187,5 @@ def check_ttl(ttl_ms: int, *, minimum: int = 1) -> None:
 
 
 def key_length_of(key: bytes, end: bytes | None) -> int:
-    """Return the length of keys that the store must take for a place that `check_wide_place` has passed."""
+    """Return the key size limit that a validated key or range needs, ignoring a bound's trailing zero byte."""
     return len(key) if end is None else max(len(key.removesuffix(b"\0")), len(end.removesuffix(b"\0")))

@@ -1,4 +1,4 @@
-"""Replicated settings, which influence apply. They are kept in the store and change only through the log."""
+"""Cluster-wide settings that affect the state machine. They are stored with the data and change only through Raft."""
 
 from __future__ import annotations
 

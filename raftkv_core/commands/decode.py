@@ -23,7 +23,7 @@ from raftkv_core.errors import InvalidRequest
 __all__ = ["MALFORMED", "WRONG_TYPE", "BadCommand", "DecodedCommand", "decode_command", "parse_command"]
 
 MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError)
-"""What the methods of an operation may raise if it was only parsed."""
+"""Exceptions that an operation's methods may raise if its arguments were parsed but not validated."""
 WRONG_TYPE: Final = "an argument has the wrong type"
 _SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)
 
@@ -42,15 +42,15 @@ class DecodedCommand(Struct, gc=False):
     operation: TypedOperation
     idempotency_key: bytes | None
     data: bytes
-    """Its encoding, without `SEQUENCED_HEAD`."""
+    """The encoded command, without `SEQUENCED_HEAD`."""
     sequence: int
-    """Its sequence number; 0 if it has none."""
+    """The client's sequence number; 0 if the command has none."""
     form: int
-    """The entry format that it needs."""
+    """The minimum log entry format that can carry the command."""
 
 
 def decode_command(data: bytes, amend: Amend | None = None) -> DecodedCommand:
-    """Decode and check a command without a principal. Raises BadCommand.
+    """Decode and validate a command whose user prefix (principal) has been removed. Raises BadCommand.
 
     `amend` converts the array of a command that an earlier release encoded to today's form.
     """
@@ -68,8 +68,10 @@ def decode_command(data: bytes, amend: Amend | None = None) -> DecodedCommand:
 
 
 def parse_command(data: bytes) -> tuple[TypedOperation, bytes | None]:
-    """Return operation and idempotency key without checking the arguments, as the node does that. Raises
-    BadCommand."""
+    """Return a command's operation and idempotency key, leaving argument validation to the node.
+
+    Raises BadCommand.
+    """
     return _parse(data.removeprefix(SEQUENCED_HEAD), None)
 
 

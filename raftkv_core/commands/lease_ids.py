@@ -14,7 +14,7 @@ class LeaseIdGenerator:
     a retry must be the same command."""
 
     def __init__(self, idempotency_key: bytes | None = None, name: str = "") -> None:
-        """`name` is the caller's, so that two users with the same idempotency key get different ids."""
+        """`name` is the calling user, so that two users with the same idempotency key get different lease ids."""
         self._key = idempotency_key
         self._name = name.encode()
         self._count = 0

@@ -1,4 +1,4 @@
-"""The numbers used in encoded commands. All of them are part of the format. `typed/` describes each operation."""
+"""Opcodes and other enums of encoded commands. All values are part of the format; `typed/` defines each operation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["NO_BASE", "Base", "Op", "Operator", "Target", "format_of"]
 
 
 class Op(IntEnum):
-    """The operation of a command, or of a part of a transaction."""
+    """The opcode of a command, or of an operation inside a transaction."""
 
     PUT = 1
     DELETE = 2
@@ -33,7 +33,7 @@ class Op(IntEnum):
     PUT_LEASED = 17
     TXN_LEASED = 18
     IN_TURN = 19
-    """Wraps another command of a client that sends one write after another: see `sequence_numbers.py`."""
+    """Wraps a command whose idempotency key contains a client sequence number: see `sequence_numbers.py`."""
     TXN_WIDE = 20
     RANGE = 21
     DELETE_RANGE = 22
@@ -101,7 +101,9 @@ def format_of(op: int) -> int:
 
 
 class Base(NamedTuple):
-    """Describes the data that an epoch begins with, so that `genesis` can compare it. All zeros for an empty store.
+    """Fingerprint of the data that a store holds when a new Raft log (an epoch) starts.
+
+    The `genesis` command compares it with each member's data. All zeros for an empty store.
 
     Together the fields cover everything that is kept from the previous epoch. The rest needs no comparison: members
     and the engine's state are dropped, changes are compacted, and `genesis` contains every setting.
@@ -111,7 +113,7 @@ class Base(NamedTuple):
     clock_ms: int = 0
     kv_digest: int = 0
     local_digest: int = 0
-    """Covers idempotency keys and leases."""
+    """Hash of the idempotency keys and leases."""
 
 
 NO_BASE: Final = Base()
@@ -123,8 +125,11 @@ class _NoSuchName(InvalidRequest, AttributeError):
 
 
 class _Listed(EnumMeta):
-    """Refuses a misspelt member with the list of the right ones. As a bare AttributeError in a transport, it would
-    tell the client that the outcome is unknown, although nothing was proposed."""
+    """Enum metaclass that raises InvalidRequest, listing the valid names, for a misspelt member.
+
+    A bare AttributeError in a transport would be reported to the client as an unknown outcome, although nothing was
+    proposed.
+    """
 
     def refusal(cls, given: str) -> InvalidRequest:
         names = ", ".join(f"{cls.__name__}.{name}" for name in cls.__members__)

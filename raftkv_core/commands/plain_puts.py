@@ -1,7 +1,7 @@
 """Recognises plain puts: those that set a short key to a value of ordinary size, and do nothing else.
 
-Nearly all commands are plain puts, so building, checking and applying them takes short cuts. Each function here
-accepts only what the typed operations accept, and tests hold it to that.
+Nearly all commands are plain puts, so building, checking and applying them has fast paths. Each function here accepts
+only what the typed operations accept, and tests verify that.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = [
 
 _KEY_BYTES_MAX: Final = limits.KEY_BYTES_MAX
 _VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX
-"""Limits that every store takes."""
+"""The base size limits, which every store accepts."""
 _ARRAYS: Final = {list, tuple}
 _PUT_HEAD: Final = bytes((0x97, Op.PUT))
 """An array of seven elements: PUT, an idempotency key or nil, and its arguments."""
@@ -64,7 +64,7 @@ def is_plain_put(key: bytes, value: bytes, lease: int, attributes: Any, want_pre
 
 
 def decode_put(data: bytes) -> tuple[bytes, bytes] | None:
-    """Return key and value if the command is a plain put that `decode_command` would accept; otherwise None."""
+    """Fast path: return the key and value if the command is a valid put without options; otherwise None."""
     if data[:3] != _PLAIN_PUT_HEAD:
         return None
     try:
@@ -75,7 +75,7 @@ def decode_put(data: bytes) -> tuple[bytes, bytes] | None:
 
 
 def decode_sequenced_put(data: bytes) -> tuple[bytes, bytes, bytes] | None:
-    """Return idempotency key, key and value of a plain put that begins with `SEQUENCED_HEAD`; otherwise None."""
+    """Fast path: return (idempotency key, key, value) of a simple put with a sequence number; otherwise None."""
     if data[INNER_OFFSET:_INNER_END] != _PUT_HEAD:
         return None
     try:
@@ -86,8 +86,11 @@ def decode_sequenced_put(data: bytes) -> tuple[bytes, bytes, bytes] | None:
 
 
 def decode_conditional_put(data: bytes) -> tuple[bytes, bytes, int] | None:
-    """Return key, value and revision of a compare-and-set, as Kubernetes writes: a plain put if its key was last
-    changed at that revision, and otherwise at most a get. Returns None for any other command."""
+    """Fast path: return key, value and expected revision of a Kubernetes-style compare-and-swap; otherwise None.
+
+    The transaction must compare the key's mod revision, do one put without options on success, and at most one get on
+    failure.
+    """
     if data[:4] != _TXN_HEAD:
         return None
     try:
@@ -100,8 +103,10 @@ def decode_conditional_put(data: bytes) -> tuple[bytes, bytes, int] | None:
 
 
 def columns_of_plain_puts(operations: Sequence[Any]) -> tuple[Sequence[bytes], Sequence[bytes]] | None:
-    """Return keys and values if all encoded operations of a branch are plain puts; otherwise None. Checking many
-    of them together takes a fifth of the time."""
+    """Return (keys, values) if a transaction branch consists only of valid puts without options; otherwise None.
+
+    Validating the puts in bulk takes a fifth of the time.
+    """
     if set(map(type, operations)) - _ARRAYS or set(map(len, operations)) != {6}:
         return None
     ops, keys, values, leases, attributes, wants = zip(*operations, strict=True)
@@ -118,7 +123,7 @@ def columns_of_plain_puts(operations: Sequence[Any]) -> tuple[Sequence[bytes], S
 
 
 def are_plain(keys: Sequence[Any], values: Sequence[Any]) -> bool:
-    """Return whether all of these keys and values are those of plain puts; False if there are none."""
+    """Return whether all keys and values are bytes within the base size limits; False if there are none."""
     return (
         set(map(type, keys)) == set(map(type, values)) == {bytes}
         and 0 < min(map(len, keys)) <= max(map(len, keys)) <= _KEY_BYTES_MAX

@@ -1,14 +1,14 @@
 """Marks a command with the user who sent it: `[BY, principal, command]`.
 
-The principal is the version of the user's rights (8 bytes), then the user's name. The rights version changes whenever
-the user loses a right or a credential. A worker checks a command against the rules that it knows, and apply refuses
-the command if their version is outdated. So no write is applied after the entry that withdrew its right, and apply
-need not check keys again.
+The principal is the version of the user's permissions (8 bytes), then the user name. The version changes whenever the
+user loses a permission or a credential. A worker authorizes a command against its cached permissions, and the state
+machine rejects the command if their version is outdated. So no write is applied after the entry that revoked its
+permission, and the state machine need not check keys again.
 
 From format 6 on, a principal with version 0 is a label: it names the admin of a token file for the audit log, and the
-command is otherwise one without a user.
+command is otherwise treated as having no user.
 
-From format 7 on, a zero byte and the person behind a shared name may follow the principal, for the audit log.
+From format 7 on, a zero byte and the person behind a shared user account may follow the principal, for the audit log.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ __all__ = [
 ]
 
 PRINCIPAL_HEAD: Final = bytes((0x93, Op.BY, 0xC4))
-"""The length of the principal follows, in one byte."""
+"""Start of a command that carries a principal. A one-byte length of the principal follows."""
 PRINCIPAL_OFFSET: Final = len(PRINCIPAL_HEAD) + 1
 """Offset at which the principal begins."""
 _VERSION_BYTES: Final = 8
@@ -49,24 +49,27 @@ def encode_principal(name: str, rights_version: int) -> bytes:
 
 
 def user_of(principal: bytes) -> str:
-    """Return the name of a principal's user; "" for b""."""
+    """Return the user name in an encoded principal; "" for b""."""
     return principal[_VERSION_BYTES:].decode(errors="replace")
 
 
 def principal_head(principal: bytes, person: str = "") -> bytes:
-    """Return the bytes that precede each command of a principal. A long person is cut."""
+    """Return the prefix that attributes a command to `principal`.
+
+    `person` is truncated so that both fit 255 bytes.
+    """
     if person:
         principal = (principal + b"\0" + person.encode())[:255]
     return PRINCIPAL_HEAD + bytes((len(principal),)) + principal
 
 
 def as_principal(principal: bytes, command: bytes) -> bytes:
-    """Return the command as sent by that principal; unchanged for b""."""
+    """Prefix a command with the encoded user who sends it; return the command unchanged if `principal` is empty."""
     return principal_head(principal) + command if principal else command
 
 
 def split_principal(data: bytes) -> tuple[bytes, bytes]:
-    """Return the principal and the command itself; b"" and `data` if it has no principal."""
+    """Split a command into its principal (the encoded sender) and the inner command; the principal may be b""."""
     if data[:3] != PRINCIPAL_HEAD or len(data) < PRINCIPAL_OFFSET or not data[3]:
         return b"", data
     inner = PRINCIPAL_OFFSET + data[3]
@@ -75,7 +78,7 @@ def split_principal(data: bytes) -> tuple[bytes, bytes]:
 
 
 def person_of(data: bytes) -> str:
-    """Return the person who sent a command; "" if it names none."""
+    """Return the individual who sent a command through a shared user account; "" if none is recorded."""
     if data[:3] != PRINCIPAL_HEAD or len(data) < _NAME_OFFSET:
         return ""
     return data[_NAME_OFFSET : PRINCIPAL_OFFSET + data[3]].partition(b"\0")[2].decode(errors="replace")
@@ -90,6 +93,6 @@ def is_label(principal: bytes) -> bool:
 
 
 def split_user(data: bytes) -> tuple[bytes, bytes]:
-    """Like `split_principal`, but a label counts as no principal."""
+    """Like `split_principal`, but return b"" for a principal that is only an audit label (permissions version 0)."""
     principal, command = split_principal(data)
     return b"" if is_label(principal) else principal, command

@@ -1,7 +1,7 @@
 """Encodes and decodes table rows.
 
 Every value begins with a format byte and a flags byte. Unknown ones are refused, because misreading a newer release's
-bytes would damage data silently. Numbers are big-endian, so that keys sort by number.
+bytes would corrupt data silently. Numbers are big-endian, so that keys sort by number.
 
 | table | key | value after format and flags |
 |---|---|---|
@@ -58,7 +58,7 @@ KEY_PREFIX: Final = b"k"
 """Precedes each user key in `kv` and `tombstones`, so that a range can start at the empty key."""
 
 KEYS_END: Final = b"l"
-"""Just above every table key with that prefix."""
+"""Exclusive upper bound of all table keys that start with `KEY_PREFIX`."""
 
 RECORD_HEAD: Final = Struct(">BBQQQQI")
 CHANGE_HEAD: Final = Struct(">BBBHQIQ")
@@ -69,7 +69,7 @@ _HEAD: Final = bytes((FORMAT, 0))
 
 CHECKSUM_MARK: Final = 0xFF
 CHECKSUM_BYTES: Final = 9
-"""The mark and the checksum that precede a stored row."""
+"""Size of the marker byte and checksum that precede a stored row."""
 
 HAS_ATTRIBUTES: Final = 1
 HAS_PREIMAGE: Final = 1
@@ -85,7 +85,7 @@ ROW_OVERHEAD: Final = 7
 CHANGE_OVERHEAD: Final = ROW_OVERHEAD + CHANGE_KEY.size
 
 NO_CHANGE: Final = (0, 0)
-"""Means that there is no change, because revisions begin at 1."""
+"""Null pointer to a change; real revisions start at 1."""
 
 
 class ChangeRow(NamedTuple):
@@ -93,7 +93,7 @@ class ChangeRow(NamedTuple):
     key: bytes
     prev: tuple[int, int]
     total_before: int
-    """History bytes of all earlier changes in the same epoch."""
+    """Cumulative size in bytes of all earlier changes in the same epoch."""
     preimage: bytes | None
     writer: str = ""
     """The user who deleted the key. The writer of a put is in its record."""
@@ -178,7 +178,7 @@ def changed_key(row: bytes) -> bytes:
 
 
 def change_bytes(row: bytes) -> int:
-    """Return the history bytes of a change: its length in a snapshot, which is the same under every engine."""
+    """Return a change's size for the history limit: its length in a snapshot, the same with every storage engine."""
     return CHANGE_OVERHEAD + len(row)
 
 
@@ -194,14 +194,19 @@ def decode_pointer(row: bytes) -> tuple[int, int]:
 
 
 def row_hash(key: bytes, row: bytes) -> int:
-    """Hash the length-prefixed key and the row with xxh3-64. It takes 0.055 µs for 320 bytes, compared with 0.7 µs
-    for BLAKE2b-64, and each put needs two hashes. It detects damage and divergence, but not forgery: a forger could
-    change the digest too."""
+    """Hash the length-prefixed key and the row with xxh3-64.
+
+    It takes 0.055 µs for 320 bytes, compared with 0.7 µs for BLAKE2b-64, and each put needs two hashes. It detects
+    corruption and divergence, but not forgery: a forger could change the digest too.
+    """
     return xxhash.xxh3_64_intdigest(KEY_LENGTH.pack(len(key)) + key + row)
 
 
 def rows_hash(rows: Iterable[tuple[bytes, bytes]], skipped: int = 0) -> int:
-    """Return the sum of `row_hash` over rows, without the first `skipped` bytes of each key; in half the time."""
+    """Return the sum of `row_hash` over rows, ignoring the first `skipped` bytes of each key.
+
+    Twice as fast as a loop of calls.
+    """
     digest, pack = xxhash.xxh3_64_intdigest, KEY_LENGTH.pack
     return sum([digest(pack(len(key) - skipped) + key[skipped:] + row) for key, row in rows])
 
@@ -213,7 +218,10 @@ def check_head(what: str, row: bytes) -> None:
 
 
 def _unknown(what: str, form: Any, flags: Any) -> StorageError:
-    """A store of a newer release is refused by its state row, so in an open store this is damage."""
+    """Build the error for a row with an unknown format or flags.
+
+    A newer release's store is rejected when its state row is read, so such a row in an open store is corrupt.
+    """
     return StorageDamaged(
         f"a {what} of format {form} with flags {flags:#x} is unknown to this release; upgrade raftkv if a newer one "
         "wrote it"

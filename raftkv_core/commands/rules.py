@@ -1,4 +1,4 @@
-"""Rules say which keys a user may read or write. A rule is an exact key, or a prefix that ends in `*`.
+"""Key permissions of users and roles. A rule is a key pattern: an exact key, or a prefix that ends in `*`.
 
 rules = Rules(["app/*", "motd"])
 b"app/a" in rules                   # True
@@ -32,28 +32,28 @@ DIGEST_BYTES: Final = 32
 TOKEN_ID_BYTES: Final = 4
 """A token's id is the start of its SHA-256."""
 RULES_MAX: Final = 256
-"""Limit on the rules of a user and its roles, which apply may have to compare with the keys of a lease."""
+"""Maximum key permissions of a user, including its roles. The state machine may compare all with a lease's keys."""
 ROOT_ROLE: Final = "root"
-"""As in etcd, this role stands for the right `admin`."""
+"""As in etcd, this role grants the `admin` permission."""
 LIMITS: Final = {"writes": 1, "write_bytes": 1, "reads": 1, "watches": 0, "leases": 0}
-"""The kinds of a user's limits, with the lowest number of each. The first three are per second."""
+"""The kinds of per-user limit, with the minimum value of each. The first three are rates per second."""
 
 _LETTER: Final = r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff*]"
 _RULE: Final = re.compile(rf"{_LETTER}+\*?|\*")
 
 
 class Permission(NamedTuple):
-    """A role's right to a key or a range. It has etcd's form, so that etcd's clients read back what they granted."""
+    """A role's permission on a key or range, stored as in etcd so that etcd clients read back what they granted."""
 
     key: bytes
     range_end: bytes = b""
     """The first key after the range. b"" means only `key`, and one zero byte means all keys from `key` on."""
     writes: bool = False
-    """Whether it allows writing as well as reading."""
+    """Whether the permission allows writing as well as reading."""
 
     @classmethod
     def of_rule(cls, rule: str, *, writes: bool) -> Permission:
-        """Return the permission for the keys of a rule. Raises InvalidRequest."""
+        """Convert a key pattern such as `app/*` to a permission. Raises InvalidRequest."""
         check_rules([rule])
         start, end = _range_of(rule)
         if rule.endswith("*"):
@@ -61,24 +61,24 @@ class Permission(NamedTuple):
         return cls(start, b"", writes)
 
     def bounds(self) -> tuple[bytes, bytes | None]:
-        """Return the start and the end of its keys. None means no upper bound."""
+        """Return the covered key range as (start, exclusive end). None means no upper bound."""
         if not self.range_end:
             return self.key, self.key + b"\x00"
         start = b"" if self.key == b"\x00" else self.key
         return start, None if self.range_end == b"\x00" else self.range_end
 
     def is_empty(self) -> bool:
-        """Return whether it covers no key. In etcd's permissions, the empty key is the largest."""
+        """Return whether the permission covers no key. In etcd's permissions, the empty key sorts last."""
         end = self.bounds()[1]
         return not self.key or (end is not None and end <= self.key)
 
     def as_rule(self) -> str:
-        """Return the rule from which `of_rule` makes this permission; "" if there is none."""
+        """Return the equivalent key pattern, such as `app/*`, or "" if there is none. The inverse of `of_rule`."""
         rule = rule_for(*self.bounds()) if len(self.key) <= KEY_BYTES_MAX else ""
         return rule if rule and self.of_rule(rule, writes=self.writes) == self else ""
 
     def describe(self) -> str:
-        """Name its keys for people: by a rule if one fits."""
+        """Describe the covered keys in human-readable form, as a key pattern if possible."""
         if rule := self.as_rule():
             return rule
         start, end = repr(self.key)[1:], repr(self.range_end)[1:]
@@ -88,13 +88,13 @@ class Permission(NamedTuple):
 
 
 class Rules:
-    """The keys that some rules and permissions cover."""
+    """A set of allowed keys, merged from key patterns (`app/*`) and range permissions."""
 
     __slots__ = ("bounds",)
 
     def __init__(self, rules: Iterable[str], permissions: Iterable[Permission] = ()) -> None:
         self.bounds: list[bytes] = []
-        """Start and end of each allowed range in turn, ascending. The last range may have no end."""
+        """Alternating starts and ends of the allowed ranges, ascending. The last range may have no end."""
         ranges = [_range_of(rule) for rule in rules]
         ranges += [(start, end or b"") for start, end in map(Permission.bounds, permissions)]
         for start, end in sorted(ranges):
@@ -123,7 +123,7 @@ class Rules:
 
 
 def _range_of(rule: str) -> tuple[bytes, bytes]:
-    """Return start and end of a rule's keys; the end of `*` is b""."""
+    """Return the (start, exclusive end) range that a key pattern matches; the end of `*` is b""."""
     if not rule.endswith("*"):
         return rule.encode(), rule.encode() + b"\x00"
     prefix = rule[:-1].encode()
@@ -131,7 +131,7 @@ def _range_of(rule: str) -> tuple[bytes, bytes]:
 
 
 def rule_for(start: bytes, end: bytes | None) -> str:
-    """Return the narrowest rule that allows a range; "" for a single key that no rule can name."""
+    """Return the narrowest key pattern that covers a range; "" for a single key that no pattern can express."""
     text = start.decode(errors="surrogateescape")
     if end == start + b"\x00":
         return text if _RULE.fullmatch(text) and not text.endswith("*") and len(start) <= KEY_BYTES_MAX else ""
@@ -143,7 +143,7 @@ def rule_for(start: bytes, end: bytes | None) -> str:
 
 
 def check_rules(rules: Sequence[str]) -> None:
-    """Raise InvalidRequest unless all rules are valid."""
+    """Raise InvalidRequest unless each rule is a valid key pattern: an exact key, or a prefix followed by `*`."""
     if type(rules) not in (list, tuple):
         raise InvalidRequest(f"rules are a list of texts, not {safe_repr(rules)}", code="bad_rule")
     for rule in rules:

@@ -1,7 +1,7 @@
 """Formats invalid input for error messages: short, and without ever failing.
 
 `repr` is not safe for arbitrary input. A thousand nested arrays exceed the recursion limit, an integer of 5,000
-digits cannot be printed, and a text of one mebibyte would be returned in the answer.
+digits cannot be printed, and a text of one mebibyte would be echoed in the response.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ _TEXT_MAX = 40
 
 
 def safe_repr(value: object) -> str:
-    """Format numbers of up to 64 bits and short texts like Python; name only the type of anything else."""
+    """Return `repr(value)` for 64-bit numbers and short strings, and only the type name for anything else."""
     if (type(value) is int and value.bit_length() <= 64) or value is None or type(value) in (bool, float):
         return repr(value)
     if type(value) in (str, bytes) and len(value) <= _TEXT_MAX:  # type: ignore[arg-type]

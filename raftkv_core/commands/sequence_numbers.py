@@ -1,11 +1,11 @@
-"""Idempotency for clients that send one write after another: only the last one is remembered.
+"""Deduplication by sequence number, for clients that write sequentially: only the latest write is recorded.
 
 An idempotency key takes a row for minutes, so a client with a key for each write would soon fill the space for them.
 Instead, it sends its writes one after another and numbers them in their keys: `NAME;turn=1`, `NAME;turn=2`, … Each
-write implies that the previous one was answered or given up. The previous one is never executed after it.
+write implies that the previous one has completed or was abandoned. The previous one is never executed after it.
 
 A command whose key may have this form comes after `SEQUENCED_HEAD`, as the second element of an array of two. Members
-of an older release get the command without this head, and remember its whole key.
+of an older release get the command without this prefix, and remember its whole key.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _END: Final = 1 << 63
 
 
 def split_sequence_number(idempotency_key: bytes) -> tuple[bytes, int]:
-    """Return the client's name and the sequence number, from 1; b"" and 0 for an ordinary key."""
+    """Split a `NAME;turn=N` idempotency key into client name and sequence number (from 1); else (b"", 0)."""
     name, _, said = idempotency_key.rpartition(SEQUENCE_MARK)
     if name and said.isdigit() and (number := int(said)) < _END:
         return name, number

@@ -54,7 +54,7 @@ __all__ = [
 
 
 class ClusterSettings(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The cluster; the same on every node."""
+    """Cluster-wide settings; the same on every node."""
 
     name: Annotated[
         str,
@@ -99,7 +99,7 @@ class ClusterSettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
-    """This node."""
+    """This node's identity, addresses and behaviour in the cluster."""
 
     id: Annotated[
         str,
@@ -196,7 +196,7 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class LogSettings(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The durable log, which lets acknowledged writes survive a crash."""
+    """The write-ahead log, which lets acknowledged writes survive a crash."""
 
     sync: Annotated[
         bool,
@@ -238,7 +238,7 @@ class LogSettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Limits on what this node accepts; never above those of the format (`raftkv_core.limits`)."""
+    """Request and resource limits of this node; never above the format's hard limits (`raftkv_core.limits`)."""
 
     value_bytes: Annotated[int, Meta(description="Largest value of a key.", ge=1, le=LARGE_VALUE_BYTES_MAX)] = (
         LARGE_VALUE_BYTES_MAX
@@ -293,7 +293,7 @@ class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Users and permissions on this node, its audit log, and the alarm for its certificates."""
+    """This node's settings for authentication, the audit log and the certificate expiry alarm."""
 
     cut_off_s: Annotated[
         float,
@@ -335,7 +335,7 @@ class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class LoggingSettings(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Log messages, on standard error."""
+    """Format and level of the log messages written to standard error."""
 
     format: Annotated[
         str,
@@ -350,7 +350,7 @@ class LoggingSettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class PluginsSection(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Plugins beside the installed ones, and installed ones that must not be used."""
+    """Extra plugin files to load, and installed plugins to disable."""
 
     files: Annotated[
         list[str], Meta(description="Python files that are plugins; they need no package and no installation.")
@@ -361,7 +361,7 @@ class PluginsSection(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class StorageSection(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Where the data is stored. Nodes of one cluster may use different engines."""
+    """Selects the storage engine. Nodes of one cluster may use different engines."""
 
     use: Annotated[
         str, Meta(description="The storage engine. Default: lmdb if it is installed, else memory.", min_length=1)
@@ -369,7 +369,7 @@ class StorageSection(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class ConsensusSection(Struct, forbid_unknown_fields=True, kw_only=True):
-    """How writes are ordered and replicated; the same on every node."""
+    """Selects the consensus engine, which orders and replicates writes; the same on every node."""
 
     use: Annotated[
         str,
@@ -382,7 +382,7 @@ class ConsensusSection(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class TransportSection(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The protocols that clients use."""
+    """Selects the transports: the protocols that clients use."""
 
     use: Annotated[
         list[str], Meta(description="Any number of transports. Default: http if it is installed, else none.")
@@ -455,7 +455,7 @@ class Config(Struct, forbid_unknown_fields=True, kw_only=True):
 
     @classmethod
     def from_json(cls, data: bytes) -> Config:
-        """Read the output of `to_json`."""
+        """Parse the JSON that `to_json` produced."""
         return msgspec.json.decode(data, type=cls)
 
     def to_json(self) -> bytes:

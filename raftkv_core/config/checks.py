@@ -1,6 +1,7 @@
-"""Rejects configurations that contradict themselves, such as a promise that a part cannot keep or a port used twice.
+"""Rejects inconsistent configurations, such as a feature that the engine lacks or a port used twice.
 
-Each check returns an error message, or "". `where("log.sync")` returns the place that set a key, for the message.
+Each check returns an error message, or "". `where("log.sync")` returns the file and line or the variable that set a
+key, for the message.
 """
 
 from __future__ import annotations
@@ -61,7 +62,10 @@ def listeners(config: Config, registry: Registry) -> list[tuple[str, Listener]]:
 
 
 def _guess_protection(listener: Listener, settings: Mapping[str, Any]) -> Listener:
-    """Fill in what a listener does not say. `is_encrypted` stays None for a plugin without the usual settings."""
+    """Infer a listener's unset `asks_for_credential` and `is_encrypted` from the plugin's settings.
+
+    `is_encrypted` stays None for a plugin without the standard listener settings.
+    """
     asks, is_encrypted = listener.protected, None
     if "access" in settings:
         keys = ["token_file", "tls_client_ca_file", *(["join_token_file"] if listener.name == "management" else [])]
@@ -95,8 +99,7 @@ def load_selected(config: Config, registry: Registry) -> None:
 
 
 def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
-    """Raise ConfigError if this machine lacks something that the configuration needs, such as a token file or a
-    program.
+    """Raise ConfigError if this host lacks a file or program that the configuration needs.
 
     `prepare`: first let the consensus engine install or build missing programs, which may take minutes.
     """
@@ -122,7 +125,7 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
 
 
 def check_config(config: Config, registry: Registry, where: Where) -> list[str]:
-    """Raise ConfigError for the first contradiction; return warnings."""
+    """Validate the whole configuration: raise ConfigError for the first error, or return the warnings."""
     for fault in _faults(config, registry, where):
         if fault:
             raise ConfigError(fault)
@@ -130,7 +133,7 @@ def check_config(config: Config, registry: Registry, where: Where) -> list[str]:
 
 
 def _faults(config: Config, registry: Registry, where: Where) -> Iterator[str]:
-    """Yield the result of each check. Later checks rely on earlier ones having passed."""
+    """Yield each check's error message, or "". Later checks rely on earlier ones having passed."""
     replicated = "replicated" in capabilities(config, registry)
     yield _addresses(config, where)
     yield _auto_join(config, where)
@@ -287,7 +290,7 @@ def _engine_listeners(config: Config, registry: Registry) -> Sequence[Listener]:
 
 
 def _bypasses_users(config: Config, registry: Registry) -> str:
-    """Refuse a transport or engine listener that would let anybody bypass names and rights."""
+    """Return an error message if one transport requires users, but another listener accepts anonymous clients."""
     named = [selected.name for selected in config.transports if selected.settings.get("access") == "names"]
     for other in config.transports if named else ():
         if other.settings.get("access") == "auto" and not other.settings.get("token_file"):
@@ -306,7 +309,7 @@ def _bypasses_users(config: Config, registry: Registry) -> str:
 
 
 def _bypasses_write_checks(config: Config, registry: Registry) -> str:
-    """Checks run in workers, so refuse every way in that leads straight to the node."""
+    """Return an error message if a listener bypasses the write-check plugins, which run only in workers."""
     if "write_check" not in config.extensions:
         return ""
     fault = f"write_check.use names {config.extensions['write_check'][0].name!r}, but"
@@ -321,7 +324,7 @@ def _bypasses_write_checks(config: Config, registry: Registry) -> str:
 
 
 def _exposure(config: Config, registry: Registry, where: Where) -> str:
-    """Name every listener that is open to the network, so that the user can fix all of them at once.
+    """Return one error message that lists every listener exposed to the network without authentication.
 
     If the environment set the address, as in a container, the remedies name environment variables too.
     """
@@ -372,16 +375,16 @@ _REMEDIES: Final = {
     "tls_cert_file": "set {}",
     "insecure": "set {} to true if the network is trusted",
 }
-"""Remedies by the setting that they use; a transport may lack some of these settings."""
+"""Hints for securing a listener, keyed by the setting they mention. A transport may lack some of these settings."""
 
 
 def _is_nowhere(config: Config) -> bool:
-    """Return whether this node would give others a wildcard as its address."""
+    """Return whether this node would advertise a wildcard address, such as 0.0.0.0, to its peers."""
     return Address.parse(config.node.raft_advertise or config.node.raft_bind).is_wildcard
 
 
 def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[str]:
-    """Warn of each transport, and of the engine, if it lets everybody in while another asks for a credential."""
+    """Yield a warning for each transport or engine that needs no authentication while another one does."""
     bound = listeners(config, registry)
     tables = {
         f"transport.{selected.name}": (selected.settings, [each for name, each in bound if name == selected.name])
@@ -402,13 +405,13 @@ def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[s
 
 
 def _open_addresses(settings: Mapping[str, Any], bound: Sequence[Listener]) -> list[str]:
-    """Return the addresses at which clients need no credential; only the first if one setting closes them all."""
+    """Return the addresses that need no authentication; only the first if one setting secures them all."""
     addresses = [listener.bind for listener in bound if not listener.asks_for_credential]
     return addresses[:1] if "access" in settings else addresses
 
 
 def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
-    """Yield a sentence for each risk of a valid configuration."""
+    """Yield a warning for each risky setting in a valid configuration."""
     yield from _unauthenticated_listeners(config, registry)
     for listener in insecure_listeners(config, registry):
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
@@ -425,7 +428,7 @@ def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
 
 
 def config_finding(warning: str) -> Finding:
-    """Return a risk of the configuration as a finding of the node."""
+    """Convert a configuration warning to a `Finding` for `raftkv doctor`."""
     remedy = "Correct it on that machine, and check the result there"
     return Finding("configuration", "warning", warning, remedy, "raftkv config check FILE", listed_in="warnings")
 

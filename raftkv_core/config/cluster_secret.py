@@ -1,4 +1,4 @@
-"""The secret of a cluster, which its members prove to each other.
+"""The shared secret with which cluster members authenticate each other.
 
     make_secret(Path("cluster.secret"))     # once per cluster: every node gets a copy
     read_secret("cluster.secret")           # cluster.secret_file
@@ -41,7 +41,10 @@ def make_secret(path: Path) -> bool:
 
 
 def read_secret(file: str, key: str = "secret_file") -> bytes:
-    """Return the secret in a file, or b"" if `file` is empty. Raises ConfigError if it is missing or too short."""
+    """Read the cluster secret from `file`; b"" if no file is set.
+
+    Raises ConfigError if it is missing or too short.
+    """
     if not file:
         return b""
     remedy = "`raftkv config secret` creates one; use the same on all nodes"

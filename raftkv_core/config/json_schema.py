@@ -21,7 +21,10 @@ Schema = dict[str, Any]
 
 
 def config_schema(registry: Registry) -> Schema:
-    """Describe the core's tables and those of all usable plugins. No key is required: the environment may set it."""
+    """Return the JSON Schema of the configuration file, including all usable plugins.
+
+    No key is required: the environment may set it.
+    """
     tables = {name: _describe_table(struct, f"#/properties/{name}") for name, struct in SECTIONS.items()}
     tables["plugins"] = {"anyOf": [tables["plugins"], tables["plugins"]["properties"]["files"]]}
     tables |= {kind: _describe_kind(kind, registry) for kind in PLUGIN_SECTIONS}
@@ -52,7 +55,7 @@ def _describe_kind(kind: str, registry: Registry) -> Schema:
 
 
 def _describe_table(struct: type[msgspec.Struct], pointer: str) -> Schema:
-    """`pointer` is the place of the result in the whole schema."""
+    """Return the JSON Schema of one table. `pointer` is the table's JSON Pointer in the whole schema."""
     keys = {key: _describe_key(field, f"{pointer}/properties/{key}") for key, field in fields(struct).items()}
     return {
         "type": "object",

@@ -37,12 +37,12 @@ __all__ = ["Loader", "choose_plugins", "settings_of"]
 
 
 def choose_plugins(path: Path | None, environ: Mapping[str, str], registry: Registry) -> None:
-    """Apply `[plugins]` alone to the registry, even if the rest of the configuration is invalid."""
+    """Apply only the `[plugins]` table to the registry, even if the rest of the configuration is invalid."""
     Loader(path, environ, {}, registry).choose_plugins()
 
 
 class Loader:
-    """Resolves one configuration. Use it once."""
+    """Merges the file, the environment and command-line options into a `Config`. Single use."""
 
     def __init__(
         self, path: Path | None, environ: Mapping[str, str], options: Mapping[str, Any], registry: Registry
@@ -99,10 +99,13 @@ class Loader:
         return Resolution(config, self._origins, self._warnings)
 
     def _place_audit_file(self, data_dir: Path) -> None:
-        """Start a relative `audit_file` from the data directory if its own folder is read-only, as under systemd."""
+        """Resolve a relative `audit_file` against the data directory if it would land on a read-only file system.
+
+        That is the case under systemd.
+        """
         given = self._given.get(("security", "audit_file"))
         if system.IS_LINUX and given is not None and (path := _convert(given)):
-            with suppress(OSError):  # the node reports a missing folder
+            with suppress(OSError):  # the node reports a missing directory
                 if os.statvfs(path if Path(path).exists() else Path(path).parent).f_flag & os.ST_RDONLY:
                     self._given[given.path] = given._replace(base=data_dir)
 

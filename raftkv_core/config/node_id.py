@@ -1,4 +1,4 @@
-"""The id of a node with `node.auto_join`, which belongs to its data directory and not to its configuration.
+"""Generates the id of a node with `node.auto_join`. The id is stored in the data directory, not configured.
 
 An empty directory gets a random id, which the node stores when it first opens the directory. So a node that lost its
 disk is a new node, and nobody has to edit a file.
@@ -24,7 +24,7 @@ class _Identity(msgspec.Struct):
 
 
 def find_node_id(data_dir: Path, address: str) -> str:
-    """Return the directory's id, or a new one that begins with the host's name, such as `store-0-5f3a9c1e`."""
+    """Return the node id stored in `data_dir`, or generate one from the host name, such as `store-0-5f3a9c1e`."""
     with suppress(OSError, ValueError):  # the node reports an unreadable identity when it opens the directory
         return msgspec.json.decode((data_dir / IDENTITY_FILE).read_bytes(), type=_Identity).node_id
     name = re.match(r"[A-Za-z][A-Za-z0-9_-]{0,54}", address)

@@ -80,7 +80,10 @@ _LINE = re.compile(rf"\s*(?:\[\[?\s*(?P<table>{_DOTTED})\s*\]|(?P<key>{_DOTTED})
 
 KeyPath = tuple[str, ...]
 Tree = dict[str, Union[Field, "Tree", None]]
-"""Keys, and tables of keys. None marks a known table whose plugin is unusable, so that its keys are unknown."""
+"""The known configuration keys, nested by table.
+
+None marks the table of an unusable plugin, whose keys are unknown.
+"""
 
 
 class Given(NamedTuple):
@@ -90,10 +93,10 @@ class Given(NamedTuple):
     field: Field
     value: Any
     origin: str
-    """As shown in errors and by `config show --origin`."""
+    """Where the value was set, as shown in errors and by `config show --origin`."""
     text: bool
     base: Path
-    """The folder that relative paths start from."""
+    """The directory against which relative paths are resolved."""
 
 
 def tree_of(schema: type[msgspec.Struct]) -> Tree:
@@ -107,7 +110,7 @@ def variable(path: KeyPath) -> str:
 
 
 class File:
-    """A TOML file."""
+    """Configuration source that reads a TOML file."""
 
     def __init__(self, path: Path) -> None:
         # imported here because most commands read no file
@@ -158,7 +161,10 @@ class File:
 
 
 class Environment:
-    """Variables `RAFTKV_<SECTION>__<KEY>`, and the three short names. An empty variable counts as not set."""
+    """Configuration source that reads `RAFTKV_<SECTION>__<KEY>` and `SHORT_VARIABLES`.
+
+    Empty variables are ignored.
+    """
 
     def __init__(self, environ: Mapping[str, str], sections: Mapping[str, Any]) -> None:
         self._ours = {
@@ -172,7 +178,7 @@ class Environment:
                 raise self._unknown(name, [variable((section,)) + "__…" for section in sections])
 
     def tables(self, section: str) -> dict[str, str]:
-        """Return the tables of a section that variables mention, in lower case, with one such variable each."""
+        """Map each sub-table of `section` that the environment sets (in lower case) to one variable that sets it."""
         return {
             parts[1].lower(): name
             for name in self._ours
@@ -180,7 +186,7 @@ class Environment:
         }
 
     def values(self, section: str, tree: Tree) -> Iterator[Given]:
-        """Yield the environment's values in one section, short names first."""
+        """Yield the values that the environment sets in one section, those of `SHORT_VARIABLES` first."""
         known = {variable(path): (path, field) for path, field in _flat((section,), tree)}
         skipped = tuple(variable((section, key)) + "__" for key, node in tree.items() if node is None)
         for name, value in {**self._short, **self._ours}.items():
@@ -232,13 +238,13 @@ def option_values(options: Mapping[str, Any], section: str, tree: Tree) -> Itera
 
 
 def refuse(given: Given, error: ValueError) -> ConfigError:
-    """Return the error for a value that cannot be converted, without the value of a secret."""
+    """Build the ConfigError for an invalid value, leaving secrets out of the message."""
     shown = "" if is_secret(given.path[-1]) else f" = {mask_secrets(given.value, given.path[-1])!r}"
     return ConfigError(f"{given.origin}: {'.'.join(given.path)}{shown}: {error or expected(given.field)}")
 
 
 def _remedy(text: str, error: str) -> str:
-    """Return the end of the message about a common fault of syntax, or nothing."""
+    """Return a hint to append to the message of a common TOML syntax error, or ""."""
     if re.search(r"(?ms)^plugins\s*=.*^\[plugins]", text):
         return "; beside a table [plugins], write `plugins = [...]` as `files = [...]` in it"
     if twice := re.match(r"Cannot declare .* twice \(at line (\d+)", error):

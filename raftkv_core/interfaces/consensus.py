@@ -66,14 +66,14 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One member. `address` is where its peers connect, `host:port`."""
+    """A cluster member. `address` is where its peers connect, as `host:port`."""
 
     node_id: str
     address: str
     directory_id: str = ""
     """See `Identity.directory_id`. Only `surviving_members` and `bootstrap` set it, when the engine changes."""
     is_observer: bool = False
-    """It has all data and no vote. Only for engines with the capability `observers`."""
+    """Whether the member replicates all data without voting. Only for engines with the capability `observers`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,16 +86,16 @@ class MemberStatus:
     role: Role | None
     """"leader", "follower", "learner" or "observer"; None for a voter when no leader is known."""
     reachable: bool | None
-    """Whether the reporting node can reach it."""
+    """Whether the reporting node can reach this member."""
     match_index: int | None
-    """The last index at which its durable log matches the leader's; only the leader knows."""
+    """The last index at which the member's durable log matches the leader's; only the leader knows."""
     lag: int | None
-    """Entries of the leader's log that it does not have yet."""
+    """Number of entries in the leader's log that the member does not have yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConsensusStatus:
-    """The engine's local state. Reading it sends no messages."""
+    """This node's local view of the Raft state. Reading it sends no messages."""
 
     role: Role
     term: int
@@ -104,35 +104,37 @@ class ConsensusStatus:
     commit_index: int
     last_index: int
     figures: dict[str, int | float] = field(default_factory=dict)
-    """Numbers for status and metrics, by snake_case name. The node's health verdict uses these, if present:
+    """The engine's metrics, by snake_case name. The node's health check uses these, if present:
 
     - `log_syncs`, `log_sync_seconds`: number and total duration of the log's fsyncs. `Log.figures` will do instead.
     - `waiting_s`: the age of an fsync that is still running.
     - `peer_probes`: a counter of requests that every peer sends each second, on a connection that the peer opened.
     - `bulk_bytes_received`: a counter that grows while large entries or a snapshot arrive.
 
-    etcd's port exports the counters `peer_sent_bytes` and `peer_received_bytes`, and a histogram from the number
-    `peer_round_trips` and their total duration `peer_round_trip_seconds`.
+    The etcd API listener exports the counters `peer_sent_bytes` and `peer_received_bytes`, and a histogram from the
+    number `peer_round_trips` and their total duration `peer_round_trip_seconds`.
     """
     reason: str = ""
-    """Why there is no known leader, in words, if the engine knows."""
+    """A human-readable reason why no leader is known, if the engine has one."""
     findings: Sequence[Finding] = ()
-    """What an operator must act on, for `raftkv doctor` and its alert."""
+    """Problems that need an operator's attention, for `raftkv doctor` and its alert."""
 
 
 class LogBudget(NamedTuple):
-    """How long the log may grow for members that need it. The defaults hold until `Consensus.set_log_budget`."""
+    """Limits on the extra log retained for lagging members. The defaults apply until `Consensus.set_log_budget`."""
 
     away_entries: int = 0
     away_bytes: int = 0
-    """For a member that is away or behind, so that it needs no snapshot; whichever of the two is reached first."""
+    """Log retained so that a down or lagging member needs no snapshot; the limit that is reached first applies."""
     copy_bytes: int = 1 << 30
-    """For a member that receives a snapshot, until it has caught up."""
+    """Log retained for a member that is receiving a snapshot, until it has caught up."""
 
 
 class Snapshot(Protocol):
-    """The machine's state as a stream of bytes: its position (`label`), exact length and chunks. Close it when
-    done."""
+    """A state machine snapshot as a byte stream, with its log position (`label`) and exact length.
+
+    Close it when done.
+    """
 
     label: Position
     length_bytes: int
@@ -149,7 +151,7 @@ class Machine(Protocol):
 
     @property
     def applied(self) -> Position:
-        """The last entry whose outcome is known."""
+        """The position of the last applied log entry."""
 
     @property
     def durable(self) -> Position:
@@ -161,15 +163,17 @@ class Machine(Protocol):
 
     @property
     def history_id(self) -> bytes:
-        """The epoch's id, in the same form.
+        """The 16-byte id of the epoch, which identifies the cluster's current Raft log; b"" while unknown.
 
         `Consensus.set_history` passes it to an engine's own log; the core updates its own log itself.
         """
 
     @property
     def room(self) -> int:
-        """Bytes of entries that `apply` accepts now. At 0, call `wait_for_room`. Otherwise `apply` accepts a run of
-        any length, so keep runs to about 100 KiB: the buffer is then exceeded by at most one run.
+        """Free capacity of the apply buffer, in bytes of entries.
+
+        At 0, call `wait_for_room`. Otherwise `apply` accepts a batch of any length, so keep batches to about 100 KiB:
+        the buffer is then exceeded by at most one batch.
         """
 
     async def wait_for_room(self) -> None: ...
@@ -185,38 +189,39 @@ class Machine(Protocol):
         """
 
     def advance(self, index: int, term: int) -> None:
-        """Move the position past entries that have no effect and were not passed to `apply`."""
+        """Advance the applied position past no-op entries that were not passed to `apply`."""
 
     async def make_durable(self, index: int) -> None:
-        """Return when `durable.index >= index`."""
+        """Wait until storage has durably committed all entries up to `index`."""
 
     async def snapshot(self) -> Snapshot: ...
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
-        """Install a snapshot: verify it, activate it and move the position. Proposals that wait for an entry at or
-        below the new position end with OutcomeUnknown.
+        """Install a snapshot: verify it, activate it and advance the applied position.
+
+        Proposals that wait for an entry at or below the new position fail with OutcomeUnknown.
 
         Returns the durable position of storage: the snapshot's, or a later one. The engine may apply entries
-        meanwhile. Raises StorageFull, usually after the first chunk, if the disk has no room: end the transfer then,
-        and wait some seconds before the next.
+        meanwhile. Raises StorageFull, usually after the first chunk, if the disk is too full: abort the transfer
+        then, and wait some seconds before the next.
         """
 
     @property
     def engine_state(self) -> bytes:
-        """Opaque bytes that belong to the engine; b"" at first, and again after a new epoch begins."""
+        """Opaque bytes that the consensus engine keeps in the store; b"" initially and after a new epoch begins."""
 
     def set_engine_state(self, state: bytes, at: Position) -> None:
         """Change `engine_state` in the same storage transaction as the entry at `at`.
         Call this before applying that entry."""
 
     def on_role(self, role: Role, term: int, leader: str | None) -> None:
-        """Report every change of role, term or leader, from the start to "stopped".
+        """Notify the node of a change of role, term or leader. Call this for every change, including "stopped".
 
         A term has only one leader: after a restart, a node never leads again in a term in which it led before.
         """
 
     def on_alone(self, alone: bool) -> None:
-        """Report whether this node decides alone.
+        """Notify the node whether it forms a quorum by itself, as in a single-voter cluster.
 
         Optional. True: this node leads, has applied every acknowledged entry, and no other node can lead or
         acknowledge anything without it, so reads need no `read_index`. Report False before that ends.
@@ -227,8 +232,10 @@ class Machine(Protocol):
 
 
 class Clock(Protocol):
-    """Times in seconds. `boottime` keeps running while the machine is suspended (for leases); use `monotonic`
-    elsewhere."""
+    """The engine's time source, in seconds.
+
+    `boottime` keeps running while the host is suspended (for leases); use `monotonic` elsewhere.
+    """
 
     def monotonic(self) -> float: ...
     def boottime(self) -> float: ...
@@ -236,7 +243,9 @@ class Clock(Protocol):
 
 
 class Network(Protocol):
-    """Peer traffic. Streams are `asyncio.StreamReader` and `StreamWriter`, or behave like them.
+    """The engine's connections to its peers.
+
+    Streams are `asyncio.StreamReader` and `StreamWriter`, or behave like them.
 
     At `stop`, the engine closes its listener and all connections, including accepted ones.
     """
@@ -250,17 +259,17 @@ class Network(Protocol):
 
 
 class Notes(Protocol):
-    """A few KiB that an engine keeps beside the log, on this node only. They are removed with the log."""
+    """A few KiB of durable engine metadata, local to this node. Stored next to the log and removed with it."""
 
     def load(self) -> bytes:
-        """Return what was saved last, b"" at first. Blocks. Raises OSError if it is damaged."""
+        """Return the last saved metadata, or b"" if there is none. Blocks. Raises OSError if it is corrupt."""
 
     async def save(self, data: bytes) -> None:
-        """Replace the notes durably; a crash leaves the old or the new ones. Raises OSError."""
+        """Replace the metadata atomically and durably. Raises OSError."""
 
 
 class MemoryNotes:
-    """`Notes` for tests and simulations."""
+    """In-memory store of engine metadata (`Notes`), for tests and simulations."""
 
     data = b""
 
@@ -272,7 +281,7 @@ class MemoryNotes:
 
 
 def _no_clients() -> Callable[[bytes, float], Awaitable[Outcome]]:
-    """The default of `propose`, for older tests that create a context without it."""
+    """Return a default `ConsensusContext.propose` that rejects every command, for older tests that omit it."""
 
     async def refuse(command: bytes, timeout_s: float) -> Outcome:  # noqa: ARG001
         raise Unavailable("this engine accepts no clients")
@@ -282,10 +291,10 @@ def _no_clients() -> Callable[[bytes, float], Awaitable[Outcome]]:
 
 @dataclass(frozen=True)
 class ConsensusContext:
-    """Everything that an engine may use."""
+    """The dependencies that the node injects into a consensus engine: identity, log, clock, network and so on."""
 
     directory: Path
-    """The engine's own folder in the data directory."""
+    """The engine's own subdirectory of the data directory."""
     identity: Identity
     bind: str
     advertise: str
@@ -306,25 +315,28 @@ class ConsensusContext:
     """Propose a client's encoded command, with a timeout in seconds, like `Store.propose` of a transport. For engines
     that accept clients themselves."""
     secret: bytes = field(default=b"", repr=False)
-    """The cluster's secret, which peers prove to each other; b"" if none is required."""
+    """The shared secret with which peers authenticate each other; b"" if none is required."""
     insecure: bool = False
     """The configuration allows peers from beyond loopback without a credential. The core has checked it."""
     describe: Callable[[], bytes] = bytes
-    """Returns this node's answer to another member's `Consensus.ask_description`: a few KiB."""
+    """Returns this node's response to another member's `Consensus.ask_description`: a few KiB."""
     previous_secret: bytes = field(default=b"", repr=False)
-    """The secret that is being replaced, or b"". Accept it too, and prove it to peers that refuse `secret`."""
+    """The secret that is being replaced, or b"".
+
+    Accept it too, and authenticate with it to peers that refuse `secret`.
+    """
     answer_member: Callable[[bytes], Awaitable[bytes]] | None = None
-    """Returns this node's answer to another member's `Consensus.ask_member`: up to 2 MiB. It raises nothing."""
+    """Returns this node's response to another member's `Consensus.ask_member`: up to 2 MiB. It raises nothing."""
     notes: Notes = field(default_factory=MemoryNotes)
     syncs: bool = True
-    """False with `[log] sync = false`: a power loss may take entries that `open_log` has reported as synced."""
+    """False with `[log] sync = false`: a power loss may lose entries that `open_log` has reported as synced."""
     lists_itself: bool = True
-    """Whether `cluster.members` names this node. If not, its address in `members` is only its own word."""
+    """Whether `cluster.members` names this node. If not, its address in `members` is only self-reported."""
 
 
 @dataclass(frozen=True)
 class SurvivingLog:
-    """The log that the node's previous run left; see `Consensus.surviving_log`."""
+    """Describes the log that a consensus engine found on disk at startup; see `Consensus.surviving_log`."""
 
     begun: bool
     """Whether the log belongs to a cluster, even if it is empty. False while the store has data means a lost log."""
@@ -333,50 +345,60 @@ class SurvivingLog:
     last: Position
     """Position of the last entry. In an empty log, the position that it starts after; (0, 0) for a new one."""
     read: Callable[[int], AsyncIterator[Sequence[Entry]]]
-    """Yields all entries from an index on, committed or not, in runs of about 100 KiB; `raftkv recover` applies them.
+    """Yields all entries from an index on, committed or not, in batches of about 100 KiB, for `raftkv recover`.
+
     Raises DataDirectoryError if some of them have been trimmed.
     """
     history_id: bytes = b""
     """The last value of `Consensus.set_history`; b"" if there was none, or if the engine does not store it."""
     may_lag: bool = False
-    """The store may be ahead of the log, because the node ended while it installed a snapshot. Otherwise a log that
-    ends before the store has lost entries."""
+    """Whether the store may be ahead of the log, because the node stopped while it installed a snapshot.
+
+    Otherwise a log that ends before the store has lost entries.
+    """
     base: Position | None = None
-    """The lowest position of a store that this log can continue; it is committed. A repair needs it."""
+    """The oldest (committed) position from which this log can be replayed. Needed to repair a corrupt store."""
 
 
 class Refusal(NamedTuple):
-    """Why a member refuses to start, on the word of a peer; see `Consensus.forget_witness`."""
+    """A persisted reason why this member refuses to start, based on the report of a peer (the witness).
+
+    See `Consensus.forget_witness`.
+    """
 
     reason: str
     witness: str
     """The peer's node id; "" if the release that stored the refusal did not record it."""
     address: str
-    """Where the witness answered; "" likewise."""
+    """The witness's address; "" if it was not recorded."""
 
 
 class Consensus(ABC):
-    """One member's consensus engine."""
+    """Base class of consensus plugins. Each cluster member runs one instance."""
 
     entry_bytes_max: int = ENTRY_BYTES_MAX
-    """Size of the largest entry that it accepts. A node refuses to start with less than `limits.ENTRY_BYTES_MAX`."""
+    """Size of the largest entry that the engine accepts.
+
+    A node refuses to start with less than `limits.ENTRY_BYTES_MAX`.
+    """
 
     @abstractmethod
     def __init__(self, context: ConsensusContext, settings: Any) -> None: ...
 
     async def ask_before_bootstrap(self, members: Sequence[Member]) -> bool:  # noqa: ARG002
-        """Return whether `bootstrap` is needed. Called before it, on a node that has no epoch.
+        """Query the other members, and return whether this uninitialized node should call `bootstrap`.
 
-        Returns once every other member has answered that it belongs to no cluster. If several members bootstrap at
-        the same time, they agree on one of them. False: the cluster already exists, started by this node or another
+        Returns once every other member has replied that it belongs to no cluster. If several members bootstrap at the
+        same time, they agree on one of them. False: the cluster already exists, started by this node or another
         member, so the core only calls `start`. Raises IdentityMismatch if a member belongs to a cluster of which this
         node, in its current state, is not a member.
         """
         return True
 
     async def surviving_log(self) -> SurvivingLog | None:
-        """Describe the engine's own log, or return None if it uses the core's. Called before each start, after
-        `bootstrap`, and by `recover`.
+        """Describe the log that the engine has on disk, or return None if it uses the core's.
+
+        Called before each start, after `bootstrap`, and by `recover`.
 
         The core compares it with the store, as it does for its own log. It refuses to start if acknowledged entries
         are lost, or if log and store belong to different nodes.
@@ -384,26 +406,31 @@ class Consensus(ABC):
         return None
 
     def set_history(self, history_id: bytes) -> None:  # noqa: B027
-        """Store the epoch's id (16 bytes) when an epoch begins or is joined. Called within `Machine.apply`
-        or `restore`, before storage holds any of its data. An engine that keeps its own log makes the id durable
-        there before it returns; the core updates its own log itself.
+        """Persist the 16-byte id of the epoch (the cluster's current Raft log) when it is created or joined.
+
+        Called within `Machine.apply` or `restore`, before storage holds any of its data. An engine that keeps its own
+        log makes the id durable there before it returns; the core updates its own log itself.
         """
 
     async def surviving_members(self, engine_state: bytes) -> Sequence[Member] | None:  # noqa: ARG002
-        """Return the voters, before a start. `raftkv migrate` starts the next engine's cluster with them.
+        """Return the persisted voters, without starting the engine.
+
+        `raftkv migrate` starts the next engine's cluster with them.
 
         `engine_state` is this engine's state in the store (`Machine.engine_state`), or b"". Members with equal state
-        must return equal answers. None means the members in the configuration; only engines without the capability
+        must return equal results. None means the members in the configuration; only engines without the capability
         `membership` may return it.
         """
         return None
 
     async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:  # noqa: ARG002
-        """Optional. Durably drop the stored refusal and return it; None if there is none. Called instead of `start`.
+        """Clear and return the persisted refusal to start that a peer (the witness) caused; None if absent.
 
-        Call `confirm` before any change, and pass on what it raises. Afterwards the member must not vote until it has
-        met the witness, or all members if that is unknown. Raises DataDirectoryError if the change cannot be stored,
-        or if the member's own records show that it has lost data.
+        Optional. Called instead of `start`.
+
+        Call `confirm` before any change, and propagate its exceptions. Afterwards the member must not vote until it
+        has contacted the witness, or all members if that is unknown. Raises DataDirectoryError if the change cannot
+        be stored, or if the member's own records show that it has lost data.
         """
         return None
 
@@ -419,8 +446,9 @@ class Consensus(ABC):
 
     @abstractmethod
     async def start(self, machine: Machine) -> None:
-        """Replay the entries that the machine lacks, and join the cluster. Return when the engine runs, even without
-        a leader.
+        """Replay the entries that the state machine lacks, and join the cluster.
+
+        Return when the engine runs, even without a leader.
 
         Pass no entry at or below `machine.applied`. With an empty log and without `bootstrap`, wait for a leader to
         make contact, and never lead before; an engine whose clusters cannot be joined raises ConfigError.
@@ -428,11 +456,11 @@ class Consensus(ABC):
 
     @abstractmethod
     async def stop(self, *, transfer: bool, deadline_s: float) -> None:
-        """Hand over leadership if `transfer` is set and it is possible, then stop within the deadline and close the
-        log.
+        """Stop within the deadline and close the log; with `transfer`, first try to transfer leadership.
 
-        Pending calls end: `submit` with OutcomeUnknown unless the outcome is known, `read_index` with Unavailable.
-        After this returns, pass nothing to the machine. Called once, even if `start` failed or was never called.
+        Pending calls fail: `submit` with OutcomeUnknown unless the outcome is known, `read_index` with Unavailable.
+        After this returns, pass nothing to the state machine. Called once, even if `start` failed or was never
+        called.
         """
 
     @abstractmethod
@@ -440,11 +468,11 @@ class Consensus(ABC):
         """Propose one command entry. Send it at most once: no layer below may retry.
 
         Return its position if known, else None. Index 0 with a term means that the entry is in a log with that term,
-        or will be, or in none; use it if the leader that received the entry does not answer. The core notifies
+        or will be, or in none; use it if the leader that received the entry does not respond. The core notifies
         waiters as entries are applied, and works out from them which entries can never arrive.
 
-        End within `timeout_s`. Raise NotApplied only if the entry can never be applied, so not after it may have left
-        this node, else OutcomeUnknown. Raise NotApplied for an entry that `check_entry`
+        Finish within `timeout_s`. Raise NotApplied only if the entry can never be applied, so not after it may have
+        left this node, else OutcomeUnknown. Raise NotApplied for an entry that `check_entry`
         (`raftkv_core.commands.entries`) refuses, and for all entries before `start` and after `stop`.
         """
 
@@ -468,19 +496,19 @@ class Consensus(ABC):
 
     @abstractmethod
     def members(self) -> Sequence[Member]:
-        """Return the voters."""
+        """Return the voting members."""
 
     def observers(self) -> Sequence[Member]:
-        """Return the members that have no vote, without nodes that are being added. Engines with the capability
-        `observers` override this.
+        """Return the non-voting members, excluding learners that are being added.
 
-        An observer takes every call that a follower takes. It counts for no quorum, and never leads.
+        Engines with the capability `observers` override this.
+
+        An observer supports the same calls as a follower. It counts for no quorum, and never leads.
         """
         return ()
 
     def member_statuses(self) -> Sequence[MemberStatus]:
-        """Return the voters, then observers and nodes that are being added, as far as this node knows. Sends no
-        messages."""
+        """Return the local view of the voters, then the observers and learners. Sends no messages."""
         leader = self.status().leader
 
         def role_of(member: Member) -> Role | None:
@@ -494,32 +522,41 @@ class Consensus(ABC):
         ]
 
     async def ask_member_statuses(self, timeout_s: float) -> Sequence[MemberStatus]:  # noqa: ARG002
-        """Return the leader's view of the members, or this node's own if no leader answers in time."""
+        """Return the leader's view of the members, or this node's own if no leader responds in time."""
         return self.member_statuses()
 
     async def ask_description(self, node_id: str, timeout_s: float) -> bytes:  # noqa: ARG002
-        """Optional. Return `ConsensusContext.describe()` of another member, with or without a leader; b"" if its
-        release cannot answer that. Raises Unavailable if it does not answer in time."""
+        """Fetch another member's status, the result of its `ConsensusContext.describe()`.
+
+        Optional. Needs no leader. Returns b"" if the member's release does not support the request. Raises
+        Unavailable on timeout.
+        """
         return b""
 
     async def ask_member(self, node_id: str, request: bytes, timeout_s: float) -> bytes:  # noqa: ARG002
-        """Optional. Return `ConsensusContext.answer_member(request)` of another member, with or without a leader.
-        The request is never empty. Raises Unavailable if the member does not answer in time.
+        """Send an opaque request to another member, and return the result of its `ConsensusContext.answer_member`.
 
-        With this and `ask_description`, a member repairs a damaged store. Meanwhile the engine is started with a
-        machine that stands at `SurvivingLog.base`, has no ids and no `engine_state`, and never becomes more durable.
+        Optional. Needs no leader. The request is never empty. Raises Unavailable on timeout.
+
+        With this and `ask_description`, a member repairs a corrupt store. Meanwhile the engine is started with a
+        state machine that is positioned at `SurvivingLog.base`, has no ids and no `engine_state`, and never becomes
+        more durable.
         """
         raise Unavailable(f"{type(self).__name__} cannot ask {node_id}")
 
     def connected_peers(self) -> Sequence[str]:
-        """Optional. Return the ids of the nodes that this one has a connection to, members or not. An engine that
-        keeps its members in `engine_state` loses them with a damaged store, and the repair then asks these nodes."""
+        """Return the ids of all connected nodes, whether members or not.
+
+        Optional. An engine that keeps its members in `engine_state` loses them if the store is corrupt, and the
+        repair then queries these nodes.
+        """
         return ()
 
     async def try_connections(self, context: ConsensusContext, settings: Any) -> Mapping[str, str] | None:  # noqa: ARG002
-        """Optional. Open and close a connection to each other member, as an engine with this context and these
-        settings would after a restart; while no members are known, to those of `context.members`. Leave the
-        connections in use alone. May be called before `start`.
+        """Test whether this node could connect to its peers after a restart with this context and these settings.
+
+        Optional. Open and close a connection to each other member, or to `context.members` while no members are
+        known. Leave existing connections alone. May be called before `start`.
 
         Return the reason of each failure by node id, within seconds; None if the engine cannot try. Raise ConfigError
         if such an engine would not start.
@@ -527,15 +564,16 @@ class Consensus(ABC):
         return None
 
     async def add_member(self, member: Member, timeout_s: float) -> None:  # noqa: ARG002
-        """Add a member, and return when it has caught up. Engines with the capability `membership` override this
-        method and the next two.
+        """Add a member, and return when it has caught up.
+
+        Engines with the capability `membership` override this method, `remove_member` and `transfer_leadership`.
 
         A new member first receives a snapshot (`Machine.snapshot` here, `Machine.restore` there), then the entries
-        after its label. That holds even if the log still contains entry 1: the epoch may have begun on restored
-        data, which is in no log.
+        after the snapshot's position. That holds even if the log still contains entry 1: the epoch may have begun on
+        restored data, which is in no log.
 
         With the capability `observers`, a member gets the role that `member.is_observer` asks for, also if it has the
-        other one. A voter may be away when it loses its vote, and a leader hands over first.
+        other one. A voter may be down when it loses its vote, and a leader transfers leadership first.
         """
         self._no_membership()
 
@@ -546,9 +584,10 @@ class Consensus(ABC):
         self._no_membership()
 
     def refuse_to_lead(self, reason: str) -> None:  # noqa: B027
-        """Never lead again in this process, because this member's data is faulty. If it leads, hand over at once,
-        even if other members ask it to lead. Keep voting and keep the log. Called after `start`, and only on engines
-        that claim `replicated`.
+        """Stop this member from leading until the process restarts, because its data is corrupt.
+
+        If it is the leader, transfer leadership at once, and ignore transfers back. Keep voting and keep the log.
+        Called after `start`, and only on engines that claim `replicated`.
         """
 
     async def step_down(self, abstain_s: float) -> None:  # noqa: ARG002
@@ -561,7 +600,7 @@ class Consensus(ABC):
         raise Unavailable(f"{type(self).__name__} cannot step down; restart this node to replace it as the leader")
 
     def trim(self, index: int) -> None:  # noqa: B027
-        """Drop log entries at or below `index` when convenient: the machine has stored them durably.
+        """Drop log entries at or below `index` when convenient: the state machine has stored them durably.
 
         The core has already left out the entries that slow followers need, according to `[log] keep_entries` and
         `keep_bytes`. It measures those bytes in its own log (`ConsensusContext.open_log`); an engine that keeps its
@@ -569,12 +608,18 @@ class Consensus(ABC):
         """
 
     def set_log_budget(self, budget: LogBudget) -> None:  # noqa: B027
-        """Optional. Keep entries that `trim` would drop but other members need, within `budget`, and drop them once
-        nobody does. Called about once a second, between `start` and `stop`."""
+        """Set how much extra log to retain for lagging members.
+
+        Optional. Within `budget`, keep entries that `trim` would drop until no member needs them. Called about once a
+        second, between `start` and `stop`.
+        """
 
     def set_watched(self, is_watched: bool) -> None:  # noqa: B027
-        """Optional. Learn whether a watch, a lock or a read here waits for the writes of other nodes; at first none
-        does. While none does, a follower may gather entries for some milliseconds. May be called at any time."""
+        """Notify the engine whether a local watch, lock or read is waiting for writes made through other nodes.
+
+        Optional; initially False. While False, a follower may batch entries for a few milliseconds. May be called at
+        any time.
+        """
 
     def _no_membership(self) -> None:
         raise InvalidRequest(

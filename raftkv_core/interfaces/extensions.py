@@ -1,5 +1,7 @@
-"""Extensions add behaviour to a node: services, sign-ins and write checks. None of them runs in the node's process,
-except inside a transport that does."""
+"""Interfaces of extensions: background services, authentication methods (sign-ins) and write checks.
+
+None of them runs in the node's process, except inside a transport that does.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +15,12 @@ __all__ = ["Service", "SignIn", "SignedIn", "WriteCheck"]
 
 
 class Service(Protocol):
-    """`async def run(store, settings)`: a job that runs in a process of its own, with an admin's rights.
+    """A background job, `async def run(store, settings)`, that runs in its own process with admin permissions.
 
     It starts once the node is ready. It is cancelled when the node stops, and with `leader_only` when the node stops
-    leading; two nodes may both run it for a moment then. It has five seconds to end, so it must not block its loop.
-    If it raises or returns, it runs again in a new process, after a delay that doubles up to ten seconds.
-    It publishes with `store.tell_figures` and `store.tell_findings`, under its own name.
+    leading; two nodes may both run it for a moment then. It has five seconds to exit, so it must not block its loop.
+    If it raises or returns, it runs again in a new process, after a delay that doubles up to ten seconds. It
+    publishes metrics and problems with `store.tell_figures` and `store.tell_findings`, under its own name.
     `raftkv_core.follow` gives it the changes of a prefix.
     """
 
@@ -31,10 +33,13 @@ class _NameAndEnd(NamedTuple):
 
 
 class SignedIn(_NameAndEnd):
-    """The user that a credential proves, until `expires_s` (seconds since 1970). The user's rules give the rights."""
+    """A successful authentication: the user's name, valid until `expires_s` (Unix time).
+
+    The user's stored permissions apply.
+    """
 
     person: str = ""
-    """Who is behind a name that several share, for the audit log."""
+    """The individual behind a shared user account, for the audit log."""
     exchange_s: float = 0
     """If set, the credential can be exchanged for a token that lasts this much longer. Return the user of an expired
     credential too, as etcd's clients log in with it again; RaftKV refuses it for everything else."""
@@ -44,17 +49,23 @@ class SignedIn(_NameAndEnd):
     def __new__(
         cls, name: str, expires_s: float, *, person: str = "", exchange_s: float = 0, issuer: str = ""
     ) -> SignedIn:
-        """As a tuple it has only the first two, which plugins unpack and compare."""
+        """Keep only `name` and `expires_s` as tuple items, because plugins unpack and compare the pair."""
         made = super().__new__(cls, name, expires_s)
         made.person, made.exchange_s, made.issuer = person, exchange_s, issuer
         return made
 
 
 class SignIn(ABC):
-    """Turns a credential that is none of RaftKV's tokens into a user. Each worker has one, on its event loop."""
+    """Base class of authentication plugins, which map an external credential such as a JWT to a user.
+
+    Each worker has one instance, on its event loop.
+    """
 
     trusted_issuers: tuple[str, ...] = ()
-    """Set by `__init__`. `raftkv doctor` reports exchanged tokens of an issuer that no sign-in trusts."""
+    """The credential issuers that this plugin trusts, set by `__init__`.
+
+    `raftkv doctor` reports exchanged tokens of an issuer that no sign-in trusts.
+    """
 
     @abstractmethod
     def __init__(self, settings: Any) -> None:
@@ -65,51 +76,73 @@ class SignIn(ABC):
 
     @abstractmethod
     def identify(self, credential: bytes) -> SignedIn | Awaitable[SignedIn | None] | None:
-        """Return the user; None for a credential of another kind, which the next sign-in gets. Never block.
+        """Authenticate a credential, or return None to pass an unrecognized kind to the next plugin.
 
-        Anybody can send any 16 KiB. A worker asks again after ten seconds. Raises InvalidRequest to refuse with a
-        reason for the client, and Unavailable if `run` must fetch something first. Any other exception refuses too.
+        Must not block.
 
-        To ask a server, write it as `async def`. The first request with a credential then waits for it, up to five
-        seconds, and later ones use its answer for up to 40. After any other exception, the client is told to retry.
+        The credential is untrusted input of up to 16 KiB. A worker caches the result for ten seconds. Raises
+        InvalidRequest to refuse with a reason for the client, and Unavailable if `run` must fetch something first.
+        Any other exception refuses too.
+
+        To query a server, define this method as `async def`. The first request with a credential then waits for it,
+        up to five seconds, and later ones use its result for up to 40 seconds. After any other exception, the client
+        is told to retry.
         """
 
 
 class WriteCheck(ABC):
-    """Sees writes before they are proposed, and may refuse them. Each worker has one, on its event loop.
+    """Base class of plugins that validate writes before they are proposed, and may reject them.
 
-    It sees both branches of a transaction, and no claim of a lock or its release, unless a client of etcd gave the
-    claim a value, or it would replace a key that has another lease or none. That key is read before the claim is
-    proposed, so one that is created in between is not protected. `add` and etcd's `ignore_value` are refused on the
-    check's keys.
+    Each worker has one instance, on its event loop. The check sees both branches of a transaction. It does not see
+    lock acquisitions or releases, unless an etcd client gave the lock key a value, or the lock key would replace a
+    key that has another lease or none. That key is read before the proposal, so a key created in between is not
+    protected. `add` and etcd's `ignore_value` are rejected on the checked keys.
     """
 
     prefixes: tuple[bytes, ...] = (b"",)
-    """It sees the keys that begin with one of these. Only `__init__` and `use_rules` may change them."""
+    """The key prefixes that the check covers. Only `__init__` and `use_rules` may change them."""
     rules_prefix: bytes = b""
-    """If set, the keys under it hold the check's rules; it ends with a slash. Only admins can change them, while
-    every member runs the check. `check` sees the put of a rule too. A change returns once all workers use it."""
+    """Optional prefix, ending with a slash, of the keys that store the check's rules.
+
+    Only admins can change them, while every member runs the check. `check` sees the put of a rule too. A change
+    returns once all workers use it.
+    """
     shows_rules: bool = False
-    """Set it if each rule is named after the prefix that it governs. Whoever may read that may then read the rule."""
+    """Whether each rule is named after the prefix it governs.
+
+    A user who may read that prefix may then read the rule.
+    """
 
     def __init__(self, store: Store, settings: Any) -> None:
-        """`settings` is an instance of the descriptor's schema. `store` has an admin's rights. Its node may
-        still be starting, so a task that begins here must retry after Unavailable."""
+        """`settings` is an instance of the descriptor's schema.
+
+        `store` has admin permissions. Its node may still be starting, so a task that begins here must retry after
+        Unavailable.
+        """
         self.store, self.settings = store, settings
 
     @abstractmethod
     async def check(self, caller: str, key: bytes, value: bytes, /) -> str:
-        """Return why the put is refused, or "". `caller` is the user's name; "" for an admin without one. Calls
-        overlap, and must not block. An exception refuses too. After a late answer, the client may retry."""
+        """Validate a put: return the reason for rejecting it, or "" to accept it.
+
+        `caller` is the user name; "" for an anonymous admin. Calls run concurrently, and must not block. An exception
+        also rejects the put. If the check times out, the client may retry.
+        """
 
     async def check_delete(self, caller: str, start: bytes, end: bytes | None, /) -> str:  # noqa: ARG002 - optional
-        """Like `check`, for a delete of the keys with start <= key < end; None means no upper bound. The range meets
-        one of `prefixes`, and may be wider. It never sees the end of a lease, which removes the lease's keys."""
+        """Like `check`, for a delete of the keys with start <= key < end; None means no upper bound.
+
+        The range overlaps one of `prefixes`, and may be wider. Deletions caused by an expired or revoked lease are
+        not checked.
+        """
         return ""
 
     def use_rules(self, rules: Mapping[bytes, bytes]) -> None:  # noqa: B027 - optional
-        """Take all rules, by their keys after `rules_prefix`: before the first `check`, and after each change. If it
-        raises, writes under `prefixes` are refused until an admin has corrected the rules."""
+        """Load the check's validation rules, keyed by their names under `rules_prefix`.
+
+        Called before the first `check`, and after each change. If it raises, writes under `prefixes` are rejected
+        until an admin has corrected the rules.
+        """
 
     async def close(self) -> None:  # noqa: B027 - optional
-        """End the check's own tasks and processes. The worker is stopping."""
+        """Stop the check's background tasks and processes when the worker shuts down."""

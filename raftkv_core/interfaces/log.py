@@ -1,4 +1,4 @@
-"""The core's durable log, for consensus engines; `ConsensusContext.open_log` returns one.
+"""The core's write-ahead log, for consensus engines; `ConsensusContext.open_log` returns one.
 
     log.set_state(term=1, vote="node1")
     log.append([Entry(1, 1, EntryKind.COMMAND, data)])
@@ -21,8 +21,7 @@ __all__ = ["Log"]
 
 
 class Log(Protocol):
-    """One node's log: entries without gaps after `base`, with terms that never decrease, and the node's term and
-    vote."""
+    """A node's Raft log (contiguous entries after `base`, with non-decreasing terms), current term and vote."""
 
     on_synced: Callable[[int], None]
     """Set this to a function; the log calls it on the loop with the new `synced_index` after every sync, even one
@@ -30,7 +29,10 @@ class Log(Protocol):
 
     @property
     def history_id(self) -> bytes:
-        """16 bytes; b"" until the first command is applied or a snapshot is installed. The core sets it."""
+        """The 16-byte id of the epoch that this log belongs to, set by the core.
+
+        It is b"" until the first command is applied or a snapshot is installed.
+        """
 
     @property
     def base(self) -> Position:
@@ -38,7 +40,7 @@ class Log(Protocol):
 
     @property
     def first_index(self) -> int:
-        """`base.index + 1`, even if the log is empty."""
+        """Index of the first retained entry: `base.index + 1`, even if the log is empty."""
 
     @property
     def last(self) -> Position:
@@ -46,11 +48,11 @@ class Log(Protocol):
 
     @property
     def last_index(self) -> int:
-        """`last.index`."""
+        """Index of the newest entry, the same as `last.index`."""
 
     @property
     def synced_index(self) -> int:
-        """Entries up to here survive a power loss. Decreases when they are truncated."""
+        """Index of the last entry that is synced to disk. Decreases if synced entries are truncated."""
 
     @property
     def term(self) -> int:
@@ -95,7 +97,9 @@ class Log(Protocol):
         passes `index`, and some entries may reappear after a crash."""
 
     def reset(self, base: Position) -> None:
-        """Start an empty log after `base`, which the machine has stored durably. Term and vote stay.
+        """Discard all entries and restart after `base`, which the state machine has stored durably.
+
+        Term and vote stay.
 
         A later `barrier` reports when this is durable. A crash before that leaves the old log unchanged, never a
         mixture.
@@ -110,7 +114,7 @@ class Log(Protocol):
         first."""
 
     def figures(self) -> dict[str, int | float]:
-        """Return numbers for status and metrics, for `ConsensusStatus.figures`."""
+        """Return the log's metrics, for `ConsensusStatus.figures`."""
 
     def close(self, timeout_s: float = 10.0) -> None:
         """Write all changes and close the log, blocking for at most `timeout_s`. No callback runs afterwards."""

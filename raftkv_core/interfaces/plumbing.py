@@ -1,4 +1,4 @@
-"""The calls that `raftkv_server`'s helpers make on a plugin's store. Authors of plugins use those helpers instead."""
+"""Low-level store methods used by the helpers in `raftkv_server`. Plugin authors use those helpers instead."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["LeaderMonitor", "PlumbingStore"]
 
 
 class LeaderMonitor(Protocol):
-    """Knows whether the node has a leader, without asking it. Use it only on the event loop's thread."""
+    """Tracks whether the node has a leader, without a request to the node. Use only on the event loop's thread."""
 
     state: LeaderState
     impairment: str
@@ -31,35 +31,52 @@ class LeaderMonitor(Protocol):
         with `node_away` if its process or its storage hangs."""
 
     def guard(self) -> AbstractContextManager[None]:
-        """Return a context that raises like `raise_if_cut_off`: on entry, on exit, and by interrupting its task."""
+        """Return a context manager that fails with Unavailable if the node is partitioned or hangs.
+
+        It checks like `raise_if_cut_off` on entry and on exit, and interrupts the task in between.
+        """
 
 
 class PlumbingStore(ReportingStore, Protocol):
-    """Serves watches, rights and the list of members. Coroutines may raise `Unavailable`."""
+    """Low-level store methods for watches, authorization and member URLs. Coroutines may raise `Unavailable`."""
 
     async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
         """Return how many more revisions and bytes the history can take before `revision` is compacted. Raises
         Compacted."""
 
     async def progress(self) -> int:
-        """Return the newest revision that this node has applied, once this process has queued the changes up to it
-        for its watches. It needs no quorum. A watch has reached that revision when `quiet_until` says so."""
+        """Return the node's latest applied revision, for watch progress notifications.
+
+        Waits until this process has queued all changes up to that revision for its watches. Needs no quorum.
+        `quiet_until` reports whether a given watch has reached the revision.
+        """
 
     def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
-        """Return a revision up to which the range of a running watch has no change above `after`; `after` itself if
-        none is known. It reads nothing, and never raises."""
+        """Return the revision up to which a watched range is known to be unchanged since `after`.
+
+        Returns `after` if nothing is known. Does no I/O, and never raises.
+        """
 
     async def raise_floor(self, revision: int) -> int:
-        """Make later stale reads on this node, in any process, wait for `revision`, or for the newest applied one if
-        that is lower. Returns the revision that they now wait for. It needs no quorum and no storage commit."""
+        """Raise the minimum revision that stale reads on this node must see, in all processes.
+
+        `revision` is capped at the latest applied revision. Returns the resulting minimum. Needs no quorum and no
+        storage commit.
+        """
 
     def standing(self) -> Standing:
-        """Return term, epoch id and compacted revision, as of the node's last answer or later. It costs no more
-        than reading an attribute, and never raises. The exact revision for a `Compacted` is in that error."""
+        """Return the cached term, epoch id and compacted revision, no older than the node's last response.
+
+        It costs no more than reading an attribute, and never raises. The exact revision for a `Compacted` is in that
+        error.
+        """
 
     def leader_monitor(self) -> LeaderMonitor:
-        """Return the monitor that knows whether the node has a leader; always the same one. A watch on a node that is
-        cut off from its peers stays silent, so wait inside the monitor's `guard` to send clients elsewhere."""
+        """Return the shared monitor that tracks whether the node has a leader.
+
+        A watch on a node that is partitioned from its peers stays silent, so wait inside the monitor's `guard` to
+        send clients elsewhere.
+        """
 
     async def advertise(self, transport: str, urls: Sequence[str]) -> None:
         """Publish the URLs at which clients reach this node's `transport`. Returns at once; the node proposes them
@@ -70,14 +87,15 @@ class PlumbingStore(ReportingStore, Protocol):
         """Return the advertised URLs by node id, as far as this node knows them, for current members only."""
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
-        """Return the users that this node has applied. This and the next method serve
-        `raftkv_server.auth`, which transports use instead.
+        """Return the user list as applied on this node, long-polling for changes.
 
-        If the number of their last change is `known`, wait up to a second for another. A `follower` is a random id;
-        it confirms that its process enforces the change `known`.
+        If the list's version is still `known`, wait up to a second for a change. `follower` is a random id of the
+        calling process, which thereby acknowledges that it enforces version `known`.
+
+        This method and `names_unconfirmed` are for `raftkv_server.auth`, which transports use instead.
         """
 
     async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
-        """Wait until all members enforce a change of users. Returns those that do not after `timeout_s`."""
+        """Wait until all members enforce version `number` of the user list; on timeout, return the rest."""
 
     async def close(self) -> None: ...

@@ -69,8 +69,11 @@ StorageCapability = Literal["durable", "shared_readers"]
 
 @dataclass(frozen=True, slots=True)
 class Space:
-    """Current sizes in bytes. `free_bytes` counts free pages in the engine's file, plus the amount by which the file
-    can grow: up to its own limit or the file system's free space, whichever is less."""
+    """A storage engine's disk usage in bytes.
+
+    `free_bytes` counts free pages in the engine's file, plus the amount by which the file can grow: up to its own
+    limit or the file system's free space, whichever is less.
+    """
 
     used_bytes: int
     free_bytes: int
@@ -84,7 +87,7 @@ class Space:
 
 _COUNT_KEYS_MIN: Final = 64
 _COUNT_KEYS_MAX: Final = 2_048
-"""Batches double, because an engine may read a whole one before it looks where the range ends."""
+"""Batch sizes double up to this limit, because an engine may read a whole batch before it checks the range's end."""
 
 
 class ReadTransaction(ABC):
@@ -122,8 +125,11 @@ class ReadTransaction(ABC):
         return [key for key, _row in self.scan(table, start, end, limit=limit)]
 
     def count_keys(self, table: str, start: bytes, end: bytes) -> Iterator[int]:
-        """Yield numbers whose sum is that of the keys with start <= key < end. Each should take under a millisecond,
-        as a read can be stopped only between two. Override this if the engine can count without visiting each key."""
+        """Count the keys in [start, end) incrementally, yielding partial counts for the caller to sum.
+
+        Each step should take under a millisecond, because a read can be interrupted only between steps. Override this
+        if the engine can count without visiting each key.
+        """
         limit = _COUNT_KEYS_MIN
         while len(keys := self.scan_keys(table, start, end, limit)) == limit:
             yield limit
@@ -139,13 +145,18 @@ class ReadTransaction(ABC):
         *,
         reverse: bool = False,
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Like `scan`, but each value may be cut anywhere after its first `head_bytes`. Lists of keys call this;
-        override it if the engine can leave the rest unread."""
+        """Like `scan`, but each value may be truncated anywhere after its first `head_bytes`.
+
+        Keys-only reads call this; override it if the engine can leave the rest unread.
+        """
         return self.scan(table, start, end, reverse=reverse)
 
     def scan_sizes(self, table: str, start: bytes, end: bytes, _head: int, /) -> Iterator[tuple[bytes, bytes, int]]:
-        """Like an ascending `scan_heads`, but add the whole length of each value. `raftkv du` calls this, and so
-        does a node to weigh a transaction's range; it stops after a few hundred rows, so read them on demand."""
+        """Yield (key, possibly truncated value, full value length) for a range, in ascending order.
+
+        Values may be truncated as in `scan_heads`. Used by `raftkv du`, and to estimate the cost of a transaction's
+        range. The estimate stops after a few hundred rows, so read them on demand.
+        """
         return ((key, row, len(row)) for key, row in self.scan(table, start, end))
 
     def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
@@ -167,7 +178,7 @@ class ReadTransaction(ABC):
 
 
 class WriteTransaction(ReadTransaction):
-    """One atomic change. It reads its own writes, and has no effect unless committed.
+    """An atomic write transaction. It reads its own writes, and has no effect unless committed.
 
     For a library without transactions, subclass `raftkv_core.BufferedWrite`.
     """
@@ -201,7 +212,7 @@ class StorageReader(ABC):
 
     @abstractmethod
     def read(self) -> ReadTransaction:
-        """Begin a snapshot of the newest commit."""
+        """Begin a read transaction at the latest commit."""
 
     @abstractmethod
     def close(self) -> None:
@@ -223,15 +234,18 @@ class Storage(StorageReader):
 
     key_bytes_max: int = TABLE_KEY_BYTES_MAX
     value_bytes_max: int = ROW_BYTES_MAX
-    """The defaults are the least that a node accepts. Exactly `limits.LONG_TABLE_KEY_BYTES_MAX` claims keys of
-    4 KiB, and exactly `limits.LARGE_ROW_BYTES_MAX` values of 1.5 MiB. Never withdraw a claim in a later version."""
+    """The engine's size limits; the defaults are the minimum that a node accepts.
+
+    Exactly `limits.LONG_TABLE_KEY_BYTES_MAX` declares support for keys of 4 KiB, and exactly
+    `limits.LARGE_ROW_BYTES_MAX` for values of 1.5 MiB. Never lower a limit in a later version.
+    """
 
     @abstractmethod
     def __init__(self, directory: Path, settings: Any) -> None: ...
 
     @classmethod
     def open_reader(cls, directory: Path, settings: Any) -> StorageReader:
-        """Open the current generation read-only from another process (capability `shared_readers`).
+        """Open the current store read-only from another process (capability `shared_readers`).
 
         A process may have several readers open, of the same or different generations. A reader sees every commit to
         its generation. After `activate()` it keeps serving the old generation until it is closed. While a `Storage`
@@ -244,8 +258,10 @@ class Storage(StorageReader):
     @property
     @abstractmethod
     def generation(self) -> int:
-        """Number of the current store; each `activate()` increases it by one. The core then opens a new reader,
-        because an existing reader never moves to the new generation."""
+        """Version number of the store's files, incremented each time a restore is activated.
+
+        The core then opens a new reader, because an existing reader never moves to the new generation.
+        """
 
     @abstractmethod
     def write(self) -> WriteTransaction:
@@ -263,20 +279,29 @@ class Storage(StorageReader):
 
     @abstractmethod
     def space(self) -> Space:
-        """Return the current sizes. Must be fast: called every second in the loop's thread, even while another thread
-        writes. Committed data that is still in memory counts as used."""
+        """Return the current disk usage.
+
+        Must be fast: called every second in the loop's thread, even while another thread writes. Committed data that
+        is still in memory counts as used.
+        """
 
     def release_reserve(self) -> None:
-        """Release the held-back space, so that acknowledged writes can be stored. Called by the writer thread, after
-        a StorageFull or right after opening, without an open write transaction. Default: does nothing."""
+        """Release the reserved disk space, so that acknowledged writes can be stored.
+
+        Called by the writer thread, after a StorageFull or right after opening, without an open write transaction.
+        Default: does nothing.
+        """
 
     def exceed_limit(self) -> None:
         """Let the next write transaction exceed `Space.limit_bytes` as far as it must. Called by the writer thread as
         the last resort, when acknowledged writes do not fit even without the reserve. Default: does nothing."""
 
     def restore_reserve(self) -> None:
-        """Hold back the reserve again if there is enough space. Called every second in the loop's thread, even while
-        the reserve is held and while another thread writes. Default: does nothing."""
+        """Re-allocate the reserved disk space if there is enough space.
+
+        Called every second in the loop's thread, even while the reserve is held and while another thread writes.
+        Default: does nothing.
+        """
 
     def maintain(self) -> None:
         """Free resources that dead reader processes left behind. Called periodically, and after a reader process
@@ -284,13 +309,17 @@ class Storage(StorageReader):
         or `generation`. Default: does nothing."""
 
     def figures(self) -> dict[str, int | float]:
-        """Return numbers for status and metrics (`pages_free`, `readers`, …), by snake_case name. Called at any time
-        in the loop's thread. Default: none."""
+        """Return the engine's metrics (`pages_free`, `readers`, …), by snake_case name.
+
+        Called at any time in the loop's thread. Default: none.
+        """
         return {}
 
 
 class Restore(ABC):
-    """A new store that is being filled. Use any number of write transactions, then `activate` or `discard`.
+    """A new store that is being filled from a snapshot or backup.
+
+    Use any number of write transactions, then `activate` or `discard`.
 
     After it was discarded or replaced by a newer restore, `write` and `activate` raise StorageError.
     """
@@ -301,7 +330,7 @@ class Restore(ABC):
 
     @abstractmethod
     def read(self) -> ReadTransaction:
-        """Begin a snapshot of the new store; see `Storage.read`."""
+        """Begin a read transaction on the new store; see `Storage.read`."""
 
     @abstractmethod
     def activate(self) -> None:

@@ -1,4 +1,4 @@
-"""What a plugin can do with its `Store`: use the keys, manage the cluster, and report to the operator."""
+"""The store API for plugins: key-value access, cluster management, and monitoring."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from raftkv_core.values import (
 __all__ = ["ClusterStore", "DataStore", "Range", "ReadInfo", "ReportingStore", "Usage"]
 
 Usage = tuple[list[tuple[bytes, int, int]], bytes | None]
-"""Folders with their keys and bytes; then the key after which the next page begins, or None."""
+"""A page of (prefix, key count, bytes) totals, and the key after which the next page begins, or None."""
 
 
 class ReadInfo(NamedTuple):
-    """The level and state that a read actually had."""
+    """Metadata of a read: the consistency level used, and the revision and log index that it saw."""
 
     level: Level
     revision: int
-    """The store's revision in the snapshot that answered the read."""
+    """The store's revision in the snapshot that served the read."""
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed
     """The last applied log index in that snapshot."""
 
@@ -48,7 +48,7 @@ class DataStore(Protocol):
     Times are in seconds. Every method may raise `Unavailable`; reads at an old revision may raise `Compacted`.
     `stale` reads use local data only. `min_revision` makes any read wait until that revision is visible on this node.
     `max_lag_s` applies to stale reads: they see every write that was acknowledged at least that long ago, or raise
-    Unavailable. A node that cannot guarantee that by itself asks the leader.
+    Unavailable. A node that cannot guarantee that by itself queries the leader.
     """
 
     async def get(
@@ -97,12 +97,12 @@ class DataStore(Protocol):
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         """Propose an encoded command (`raftkv_core.commands`) and wait for its outcome.
 
-        Returns the state machine's answer, which may be a refusal. Raises NotApplied (or its subclasses Overloaded,
+        Returns the state machine's result, which may be a rejection. Raises NotApplied (or its subclasses Overloaded,
         NoSpace and Unavailable), InvalidRequest or OutcomeUnknown.
         """
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        """Answer a transaction without a write in any branch, as a linearizable read of one revision.
+        """Execute a read-only transaction as a linearizable read at a single revision.
 
         The outcome is the one that `propose` would give, but no log entry is written and no idempotency key is used
         up. Raises InvalidRequest for any other command; `raftkv_server.fsm.keys.query.only_reads` tells them apart.
@@ -118,13 +118,15 @@ class DataStore(Protocol):
         heartbeat_s: float = 15.0,
         is_early: bool = False,
     ) -> AsyncIterator[ChangesPage]:
-        """Yield pages of changes as they happen. Raises Compacted if it may have missed a compacted change.
+        """Watch a key range, yielding batches of changes after revision `after`.
 
-        A page may have no changes in the range; its revision is still the place to resume. At least one page arrives
-        every `heartbeat_s`. If the node process is down, a patient watch waits and continues; otherwise it raises
-        Unavailable, so that the client can use another node.
+        Raises Compacted if it may have missed a compacted change.
 
-        Stale reads and `changes` on this node see every change that a watch has got. `is_early` is ignored.
+        A page may have no changes in the range; its revision is still the point to resume from. At least one page
+        arrives every `heartbeat_s`. If the node process is down, a watch with `is_patient` waits and continues;
+        otherwise it raises Unavailable, so that the client can use another node.
+
+        Stale reads and `changes` on this node see every change that a watch has delivered. `is_early` is ignored.
         """
 
     async def changes(
@@ -140,8 +142,8 @@ class DataStore(Protocol):
         """Return events with revision > `after` in the key range, straight from storage.
 
         A page is limited in more ways than `limit`, and may be empty although more changes follow. Continue at its
-        revision. Storage first catches up with what watches have got; `is_early` skips that wait, for a caller that
-        continues with a watch.
+        revision. Storage first catches up with what watches have delivered; `is_early` skips that wait, for a caller
+        that continues with a watch.
 
         Raises Compacted if `after` is below the compacted revision. With `from_compacted` it may be one below: the
         page then has the changes of the compacted revision without their previous records, and without puts that the
@@ -152,19 +154,22 @@ class DataStore(Protocol):
     async def history(
         self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
     ) -> History:
-        """Return the kept versions of a key with a revision below `before`, as a linearizable read. A page of large
-        values has fewer than `limit`."""
+        """Return the retained versions of a key with a revision below `before`, as a linearizable read.
+
+        A page of large values has fewer than `limit`.
+        """
 
     async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
-        """Return the revision that the store had at a time (milliseconds since 1970), to about a second; the newest
-        one for a time in the future. Raises Compacted if the history does not reach back so far, and Refused
-        (`no_times`) if the store has no format 5."""
+        """Return the revision that the store had at a time (milliseconds since 1970), to about a second.
+
+        A time in the future gives the newest revision. Raises Compacted if the history does not reach back so far,
+        and Refused (`no_times`) if the store format is below 5.
+        """
 
     async def lease(
         self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
     ) -> tuple[Lease | None, ReadInfo]:
-        """Return the lease with its keys; None if it has ended or never existed, or with `owner`, if another user
-        made it."""
+        """Return a lease with its keys, or None if it does not exist or does not belong to the given `owner`."""
 
     async def leases(
         self,
@@ -175,34 +180,43 @@ class DataStore(Protocol):
         timeout_s: float | None = None,
         owner: str | None = None,
     ) -> tuple[list[Lease], ReadInfo]:
-        """Return leases in order of their ids, starting at `first`, without their keys. With `owner`, return
-        only those that this user made."""
+        """Return leases in order of their ids, starting at `first`, without their keys.
+
+        With `owner`, return only those that this user owns.
+        """
 
     async def quotas(self, *, level: Level = "linearizable", timeout_s: float | None = None) -> list[Quota]:
         """Return the quotas, in the order of their prefixes."""
 
     async def usage(self, prefix: bytes, *, after: bytes | None = None, timeout_s: float | None = None) -> Usage:
-        """Add up a page of the keys below `prefix` by their next `/`; those without one count under `prefix`."""
+        """Return one page of key counts and sizes under `prefix`, grouped by the next path segment, like `du`.
+
+        Keys with no further `/` count under `prefix` itself.
+        """
 
 
 class ClusterStore(Protocol):
-    """Shows and changes the cluster. Every method may raise `Unavailable`."""
+    """Cluster status, membership and maintenance. Every method may raise `Unavailable`."""
 
     async def status(self) -> dict[str, Any]:
         """Return the node's status, as in `/v1/status`."""
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
-        """Return `status()` of this node, then of each member that answers within two seconds, by node id. It is
-        empty for a member that cannot send it, such as one of release 0.1.2. Needs no quorum."""
+        """Return `status()` of this node, then of each member that responds within two seconds, by node id.
+
+        The status is empty for a member that cannot send it, such as one of release 0.1.2. Needs no quorum.
+        """
 
     async def scrub(self) -> None:
-        """Have this node and each member that answers begin a scrub. Their statuses show it until it has ended."""
+        """Start a data integrity scan on every reachable member. Their statuses show it until it finishes."""
 
     async def members(self) -> Sequence[MemberStatus]:
         """Return the members as seen by the leader, or by this node if it cannot reach one."""
 
     async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
-        """Add a member. Any node accepts this call and the next two, and forwards them to the leader.
+        """Add a member.
+
+        Any node accepts membership changes and leadership transfers, and forwards them to the leader.
 
         Returns when the new member has caught up and has its role, which takes as long as copying the store. A member
         with the other role changes it (`Member.is_observer`). Raises
@@ -211,27 +225,34 @@ class ClusterStore(Protocol):
         """
 
     async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
-        """Remove a member. A leader hands over leadership first. Also raises InvalidRequest (`no_such_member`,
-        `last_member`)."""
+        """Remove a member.
+
+        A leader transfers leadership first. Also raises InvalidRequest (`no_such_member`, `last_member`).
+        """
 
     async def transfer_leadership(self, node_id: str | None, *, timeout_s: float | None = None) -> None:
-        """Make that member the leader; None chooses the most up-to-date one. Returns when the old leader has stepped
-        down."""
+        """Transfer leadership to `node_id`; None chooses the most up-to-date member.
+
+        Returns when the old leader has stepped down.
+        """
 
     async def backup(self) -> Snapshot:
         """Begin a snapshot of all data that this node has applied, as `raftkv restore` reads it. Always close it."""
 
 
 class ReportingStore(Protocol):
-    """Tells the operator what a plugin does. Every method may raise `Unavailable`."""
+    """Lets a plugin publish metrics, problems and audit events. Every method may raise `Unavailable`."""
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         """Publish a transport's metrics, summed over its processes, by name. `/v1/status` and `/metrics` show them
         until the next call. Names that end in `_total` are counters."""
 
     async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
-        """Publish what an operator must act on, for `raftkv doctor` and its alert. The findings replace those that
-        `source`, such as the plugin's name, told before. A node that restarts forgets them, so repeat the call."""
+        """Publish problems that need an operator's attention, for `raftkv doctor` and its alert.
+
+        The findings replace those that `source`, such as the plugin's name, published before. A node that restarts
+        forgets them, so repeat the call.
+        """
 
     async def audit(self, event: Mapping[str, Any]) -> None:
         """Append an event to this node's audit log, if it has one. Values are text, integers or None."""

@@ -59,11 +59,11 @@ __all__ = [
 
 
 class Store(DataStore, ClusterStore, PlumbingStore, Protocol):
-    """The store as a plugin gets it, in any process. `raftkv_core.interfaces.store` has the methods to use."""
+    """The complete store API that plugins receive, in any process. See `raftkv_core.interfaces.store`."""
 
 
 class InProcessTransport(ABC):
-    """A transport that runs in the node's process, on its event loop."""
+    """Base class of client-facing servers that run in the node's process, on its event loop."""
 
     @abstractmethod
     def __init__(self, store: Store, settings: Any) -> None:

@@ -1,4 +1,4 @@
-"""The plugins of this environment: lists them with their errors, and provides the usable ones.
+"""The plugin registry: discovers installed plugins, reports their errors, and loads the usable ones.
 
     registry = Registry.discover()
     registry.rows                               # the table of `raftkv plugins`
@@ -50,7 +50,7 @@ Plugin = TypeVar("Plugin", StoragePlugin, ConsensusPlugin, TransportPlugin, Exte
 
 @dataclass(frozen=True, slots=True)
 class PluginRow:
-    """One line of `raftkv plugins`."""
+    """A plugin's identity and status: one row in the output of `raftkv plugins`."""
 
     kind: str
     """The `kind` of its descriptor; `plugin` for an entry point of unknown kind."""
@@ -70,7 +70,7 @@ class PluginRow:
 
 
 class Registry:
-    """Plugins by kind and name. Create one per process and pass it on."""
+    """Looks up plugins by kind and name. Create one per process and pass it on."""
 
     def __init__(self, entry_points: Iterable[PluginEntryPoint], disabled: Collection[str] = ()) -> None:
         self.entry_points = list(entry_points)
@@ -112,7 +112,7 @@ class Registry:
         return [row.name for row in self.rows if row.kind == kind and row.status == "ok"]
 
     def find(self, kind: str, name: str) -> PluginRow | None:
-        """Return the row for a name, preferring a usable one; None if there is none."""
+        """Return the registry row of the named plugin, preferring a usable one; None if there is none."""
         rows = [row for row in self.rows if row.name == name and row.kind in {kind, "plugin"}]
         return min(rows, key=lambda row: (row.status != "ok", row.kind != kind), default=None)
 
@@ -245,7 +245,7 @@ def _outdated(entry: PluginEntryPoint) -> str:
 
 
 def _if_complete(row: PluginRow) -> PluginRow:
-    """Mark an extension whose optional library is missing, without importing it."""
+    """Set the status "incomplete" if an extension's optional dependency is missing. Imports nothing."""
     if (
         row.status == "ok"
         and isinstance(row.descriptor, ExtensionPlugin)

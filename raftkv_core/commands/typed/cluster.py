@@ -1,4 +1,4 @@
-"""The operations with which admins and nodes run the cluster."""
+"""Cluster management operations, sent by admins or proposed by the nodes themselves."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ _URL_LENGTH_MAX: Final = 512
 
 
 class _ClusterOperation(TypedOperation, frozen=True):
-    """A small operation that changes no key and no lease. A full disk must not refuse it."""
+    """Base of small operations that change no key or lease, and are accepted even when the disk is full."""
 
     def key_operations(self) -> Sequence[KeyOperation]:
         return ()
@@ -74,7 +74,7 @@ class _ClusterOperation(TypedOperation, frozen=True):
         return 1
 
 
-# -------------------------------------------------------------------- of admins
+# -------------------------------------------------------------------- sent by admins
 
 
 class AdminOperation(_ClusterOperation, frozen=True):
@@ -99,7 +99,7 @@ class SkipRevisions(AdminOperation, frozen=True):
     audit_name = "skip_revisions"
 
     def check(self) -> None:
-        check_number("a revision", self.revision, "bad_revision", maximum=1 << 52)  # JSON keeps 2^53
+        check_number("a revision", self.revision, "bad_revision", maximum=1 << 52)  # JSON is exact up to 2^53
 
     def audit_facts(self) -> Mapping[str, Any]:
         return {"up_to": self.revision}
@@ -125,7 +125,7 @@ def _check_settings(settings: dict[str, int]) -> None:
 
 @describes(Op.QUOTA_SET)
 class QuotaSet(AdminOperation, frozen=True):
-    """Creates or changes a quota. None keeps a limit, and -1 lifts it."""
+    """Creates or changes the quota on a key prefix. None keeps a limit, and -1 removes it."""
 
     prefix: bytes
     keys_max: int | None
@@ -141,7 +141,7 @@ class QuotaSet(AdminOperation, frozen=True):
         return {"prefix": self.prefix, "keys_max": self.keys_max, "bytes_max": self.bytes_max}
 
     def ranges(self) -> list[Bounds]:
-        """It counts the keys of its prefix."""
+        """Return the prefix's key range, which the state machine reads to compute the quota's usage."""
         stem = self.prefix.rstrip(b"\xff")
         return [(self.prefix, stem[:-1] + bytes((stem[-1] + 1,)) if stem else None)]
 
@@ -164,12 +164,15 @@ def _check_prefix(prefix: bytes) -> None:
 
 
 class RaiseFormat(AdminOperation, frozen=True):
-    """Only raises the store's format. The audit log records each raise, whatever caused it."""
+    """Base of operations that only upgrade the store format.
+
+    The audit log records every upgrade, whatever its cause.
+    """
 
     audit_name = ""
 
     def check(self) -> None:
-        """It has no arguments."""
+        """Do nothing: the operation has no arguments to validate."""
 
     def audit_facts(self) -> Mapping[str, Any]:
         return {}
@@ -177,13 +180,13 @@ class RaiseFormat(AdminOperation, frozen=True):
 
 @describes(Op.FORMAT_5)
 class Format5(RaiseFormat, frozen=True):
-    """Changes the rules of some older operations: see `node/writes/formats.py`."""
+    """Upgrades the store to format 5, which changes how some operations work: see `node/writes/formats.py`."""
 
     raise_cause = "the end of a lease with many or foreign keys, or finish-upgrade of 0.1.3"
 
 
 class FinishUpgrade(RaiseFormat, frozen=True):
-    """The other operations of its format are refused until this one has been applied."""
+    """Finishes a rolling upgrade by enabling a new store format, whose other operations are rejected until then."""
 
     raise_cause = "finish-upgrade"
 
@@ -195,7 +198,7 @@ class Format6(FinishUpgrade, frozen=True):
 
 @describes(Op.FORMAT_7)
 class Format7(FinishUpgrade, frozen=True):
-    """From now on, rows get checksums: see `fsm/storage/checksums.py`."""
+    """Upgrades the store to format 7, which adds row checksums: see `fsm/storage/checksums.py`."""
 
 
 @describes(Op.FORMAT_8)
@@ -210,10 +213,10 @@ class Format9(FinishUpgrade, frozen=True):
 
 @describes(Op.FORMAT_10)
 class Format10(FinishUpgrade, frozen=True):
-    """From now on, a user can take over a lease without an owner: see `fsm/leases.py`."""
+    """Upgrades the store to format 10, in which a user can take over an ownerless lease: see `fsm/leases.py`."""
 
 
-# -------------------------------------------------------------------- of nodes
+# -------------------------------------------------------------------- proposed by nodes
 
 
 class NodeOperation(_ClusterOperation, frozen=True):
@@ -226,7 +229,7 @@ class NodeOperation(_ClusterOperation, frozen=True):
 
 @describes(Op.GENESIS)
 class Genesis(NodeOperation, frozen=True):
-    """Begins an epoch."""
+    """The first command of a new Raft log (an epoch): sets the cluster id, the settings and the starting revision."""
 
     cluster_id: bytes
     history_id: bytes
@@ -262,7 +265,7 @@ class Genesis(NodeOperation, frozen=True):
 
 @describes(Op.SEAL)
 class Seal(NodeOperation, frozen=True):
-    """Ends an epoch."""
+    """The last command of a Raft log (an epoch): all later commands are rejected."""
 
     next_history_id: bytes
     audit_name = "seal"
@@ -273,7 +276,7 @@ class Seal(NodeOperation, frozen=True):
 
 @describes(Op.REPORT)
 class Report(NodeOperation, frozen=True):
-    """Says which formats a member reads, and whether it is low on space."""
+    """Records which entry formats a member can read, and whether the member is low on disk space."""
 
     node_id: str
     formats: Sequence[int]
@@ -292,7 +295,7 @@ class Report(NodeOperation, frozen=True):
 
 @describes(Op.ADVERTISE)
 class Advertise(NodeOperation, frozen=True):
-    """Says where clients reach a member's transport."""
+    """Publishes the client URLs of one of a member's transports."""
 
     node_id: str
     transport: str
@@ -319,7 +322,7 @@ def _is_short_text(text: str) -> bool:
 
 @describes(Op.CHECK)
 class DigestReport(NodeOperation, frozen=True):
-    """A member's digests (`digest`, `digest_local`) right after the entry at `index`."""
+    """Reports a member's state hashes (`digest`, `digest_local`) as of log entry `index`, to detect divergence."""
 
     node_id: str
     index: int
@@ -333,7 +336,7 @@ class DigestReport(NodeOperation, frozen=True):
 
 @describes(Op.TICK)
 class Tick(NodeOperation, frozen=True):
-    """Advances the cluster's clock."""
+    """Advances the replicated clock by which leases and idempotency keys expire."""
 
     term: int
     interval_ms: int
@@ -345,7 +348,7 @@ class Tick(NodeOperation, frozen=True):
 
 @describes(Op.TIME)
 class Time(NodeOperation, frozen=True):
-    """Gives the revisions above `after`, up to `revision`, a time of day: see `fsm/times.py`."""
+    """Records a wall-clock time for the revisions in (`after`, `revision`]: see `fsm/times.py`."""
 
     after: int
     revision: int
@@ -359,7 +362,7 @@ class Time(NodeOperation, frozen=True):
 
 @describes(Op.RAISE_LIMITS)
 class RaiseLimits(NodeOperation, frozen=True):
-    """Lets the store take long keys (1), large values (2) or both: see `fsm/sizes.py`."""
+    """Raises the store's size limit for keys (`sizes` = 1), values (2) or both (3): see `fsm/sizes.py`."""
 
     sizes: int
     raise_cause = "a request with a long key or a large value"
@@ -370,7 +373,7 @@ class RaiseLimits(NodeOperation, frozen=True):
 
 @describes(Op.QUOTA_COUNT)
 class QuotaCount(NodeOperation, frozen=True):
-    """Counts the next keys of a new quota."""
+    """Adds the next batch of existing keys to the usage of a newly created quota."""
 
     prefix: bytes
 

@@ -41,7 +41,7 @@ class RoleCreate(_RoleChange, frozen=True):
 
 @describes(Op.ROLE_DELETE)
 class RoleDelete(_RoleChange, frozen=True):
-    """Removes a role, and takes it from its holders."""
+    """Deletes a role and revokes it from all users."""
 
     audit_name = "role_delete"
 
@@ -59,14 +59,14 @@ class _HolderChange(_RoleChange, frozen=True):
 
 @describes(Op.ROLE_GRANT)
 class RoleGrant(_HolderChange, frozen=True):
-    """Gives a role to a user."""
+    """Grants a role to a user."""
 
     audit_name = "role_grant"
 
 
 @describes(Op.ROLE_REVOKE)
 class RoleRevoke(_HolderChange, frozen=True):
-    """Takes a role from a user."""
+    """Revokes a role from a user."""
 
     audit_name = "role_revoke"
 
@@ -98,7 +98,7 @@ class _PermissionsChange(_RoleChange, frozen=True):
 
 @describes(Op.PERMISSION_SET)
 class PermissionSet(_PermissionsChange, frozen=True):
-    """Gives permissions to an existing role. Each replaces the role's permission for the same range."""
+    """Grants permissions to an existing role. Each replaces the role's permission for the same range."""
 
     audit_name = "permission_set"
 
@@ -111,7 +111,7 @@ class PermissionSet(_PermissionsChange, frozen=True):
 
 @describes(Op.ROLE_ADD)
 class RoleAdd(PermissionSet, frozen=True):
-    """Creates a role, or adds permissions to it. It never takes a right away."""
+    """Creates a role, or adds permissions to an existing role. Never reduces the role's access."""
 
     audit_name = "role_add"
 
@@ -122,7 +122,7 @@ class RoleAdd(PermissionSet, frozen=True):
 
 @describes(Op.PERMISSIONS_REMOVE)
 class PermissionsRemove(_PermissionsChange, frozen=True):
-    """Takes permissions from a role. Taking the right to read a range also takes the right to write it."""
+    """Revokes permissions from a role. Revoking read access to a range also revokes write access."""
 
     audit_name = "permissions_remove"
 

@@ -1,4 +1,4 @@
-"""The operations on users, their rights and their tokens."""
+"""The operations on users, their permissions and their tokens."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 _TEXT: Final = re.compile(r"[^\ud800-\udfff]{0,1024}")
 _SUBJECT: Final = re.compile(r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff]{0,128}")
 _BCRYPT: Final = re.compile(r"(\$2[aby]\$(0[4-9]|1[0-6])\$[./A-Za-z0-9]{53})?")
-"""Beyond the cost 16, one check takes over five seconds."""
+"""Matches a bcrypt hash with a cost of at most 16; above that, one password check takes over five seconds."""
 
 
 class UserChange(AdminOperation, frozen=True):
-    """Changes users, so apply encodes all of them again."""
+    """Base of operations that change users or roles. Applying one re-encodes the whole user list."""
 
 
 class _RightsChange(UserChange, frozen=True):
@@ -50,7 +50,7 @@ class _RightsChange(UserChange, frozen=True):
     admin: bool
     metrics: bool
     backup: ClassVar[bool] = False
-    """Whether the change includes the right `backup`, which older formats lack."""
+    """Whether the change includes the `backup` permission, which older formats lack."""
 
     def _check_rights(self, *flags: bool) -> None:
         _check_name(self.name)
@@ -68,7 +68,7 @@ class _RightsChange(UserChange, frozen=True):
 
 @describes(Op.NAME_ADD)
 class NameAdd(_RightsChange, frozen=True):
-    """Creates a user, or adds to it."""
+    """Creates a user, or adds permissions or credentials to an existing user."""
 
     subject: str
     digest: bytes
@@ -120,7 +120,7 @@ class NameAddBackup(NameAddUntil, frozen=True):
 
 @describes(Op.NAME_ADD_EXCHANGED)
 class NameAddExchanged(NameAddUntil, frozen=True):
-    """Adds a token that was exchanged for a sign-in's credential."""
+    """Adds a token to a user, issued in exchange for an external credential such as a JWT."""
 
     issuer: str
     person: str
@@ -139,7 +139,7 @@ class NameAddExchanged(NameAddUntil, frozen=True):
 
 @describes(Op.NAME_REMOVE)
 class NameRemove(_RightsChange, frozen=True):
-    """Takes rules, rights or credentials from a user; without any, removes the user."""
+    """Removes permissions or credentials from a user, or deletes the user if none are given."""
 
     subject: bool
     token_id: bytes
@@ -162,7 +162,7 @@ class NameRemoveBackup(NameRemove, frozen=True):
 
 @describes(Op.TOKENS_REVOKE)
 class TokensRevoke(UserChange, frozen=True):
-    """Removes exchanged tokens from all users. "" fits any issuer or person."""
+    """Revokes, for all users, tokens issued in exchange for external credentials. "" matches any issuer or person."""
 
     issuer: str
     person: str
@@ -179,7 +179,7 @@ class TokensRevoke(UserChange, frozen=True):
 class NameLimit(UserChange, frozen=True):
     name: str
     limits: dict[str, int | None]
-    """By their kinds in `rules.LIMITS`. None lifts one."""
+    """The new limits, keyed as in `rules.LIMITS`. None removes a limit."""
     audit_name = "name_limit"
 
     def check(self) -> None:
@@ -197,11 +197,11 @@ class NameLimit(UserChange, frozen=True):
 
 @describes(Op.PASSWORD_SET)
 class PasswordSet(UserChange, frozen=True):
-    """Replaces a user's password, and ends the logins with the old one."""
+    """Replaces a user's password, and invalidates the login sessions opened with the old password."""
 
     name: str
     password_hash: str
-    """By bcrypt; "" for no password."""
+    """A bcrypt hash; "" for no password."""
     created_s: int
     audit_name = "password_set"
 
@@ -216,7 +216,7 @@ class PasswordSet(UserChange, frozen=True):
 
 @describes(Op.USER_CREATE)
 class UserCreate(PasswordSet, frozen=True):
-    """Creates a user without rights. Unlike `NameAdd`, it is refused if the user exists."""
+    """Creates a user without permissions. Unlike `NameAdd`, it is refused if the user exists."""
 
     audit_name = "user_create"
 
@@ -241,7 +241,7 @@ class UserDelete(UserChange, frozen=True):
 
 @describes(Op.NAMES_SEEN)
 class NamesSeen(NodeOperation, frozen=True):
-    """Says that all workers of a member enforce the changes of users up to `number`."""
+    """A member's acknowledgement that all its worker processes enforce version `number` of the user list."""
 
     node_id: str
     number: int
@@ -252,7 +252,7 @@ class NamesSeen(NodeOperation, frozen=True):
 
 
 def check_reference(name: str) -> None:
-    """Check a name by which apply looks up a user or a role. An invalid name passes, and is then not found."""
+    """Validate a user or role name used only for lookup. A name that cannot exist passes, and is later not found."""
     if type(name) is not str or not _TEXT.fullmatch(name):
         raise InvalidRequest(f"expected the name of a user or a role, not {safe_repr(name)}", code="bad_name")
 
