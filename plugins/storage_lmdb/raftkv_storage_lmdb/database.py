@@ -1,7 +1,7 @@
-"""An LMDB environment with the core's tables. Each generation is one, for the writer and for readers.
+"""Wraps one LMDB environment (one generation of the store), for the writer and for readers.
 
-It tracks its open read transactions for two reasons: an old generation is closed after the last one, and LMDB ends
-all transactions of the process to enlarge a map.
+It tracks its open read transactions for two reasons: an old generation is closed after the last one, and LMDB
+invalidates all transactions of the process to enlarge a map.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _FULL_BYTES: Final = 1 << 20
 
 
 class Database:
-    """Opens the store in `folder`; with `create`, creates its tables. Raises StorageError."""
+    """An open LMDB environment in `folder`; `create` also creates its tables. Raises StorageError."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class Database:
         self._folder = folder
         self._size_max = settings.size_max
         self.lock = threading.Lock()
-        """Held to begin and end read transactions, and to move the map."""
+        """Held to begin and end read transactions, and to resize the memory map."""
         self.reads: set[LmdbRead] = set()
         """The open read transactions."""
         self._writing = False
@@ -104,7 +104,7 @@ class Database:
             return read
 
     def write(self, room: Callable[[Pages], Room]) -> LmdbWrite:
-        """Begin the write transaction. `room`: calculates its room from the store's pages."""
+        """Begin the write transaction. `room` computes its space budget from the current page counts."""
         with storage_errors("beginning a write transaction"):
             with self.lock:
                 if self._closed:
@@ -125,7 +125,7 @@ class Database:
         self._writing = self.may_exceed_limit = False
 
     def commit_empty(self) -> None:
-        """Commit without a change."""
+        """Commit a write transaction that leaves the data unchanged."""
         try:
             txn = self._env.begin(write=True)
             txn.put(_NO_TABLE, b"")
@@ -135,8 +135,7 @@ class Database:
             raise self.commit_failure(error) from error
 
     def commit_failure(self, error: lmdb.Error) -> StorageError:
-        """Convert the error of a commit. LMDB reports an I/O error if the file system was full after some of the
-        pages."""
+        """Convert a commit error to a StorageError. LMDB reports EIO if the file system fills up partway through."""
         with suppress(OSError):
             if error.code == errno.EIO and free_bytes(self._folder) < _FULL_BYTES:
                 return StorageFull(f"lmdb: committing: the file system of {self._folder} is full; free space on it")
@@ -147,7 +146,7 @@ class Database:
             self._env.sync(True)
 
     def heads(self, read: LmdbRead, table: str, head_bytes: int) -> Heads | None:
-        """Return a reader of the table's rows in that snapshot, or None if it does not know the file's format."""
+        """Return a direct B-tree reader that truncates large values, or None if the file format is unsupported."""
         if not self._has_known_format:
             return None
         with storage_errors("reading"), self.lock:
@@ -157,7 +156,7 @@ class Database:
         return Heads(row, partial(self._read_file, read), self._page_bytes, head_bytes)
 
     def add_up(self, read: LmdbRead, leaves: list[int]) -> int | None:
-        """Return the number of keys on some leaves of that snapshot, or None if the system refuses a second map."""
+        """Return the total key count of the given leaf pages, or None if the data file cannot be mapped again."""
         try:
             with self.lock:
                 read.check_open()
@@ -177,13 +176,13 @@ class Database:
         except OSError as error:
             raise StorageError(f"lmdb: reading failed: {error}") from error
         finally:
-            with self.lock:  # afterwards, as only a snapshot that is still open has kept its pages
+            with self.lock:  # check after the read: only an open snapshot protects its pages from reuse
                 read.check_open()
 
     # ---------------------------------------------------------------- the map
 
     def renewed(self, read: LmdbRead, failed: Transaction[bytes]) -> bool:
-        """Whether the transaction `failed` of `read` was replaced, so that the call can be repeated."""
+        """Return whether a map resize replaced `read`'s transaction `failed`, so that the call can be retried."""
         with self.lock:
             return not read.ended and read.txn is not failed
 
@@ -199,10 +198,10 @@ class Database:
         return self._env.begin()
 
     def _grow_if_nearly_full(self) -> None:
-        """Double the map when less than a quarter is left.
+        """Double the memory map when less than a quarter of it is free.
 
         Snapshots of the newest commit continue in the new map. Those of older commits cannot, so they delay the
-        growth. When only a sixteenth is left, they are ended, because otherwise the writer would run out of room.
+        growth. When only a sixteenth is left, they are aborted, because otherwise the writer would run out of space.
         """
         info = self._env.info()
         left = self._map_bytes - (info["last_pgno"] + 1) * self._page_bytes
@@ -225,8 +224,10 @@ class Database:
         return min(2 * self._map_bytes, self._size_max or 2 * self._map_bytes)
 
     def can_grow(self) -> bool:
-        """Whether the map can be enlarged. Ask first: LMDB unmaps the old map, and would have none if the system
-        then refused."""
+        """Return whether the memory map can be enlarged.
+
+        Check before resizing: LMDB unmaps the old map first, and would be left with none if the new mapping failed.
+        """
         if self._is_at_limit and not self.may_exceed_limit:
             return False
         self._map_fixed = self._map_fixed or not can_map(self._next_map_bytes)
@@ -239,7 +240,10 @@ class Database:
             return self._env.begin(write=True)
 
     def _remap(self, size: int) -> None:
-        """Map `size` bytes; 0: as many as the writer. The caller holds the lock."""
+        """Resize the memory map to `size` bytes (0: the writer's size), and renew the open read transactions.
+
+        Those on older commits are aborted. The caller holds the lock.
+        """
         snapshots = {read: read.txn.id() for read in self.reads}
         self._env.set_mapsize(size)
         self._map_bytes = self._env.info()["map_size"]
@@ -255,7 +259,7 @@ class Database:
 
     @property
     def limit_bytes(self) -> int | None:
-        """Maximum size of the file, unless only the file system limits it."""
+        """Maximum size of the data file; None if only the file system limits it."""
         return self._map_bytes if self._map_fixed and not self._is_at_limit else self._size_max or None
 
     @property
@@ -296,7 +300,7 @@ class Database:
             "snapshots_open": self.reads_open,
         }
 
-    # ---------------------------------------------------------------- end
+    # ---------------------------------------------------------------- shutdown
 
     def close(self) -> None:
         """Close the store. This waits for an open write transaction, which its own thread must close."""

@@ -47,9 +47,12 @@ _DAMAGED: Final = (
     lmdb.PageFullError,
     lmdb.BadTxnError,
 )
-"""A table is only missing or of another kind in a damaged file, and a transaction only bad after such an error."""
+"""LMDB errors that indicate corruption.
+
+A table is missing or incompatible only in a corrupt file, and a transaction is only bad after such an error.
+"""
 _UNWRITTEN_BYTES_MAX: Final = 1 << 30
-"""More than the pages that one commit can take and free again."""
+"""Upper bound on the bytes that one commit can allocate and free again without writing them."""
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 _TOO_LARGE_FOR_THE_SYSTEM: Final = (errno.ENOMEM, errno.EOVERFLOW, errno.EFBIG)
 
@@ -80,8 +83,10 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
 
 
 def fill_up_file(env: lmdb.Environment, folder: Path) -> None:
-    """Extend a data file that ends before its last page, so that reading a page which was cut off is an error and
-    not SIGBUS. A short file alone proves no damage: LMDB need not write pages that are free."""
+    """Extend a truncated data file, so that reading a missing page raises an error instead of SIGBUS.
+
+    A short file alone proves no corruption: LMDB need not write pages that are free.
+    """
     size = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
     if (missing := size - _file_bytes(folder)) > _UNWRITTEN_BYTES_MAX:
         raise _too_short(folder)
@@ -95,7 +100,7 @@ def _too_short(folder: Path) -> StorageDamaged:
 
 @contextmanager
 def storage_errors(operation: str) -> Iterator[None]:
-    """Convert errors of LMDB and the system in the block to the core's."""
+    """Convert LMDB and OS errors raised in the block to StorageError."""
     try:
         with os_errors("lmdb", operation):
             yield
@@ -104,7 +109,7 @@ def storage_errors(operation: str) -> Iterator[None]:
 
 
 def to_storage_error(error: lmdb.Error, operation: str) -> StorageError:
-    """Convert an error of LMDB to the core's, with the remedy."""
+    """Convert an LMDB error to the matching StorageError, with advice on how to fix it."""
     if isinstance(error, lmdb.MapFullError):
         return StorageFull(
             f"lmdb: {operation}: the data file has reached its size limit; raise [storage.lmdb] size_max"

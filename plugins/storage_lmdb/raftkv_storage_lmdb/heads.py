@@ -1,4 +1,4 @@
-"""Reads the beginnings of large rows from the data file, for lists of keys; and the heads of leaves, for counts.
+"""Reads LMDB's B-tree directly, to list keys without loading large values and to count keys from page headers.
 
 py-lmdb touches every page of a value before it returns it, even as a view, so a list through its cursor reads all
 values from the disk. This module walks the tree itself. It knows only the file format of LMDB 0.9 on 64-bit systems,
@@ -31,9 +31,9 @@ _PAGE: Final = struct.Struct("=Q2xHHH")
 _BRANCH, _LEAF, _KINDS = 1, 2, 0b1111
 """Flags of a page."""
 _ONE_KEY_END: Final = _PAGE.size + 2
-"""Where the offsets end on a page with one key. No page of a tree has fewer."""
+"""End of the node offset array on a page with one key, the minimum for a valid page."""
 _PAGES_MAX: Final = 1 << 48
-"""A branch cannot point to more pages, and their offsets would overflow."""
+"""Upper bound on page numbers: a branch cannot address more, and their file offsets would overflow."""
 _NO_PAGE: Final = (1 << 64) - 1
 """The root of an empty table."""
 _NODE: Final = struct.Struct("=IHH")
@@ -43,24 +43,27 @@ _CHILD: Final = struct.Struct("=I")
 _PAGE_NUMBER: Final = struct.Struct("=Q")
 _IN_OWN_PAGES: Final = 1
 _DEPTH_MAX: Final = 32
-"""That of LMDB's cursors."""
+"""Maximum tree depth, as in LMDB's cursors."""
 
 _Rows = Iterator[tuple[bytes, bytes]]
 _AddUp = Callable[[list[int]], int | None]
 
 
 class Head(bytes):
-    """The beginning of a value."""
+    """The first bytes of a truncated value; `whole_bytes` is the full length."""
 
     whole_bytes: int
 
 
 class LeafSizes:
-    """How many keys each leaf states in its head. It reads a map of the file: a call for each leaf would cost as much
-    as visiting its keys. The map ends with the last reference to it."""
+    """Reads the key counts in leaf page headers through a separate memory map of the data file.
+
+    A system call per leaf would cost as much as visiting its keys. The map is closed when its last reference is
+    dropped.
+    """
 
     def __init__(self, file: int, page_bytes: int) -> None:
-        """Raises OSError."""
+        """Map the data file read-only. Raises OSError."""
         self.file_bytes = os.fstat(file).st_size // page_bytes * page_bytes
         view = memoryview(mmap.mmap(file, self.file_bytes, access=mmap.ACCESS_READ))
         self._numbers, self._ends = view.cast("Q")[:: page_bytes // 8], view.cast("H")[6 :: page_bytes // 2]
@@ -68,7 +71,7 @@ class LeafSizes:
         self._page_bytes = page_bytes
 
     def add_up(self, numbers: list[int]) -> int:
-        """Raises StorageDamaged if a page is not the leaf that was asked for, or states an impossible size."""
+        """Return the total key count of the given leaf pages. Raises StorageDamaged if a page header is invalid."""
         pick = itemgetter(*numbers, numbers[0])  # with a single number, it would return no tuple
         with suppress(IndexError):
             if [*pick(self._numbers)[:-1]] == numbers and all(
@@ -82,7 +85,10 @@ class LeafSizes:
 
 
 class Heads:
-    """One table of a snapshot. `table` is its row in LMDB's unnamed table; `read(size, offset)` reads the file."""
+    """Walks one table's B-tree directly in the data file, reading only the start of large values.
+
+    `table` is the table's row in LMDB's unnamed database; `read(size, offset)` reads the file.
+    """
 
     def __init__(self, table: bytes, read: Callable[[int, int], bytes], page_bytes: int, head_bytes: int) -> None:
         self._depth, self._root = _TABLE.unpack(table)
@@ -91,8 +97,10 @@ class Heads:
         self._head_bytes = head_bytes
 
     def rows(self, bound: bytes, reverse: bool) -> _Rows:
-        """Iterate from `bound` on, or backwards from below it, to the end of the table. Values that have pages of
-        their own are cut to `head_bytes`."""
+        """Iterate from `bound` on, or backwards from below it, to the end of the table.
+
+        Values in overflow pages are truncated to `head_bytes`.
+        """
         try:
             for page, nodes in self._leaves(self._root, self._depth, bound, reverse):
                 for node in nodes:
@@ -111,8 +119,10 @@ class Heads:
             raise _damaged(error) from error
 
     def count(self, start: bytes, end: bytes, add_up: _AddUp) -> Iterator[int]:
-        """Yield the numbers of keys in the parts of a range. `add_up` is like that of `LeafSizes`; where it returns
-        None, each leaf is read from the file."""
+        """Yield partial key counts that sum to the number of keys in [start, end).
+
+        `add_up` works like `LeafSizes.add_up`; if it returns None, each leaf is read from the file.
+        """
         try:
             if self._root != _NO_PAGE and start < end:
                 yield from self._count(self._root, self._depth, start, end, add_up)
@@ -122,7 +132,7 @@ class Heads:
     def _count(
         self, number: int, depth: int, start: bytes | None, end: bytes | None, add_up: _AddUp
     ) -> Iterator[int]:
-        """None stands for a bound that lies outside this page."""
+        """Yield partial key counts for the subtree at page `number`. A bound outside the subtree is None."""
         page, nodes = self._nodes(number, depth)
         first = 0 if start is None else _place(page, nodes, start, depth) - (depth > 1)
         nodes = nodes[first : None if end is None else _place(page, nodes, end, depth)]
@@ -161,8 +171,10 @@ class Heads:
             bound = None
 
     def _nodes(self, number: int, depth: int) -> tuple[bytes, tuple[int, ...]]:
-        """Return a leaf (at depth 1) or a branch, and the offsets of its nodes. A leaf that passed for a branch could
-        lead back to itself."""
+        """Read and validate a leaf (depth 1) or branch page; return it with its node offsets.
+
+        The page type is checked, because a leaf mistaken for a branch could cause a cycle.
+        """
         page = self._page(number, self._page_bytes)
         _number, flags, end, nodes_at = _PAGE.unpack_from(page)
         is_expected = 0 < depth <= _DEPTH_MAX and flags & _KINDS == (_LEAF if depth == 1 else _BRANCH)
@@ -178,7 +190,7 @@ class Heads:
 
 
 def _place(page: bytes, nodes: tuple[int, ...], bound: bytes, depth: int) -> int:
-    """Return how many nodes of a leaf lie before `bound`; of a branch, how many begin at or before it."""
+    """Binary-search a page: count the leaf nodes before `bound`, or the branch nodes at or before it."""
 
     def key_of(node: int) -> bytes:
         return page[node + _NODE.size : node + _NODE.size + _NODE.unpack_from(page, node)[2]]

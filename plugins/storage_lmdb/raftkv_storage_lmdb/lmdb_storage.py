@@ -45,7 +45,7 @@ __all__ = ["LmdbReader", "LmdbStorage"]
 
 
 class LmdbStorage(Storage):
-    """The writer's engine. The module's docstring describes the state after a crash."""
+    """The read-write LMDB storage engine of the node process. See the module docstring for crash guarantees."""
 
     key_bytes_max = LONG_TABLE_KEY_BYTES_MAX
     value_bytes_max = LARGE_ROW_BYTES_MAX
@@ -119,7 +119,10 @@ class LmdbStorage(Storage):
         return Space(pages.used * pages.size_bytes, free, held, limit, pages.end_bytes)
 
     def release_reserve(self) -> None:
-        """Free the reserve. Then commit once more, because LMDB only reuses pages freed by earlier commits."""
+        """Free the reserved disk space.
+
+        Then commit once more, because LMDB only reuses pages freed by earlier commits.
+        """
         with storage_errors("releasing the reserve"):
             self._reserve.release()
         with suppress(StorageFull):
@@ -133,7 +136,7 @@ class LmdbStorage(Storage):
             self._reserve.hold()
 
     def _growth_bytes(self, pages: Pages, for_others_bytes: int = 0) -> int:
-        """How much the file can grow, if `for_others_bytes` of the file system stay free."""
+        """Return how many bytes the data file can grow while leaving `for_others_bytes` of the file system free."""
         growth = max(0, free_bytes(self._directory) - for_others_bytes)
         limit = self._database.limit_bytes
         return growth if limit is None else min(growth, max(0, limit - pages.end_bytes))
@@ -167,7 +170,10 @@ class LmdbStorage(Storage):
         self._retired.clear()
 
     def _close_retired(self) -> None:
-        """Close old stores without readers. The writer does this, because freeing a large file takes time."""
+        """Close replaced environments that have no more readers.
+
+        The writer does this, because freeing a large file takes time.
+        """
         for database in self._retired:
             if not database.reads_open:
                 database.close()

@@ -1,12 +1,12 @@
-"""Stores keys that are too long for LMDB, in order, as a tree of their parts.
+"""Stores keys that exceed LMDB's length limit as a trie of key segments, preserving their order.
 
 A key shorter than `BRANCH_BYTES` is stored as it is. Of a longer one, the table holds a *branch*: the key's first
-`BRANCH_BYTES` bytes, with a *head* as its value. The rest of the key follows that head in a row of LMDB's unnamed
-table, and is split in the same way if it is still too long. So LMDB itself sorts each level, and a scan finds its
-start in a few steps, however many keys share a branch.
+`BRANCH_BYTES` bytes, with a hash, the *head*, as its value. The rest of the key follows that head in a row of LMDB's
+unnamed table, and is split in the same way if it is still too long. So LMDB itself sorts each level, and a scan finds
+its start in a few steps, however many keys share a branch.
 
 A head is a hash of all that precedes it, so reading one key needs no walk through the branches. It is as long as a
-note (`pieces.py`), so a scan of short keys needs no further test to tell that a row is plain.
+chunk pointer (`pieces.py`), so a scan of short keys needs no further test to tell that a row is plain.
 """
 
 from __future__ import annotations
@@ -24,17 +24,19 @@ if TYPE_CHECKING:
 __all__ = ["BRANCH_BYTES", "has_long_keys", "prune", "split", "walk"]
 
 BRANCH_BYTES: Final = 511
-"""The longest key that every version of LMDB takes. Exactly the stored keys of this length are branches."""
+"""The longest key that every version of LMDB accepts. Exactly the stored keys of this length are branches."""
 _HEADS: Final = b"\x01"
-"""Heads begin with this, as neither a piece nor a table's name does."""
+"""Prefix of the long-key rows in LMDB's unnamed table. No chunk key or table name starts with it."""
 _ABOVE_ALL_KEYS: Final = b"\xff" * (BRANCH_BYTES + 1)
 
 _Row = tuple[bytes, bytes]
 
 
 def split(table: str, key: bytes) -> tuple[list[_Row], bytes]:
-    """Return the branches that lead to a long key, and the key of its own row. The first branch is in its table, and
-    everything else in the unnamed one."""
+    """Split a long key into its trie branch rows and the key of its leaf row.
+
+    The first branch is stored in `table`, and all other rows in LMDB's unnamed table.
+    """
     branches = []
     above = table.encode() + b"\0"
     while len(key) >= BRANCH_BYTES:
@@ -46,13 +48,13 @@ def split(table: str, key: bytes) -> tuple[list[_Row], bytes]:
 
 
 def has_long_keys(txn: Transaction[bytes], head: bytes = _HEADS) -> bool:
-    """Return whether any key follows the head; by default, whether any table has a long key."""
+    """Return whether any long key is stored under the trie node `head`; by default, in any table."""
     with txn.cursor() as cursor:
         return cursor.set_range(head) and cursor.key().startswith(head)
 
 
 def prune(txn: Transaction[bytes], db: _Database, branches: list[_Row]) -> None:
-    """Remove those of a deleted key's branches that lead to no other key."""
+    """Remove the trie branches of a deleted long key that no other key uses."""
     for depth, (branch, head) in reversed([*enumerate(branches)]):
         if has_long_keys(txn, head):
             return
@@ -68,8 +70,10 @@ def walk(
     *,
     heads: Heads | None = None,
 ) -> Iterator[_Row]:
-    """Iterate over the rows with start <= key < end, with their whole keys. Values are whole too, unless `heads`
-    reads the table in place of the cursor."""
+    """Iterate over the rows in [start, end), reassembling long keys and chunked values.
+
+    With `heads`, that reader replaces the cursor, and large values are truncated.
+    """
     first = start[:BRANCH_BYTES]
     stop = _ABOVE_ALL_KEYS if end is None else end
     with txn.cursor(db) as cursor:
@@ -91,7 +95,7 @@ def walk(
 
 
 def _steps(cursor: Cursor[bytes], start: bytes, end: bytes, reverse: bool) -> Iterator[_Row]:
-    """Iterate from one bound to the end of the table."""
+    """Position the cursor and iterate forward from `start`, or backward from `end`, ignoring the other bound."""
     if not reverse:
         return cursor.iternext() if cursor.set_range(start) else iter(())
     there = cursor.set_range(end[:BRANCH_BYTES])

@@ -1,9 +1,9 @@
-"""Stores long rows in a file that cannot grow.
+"""Splits large values into page-sized chunks when the data file cannot grow.
 
 LMDB stores a row larger than a page in adjacent pages. A file that can grow always has some, but in one that cannot,
-the pages freed by deletes may all be scattered. There, such a row is split into pieces of one page each, so that any
-free page can be used. The pieces are in LMDB's unnamed table, next to the names of the others. In place of the row is
-a note that tells where they are.
+the pages freed by deletes may all be scattered. There, such a row is split into chunks of one page each, so that any
+free page can be used. The chunks are in LMDB's unnamed table, next to the names of the other tables. The row itself
+then holds a pointer to its chunks, called a *note*.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 __all__ = ["NOTE_BYTES", "cut", "has_pieces", "is_note", "pieces", "whole"]
 
 _MARK: Final = bytes.fromhex("3153f754d7d40a36d5ebb05191f20717")
-"""Random bytes that mark a note. A row that happens to look like a note is split, too, so there is no ambiguity."""
+"""Magic prefix of a chunk pointer. A value that happens to look like a pointer is chunked too, to avoid ambiguity."""
 _PLACE_BYTES: Final = 13
 NOTE_BYTES: Final = len(_MARK) + _PLACE_BYTES
 
@@ -27,7 +27,9 @@ def is_note(value: bytes) -> bool:
 
 
 def cut(value: bytes, commit: int, number: int, piece_bytes: int) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-    """Split a row. Returns the note and the rows of the pieces, whose keys begin with 0, as no table's name does.
+    """Split a large value into chunks; return the pointer to store in its place, and the chunk rows.
+
+    Chunk keys start with a zero byte, which no table name does.
 
     commit, number: this is the `number`th row that the transaction `commit` splits.
     """
@@ -37,7 +39,7 @@ def cut(value: bytes, commit: int, number: int, piece_bytes: int) -> tuple[bytes
 
 
 def pieces(txn: Transaction[bytes], note: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the rows that `cut` made."""
+    """Yield the chunk rows of a large value in order, given its pointer `note`."""
     place = note[len(_MARK) :]
     with txn.cursor() as cursor:
         if cursor.set_range(place):
@@ -53,5 +55,5 @@ def has_pieces(txn: Transaction[bytes]) -> bool:
 
 
 def whole(txn: Transaction[bytes], value: bytes) -> bytes:
-    """Return `value`, or the row that it is a note for."""
+    """Reassemble the value if `value` is a chunk pointer; otherwise return it unchanged."""
     return b"".join(piece for _key, piece in pieces(txn, value)) if is_note(value) else value

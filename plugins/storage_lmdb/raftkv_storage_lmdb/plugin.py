@@ -25,7 +25,7 @@ __all__ = ["LmdbSettings"]
 class LmdbSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     """The settings in `[storage.lmdb]`. Sizes are in bytes.
 
-    With any settings, a crash cannot damage the store: LMDB runs with sync on, and never with a writable map.
+    With any settings, a crash cannot corrupt the store: LMDB runs with sync on, and never with a writable map.
     """
 
     map_size: Annotated[
@@ -73,8 +73,10 @@ class LmdbSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True
 
 
 def _capabilities(settings: LmdbSettings) -> frozenset[StorageCapability]:
-    """The same for all settings: `metasync` only changes when a commit becomes durable, not what `sync`
-    guarantees."""
+    """Return LMDB's capabilities, which do not depend on the settings.
+
+    `metasync` only changes when a commit becomes durable, not what `sync` guarantees.
+    """
     del settings
     return frozenset({"durable", "shared_readers"})
 

@@ -1,4 +1,4 @@
-"""Lets the system read ahead in the data file only while reads are long.
+"""Enables kernel read-ahead on the data file only during long scans and reads of large values.
 
 When a page of a map is not in memory, Linux reads the device's whole window around it, often 512 KiB. Scans and large
 values need that. A get of a small row needs a few pages, and in a store larger than memory the rest pushes useful
@@ -20,7 +20,7 @@ __all__ = ["LARGE_VALUE_BYTES", "LONG_SCAN_ROWS", "ReadAhead"]
 LONG_SCAN_ROWS: Final = 64
 LARGE_VALUE_BYTES: Final = 64 << 10
 HOLD_S: Final = 1.0
-"""How long reading ahead stays on after a long read."""
+"""Seconds for which read-ahead stays on after a long read."""
 
 _MADV_NORMAL, _MADV_RANDOM = 0, 1
 if IS_LINUX:
@@ -29,17 +29,19 @@ if IS_LINUX:
 
 
 class ReadAhead:
-    """The advice for one map of `file`; make a new one when the map moves. It affects only speed: if the map cannot
-    be found, the system keeps reading ahead."""
+    """Toggles kernel read-ahead (`madvise`) for the memory map of `file`.
+
+    Create a new instance after a remap. Only speed is affected: if the map cannot be found, read-ahead stays on.
+    """
 
     def __init__(self, file: Path) -> None:
         self._spans = _find_maps(file) if IS_LINUX else []
         self.until_s = 0.0
-        """When reading ahead may end; 0 while it is off."""
+        """Monotonic time at which read-ahead may be turned off; 0 while it is off."""
         self._advise(_MADV_RANDOM)
 
     def begin(self) -> None:
-        """Read ahead for the next `HOLD_S`."""
+        """Enable read-ahead for the next `HOLD_S` seconds."""
         was_on, self.until_s = self.until_s, time.monotonic() + HOLD_S
         if not was_on:
             self._advise(_MADV_NORMAL)
@@ -55,7 +57,7 @@ class ReadAhead:
 
 
 def _find_maps(file: Path) -> list[tuple[int, int]]:
-    """Return where this process has mapped `file`. py-lmdb does not tell."""
+    """Return the address ranges at which this process has mapped `file`; py-lmdb does not expose them."""
     spans = []
     with suppress(OSError):
         name = b" " + bytes(file.resolve())

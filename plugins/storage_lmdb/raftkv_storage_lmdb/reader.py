@@ -29,7 +29,7 @@ parent's."""
 
 
 class LmdbReader(StorageReader):
-    """Reads one generation of the store, `generation`, which never changes.
+    """Read-only access to the store from a worker process. It stays on one `generation`, even after a restore.
 
     It only writes to its slots in LMDB's table of readers (`lock.mdb`).
     """

@@ -1,10 +1,10 @@
-"""Measures how full the store is, and keeps a reserve.
+"""Measures how full the store is, and keeps disk space in reserve.
 
-LMDB never returns pages to the file system, but reuses them. So the remaining room is the free pages in the file,
+LMDB never returns pages to the file system, but reuses them. So the remaining capacity is the free pages in the file,
 plus what the file can grow by, up to its size limit or the free space of the file system. Only new pages at the end
 of the file are sure to be adjacent, see `pieces`.
 
-The reserve is for acknowledged commands that are not stored yet when the room is used up. It has two parts: a
+The reserve is for acknowledged commands that are not stored yet when the space is used up. It has two parts: a
 preallocated file, so that other users of the file system cannot take the space; and the rule that puts are refused
 (`StorageFull`) while less than the reserve is free, so that deletes still find pages to write to. `release` frees
 both.
@@ -38,7 +38,7 @@ _PAGE_NUMBER_BYTES: Final = 8
 
 @dataclass(slots=True)
 class Room:
-    """The room left for a write transaction, which reduces it with each write."""
+    """The space budget of a write transaction, reduced by each write."""
 
     put_bytes: int | None
     """Bytes that puts may use; None: no limit."""
@@ -49,8 +49,10 @@ class Room:
 
 
 class Pages(NamedTuple):
-    """The pages of a snapshot: `end` in the file, of which `used` hold rows. The rest is free, or in use by old
-    snapshots."""
+    """Page counts of a snapshot: the file has `end` pages, of which `used` hold rows.
+
+    The rest are free, or held by old snapshots.
+    """
 
     size_bytes: int
     end: int
@@ -71,8 +73,11 @@ class Pages(NamedTuple):
         return self.free * self.size_bytes
 
     def room(self, put_bytes: int | None, growth_bytes: int) -> Room:
-        """Calculate the room for a write. Part of the growth is kept for LMDB's list of the pages that a commit
-        frees, which also needs adjacent pages: at most, it lists all pages."""
+        """Calculate the space budget of a write transaction.
+
+        Part of the growth is kept for LMDB's list of the pages that a commit frees, which also needs adjacent pages:
+        at most, it lists all pages.
+        """
         return Room(put_bytes, growth_bytes - self.end * _PAGE_NUMBER_BYTES, self.size_bytes - _PAGE_HEADER_BYTES)
 
 
@@ -91,7 +96,7 @@ def measure(env: lmdb.Environment, txn: lmdb.Transaction[Any], tables: Iterable[
 
 
 class Reserve:
-    """The preallocated file. With a size of 0 bytes, there is none."""
+    """A preallocated file that reserves disk space for emergencies. A size of 0 disables it."""
 
     def __init__(self, path: Path, size_bytes: int) -> None:
         self._path = path
@@ -99,7 +104,7 @@ class Reserve:
         self.held = self._is_whole()
 
     def hold(self) -> None:
-        """Allocate the file, if the same amount stays free for everything else."""
+        """Allocate the reserve file, unless that would take more than half of the free disk space."""
         if self.held or not self.size_bytes:
             return
         if free_bytes(self._path.parent) < 2 * self.size_bytes:
@@ -119,8 +124,10 @@ class Reserve:
         self.held = False
 
     def _is_whole(self) -> bool:
-        """Whether the file is complete. One of another size is from other settings or an interrupted allocation, and
-        is removed."""
+        """Return whether the reserve file is fully allocated.
+
+        A file of another size is from other settings or an interrupted allocation, and is removed.
+        """
         try:
             found = self._path.stat()
         except FileNotFoundError:

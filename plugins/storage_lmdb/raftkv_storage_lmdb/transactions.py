@@ -39,13 +39,13 @@ _ROW_COST_BYTES: Final = 16
 """Size of a node header and its slot in the page."""
 
 _UNREAD_BYTES_MIN: Final = 8 << 10
-"""Smaller values cost less to read than to leave out."""
+"""Values up to this size are cheaper to read in full than to skip."""
 
 _Rows = Iterator[tuple[bytes, bytes]]
 
 
 class Owner(Protocol):
-    """The part of the store that a transaction uses."""
+    """The part of `Database` that its transactions use."""
 
     lock: Lock
     reads: set[LmdbRead]
@@ -67,7 +67,7 @@ class Owner(Protocol):
 
 
 class _Scanned(ReadTransaction):
-    """The common part of both transactions. Each has its own `_scan`."""
+    """Base class of the read and write transactions: implements `scan` on top of their `_scan`."""
 
     __slots__ = ()
     _tables: Tables
@@ -89,8 +89,11 @@ class _Scanned(ReadTransaction):
 
 
 class LmdbRead(_Scanned):
-    """A snapshot. When the map grows, the store may replace its LMDB transaction by a new one of the same commit. A
-    call that fails for that reason is repeated."""
+    """A read transaction on a consistent snapshot.
+
+    When the map grows, the store may replace its LMDB transaction by a new one of the same commit. A call that fails
+    for that reason is repeated.
+    """
 
     __slots__ = ("_owner", "_tables", "ended", "txn")
 
@@ -99,7 +102,7 @@ class LmdbRead(_Scanned):
         self._tables = tables
         self.txn = txn
         self.ended = ""
-        """The reason why it has ended; empty while it is open."""
+        """Why the transaction is no longer usable; empty while it is open."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
         db = self._tables[table]
@@ -143,8 +146,11 @@ class LmdbRead(_Scanned):
         return super().scan_keys(table, start, end, limit) if has_branch else keys
 
     def count_keys(self, table: str, start: bytes, end: bytes) -> Iterator[int]:
-        """Add up what the leaves state, unless the range is short. A long key is no row of its table, and on Windows
-        a second map would keep the file from growing."""
+        """Count keys from the leaf page headers, or with a cursor if the range is short.
+
+        The cursor is also used if the store has long keys, which are not rows of their table, and outside Linux: on
+        Windows a second map would keep the file from growing.
+        """
         if len(keys := self.scan_keys(table, start, end, LONG_SCAN_ROWS)) < LONG_SCAN_ROWS:
             return iter([len(keys)])
         heads = self._owner.heads(self, table, 0) if IS_LINUX and not self._has_long_keys() else None
@@ -161,13 +167,17 @@ class LmdbRead(_Scanned):
             return self._has_long_keys()
 
     def scan_heads(self, table: str, start: bytes, end: bytes, head_bytes: int, *, reverse: bool = False) -> _Rows:
-        """Use the cursor up to the first large value: for small rows it is twice as quick as `Heads`."""
+        """Scan a range without loading large values in full.
+
+        Uses the cursor up to the first large value, because for small rows it is twice as fast as `Heads`.
+        """
         db = self._tables[table]
         for row in self._scan(db, start, end, reverse):
             yield row
             if len(row[1]) > _UNREAD_BYTES_MIN:
                 start, end = (start, row[0]) if reverse else (row[0] + b"\x00", end)
-                heads = self._owner.heads(self, table, max(head_bytes, NOTE_BYTES + 1))  # so that none is a note
+                # so that no truncated value looks like a chunk pointer
+                heads = self._owner.heads(self, table, max(head_bytes, NOTE_BYTES + 1))
                 yield from self._scan(db, start, end, reverse, heads)
                 return
 
@@ -212,7 +222,7 @@ class LmdbRead(_Scanned):
             raise StorageError(f"lmdb: this read transaction {self.ended}; begin a new one")
 
     def _check(self, txn: Transaction[bytes], error: lmdb.Error) -> None:
-        """Return if the call can be repeated. Otherwise raises StorageError."""
+        """Raise `error` as a StorageError, unless a map resize renewed the transaction for a retry."""
         if not self._owner.renewed(self, txn):
             self.check_open()
             raise to_storage_error(error, "reading") from error
@@ -233,11 +243,11 @@ class LmdbWrite(_Scanned, WriteTransaction):
         self._broken: StorageError | None = None
         self._written: list[Callable[[], Any]] = []
         self._notes = 0
-        """The number of rows that it has split into pieces."""
+        """The number of values that this transaction has split into chunks."""
         self._has_notes = has_pieces(txn)
 
     def _live(self) -> Transaction[bytes]:
-        """LMDB's transaction. Raises StorageError if this one has ended."""
+        """Return the underlying LMDB transaction. Raises StorageError after commit or close."""
         if self._txn is None:
             raise StorageError("lmdb: this write transaction has ended; begin a new one")
         return self._txn
@@ -381,10 +391,10 @@ class LmdbWrite(_Scanned, WriteTransaction):
         self._write(lambda: prune(self._live(), self._tables[table], branches))
         return True
 
-    # ---------------------------------------------------------------- rows in pieces
+    # ---------------------------------------------------------------- chunked values
 
     def _put_values(self, db: _Database | None, rows: list[tuple[bytes, bytes]], sizes: list[int]) -> None:
-        """Put rows in place of older ones and their pieces. `sizes` has the size of each value."""
+        """Write rows, deleting the chunks of any values they replace. `sizes` has the size of each value."""
         if self._has_notes:
             self._delete_pieces(db, [key for key, _value in rows])
         if NOTE_BYTES in sizes or max(sizes, default=0) > self._room.piece_bytes:
@@ -392,7 +402,7 @@ class LmdbWrite(_Scanned, WriteTransaction):
         self._put(db, rows)
 
     def _split_long_rows(self, rows: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """Split the rows that do not fit, and replace them by notes: see `pieces`."""
+        """Chunk the large values for which the file cannot grow, and return the rows with pointers in their place."""
         fitting = []
         for key, value in dict(rows).items():
             fits = len(value) <= self._room.piece_bytes
