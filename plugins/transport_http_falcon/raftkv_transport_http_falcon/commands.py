@@ -1,4 +1,4 @@
-"""The commands that this plugin registers: those of `raftkv_client.cli`, which all ask a node over HTTP.
+"""The CLI commands that this plugin registers: those of `raftkv_client.cli`, which all call a node over HTTP.
 
 When one is run, `raftkv` reads them from here, so that it imports nothing else.
 """

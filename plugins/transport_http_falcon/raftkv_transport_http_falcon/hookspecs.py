@@ -26,16 +26,22 @@ _FOLDER: Final = re.compile(r"(/[\w.~-]+)+/", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class HttpRoute:
-    """A path on the clients' listener. The same tokens and limits apply as to all others."""
+    """A route that a plugin adds to the client listener. The usual authentication and limits apply."""
 
     path: str
     """`/visits`, or `/visits/{page}`: then the rest of the path is passed as the argument `page`, as bytes."""
     load: str
-    """`package.module:Class`: a Falcon resource, created with the `Store` once that is connected. Its methods
-    `on_get`, `on_post` and so on answer requests. `/openapi.json` shows the first line of their docstrings."""
+    """`package.module:Class`: a Falcon resource, created with the `Store` once that is connected.
+
+    Its methods `on_get`, `on_post` and so on handle requests. `/openapi.json` shows the first line of their
+    docstrings.
+    """
     right: Literal["admin", "metrics", "any"] = "admin"
-    """The right that a caller needs; `any` admits every user. The resource's own `Store` checks no rights, so a route
-    for other callers than admins should use `req.store`, which is limited to the caller's."""
+    """The permission that a caller needs; `any` admits every user.
+
+    The resource's own `Store` checks no permissions, so a route for other callers than admins should use `req.store`,
+    which is limited to the caller's.
+    """
 
     def __post_init__(self) -> None:
         """Raises ValueError for an invalid path or right."""
@@ -49,20 +55,23 @@ class HttpRoute:
 
 @dataclass(frozen=True, slots=True)
 class HttpFiles:
-    """Pages for browsers on the clients' listener. Everybody gets them without a token, and they reach no store: a
-    page asks the API, with the token of its user.
+    """Static web pages that a plugin serves on the client listener.
+
+    They need no token and have no store access: a page calls the API with its user's token.
 
     They may load scripts, styles, images and fonts from the listener, and nothing inline. No other page may frame
     them, and their scripts cannot turn text into markup (`innerHTML`).
     """
 
     path: str
-    """`/guide/`. It shows `index.html`, and `/guide` leads to it."""
+    """The URL path, such as `/guide/`, which serves `index.html`. `/guide` redirects to it."""
     folder: Path
-    """Read when a worker starts, with its subfolders. Only files that end in `.html`, `.css`, `.js`, `.json`, `.svg`,
-    `.png` or `.woff2` are served."""
+    """The directory to serve, read recursively when a worker starts.
+
+    Only files that end in `.html`, `.css`, `.js`, `.json`, `.svg`, `.png` or `.woff2` are served.
+    """
     is_home: bool = False
-    """Whether a browser that asks for `/` is led here. If several plugins ask for that, the first gets it."""
+    """Whether browsers are redirected here from `/`. If several plugins set this, the first wins."""
 
     def __post_init__(self) -> None:
         """Raises ValueError for an invalid path."""

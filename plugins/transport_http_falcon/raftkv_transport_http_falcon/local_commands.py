@@ -1,6 +1,6 @@
-"""The client's commands that have parts which need the server: `--config`, and the descriptions of settings.
+"""Wraps the client's CLI commands that need server code: for `--config`, and for the descriptions of settings.
 
-They find these in their context, and import nothing of the server.
+The commands receive these helpers through their click context, so the client imports nothing from the server.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def _load(name: str) -> Any:
 
 
 def _run_locally(path: Path, call: Callable[[Store], Awaitable[T]]) -> T:
-    """Run a call on the store of the local node with this configuration."""
+    """Connect to the local node whose configuration file is `path`, and run `call` on its store."""
     import asyncio  # noqa: PLC0415 - slow to import, like the next three
 
     from raftkv_core.config import load_config  # noqa: PLC0415
@@ -49,7 +49,7 @@ def _administer(path: Path, call: Callable[[Administration], Awaitable[dict[str,
 
 
 def _survey(path: Path, *, scrub: bool = False) -> tuple[str, dict[str, Any], list[Any]]:
-    """Return the local node's id, all statuses, and the members. With `scrub`, begin a scrub first."""
+    """Return the local node's id, all statuses, and the members. With `scrub`, start an integrity scan first."""
     import msgspec  # noqa: PLC0415 - slow to import
 
     async def ask(store: Store) -> tuple[str, dict[str, Any], list[Any]]:
@@ -68,7 +68,7 @@ def _descriptions() -> dict[str, str]:
 
 
 def _with_object(name: str, given: Callable[..., Any]) -> Any:
-    """Return a command or group of the client whose context has this object."""
+    """Load the client's CLI command or group `name`, with `given` as its click context object."""
     command = _load(name)
     if isinstance(command, typer.Typer):
         group = typer.main.get_group(command)

@@ -1,4 +1,4 @@
-"""Counts requests in every worker, and lets any worker show the counts of all.
+"""HTTP request metrics, which each worker records and any worker can export in total.
 
 The counters are in shared memory that gunicorn's master creates before it forks, one array of numbers per worker.
 When a worker is replaced, its successor takes over the array, so the counters continue. prometheus-client's own
@@ -21,7 +21,7 @@ BUCKETS_S: Final = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.1
 _CLASSES: Final = 6
 """Counters of responses by status class, 1xx to 5xx; index 0 is for any other status."""
 _PER_ROUTE: Final = _CLASSES + len(BUCKETS_S) + 2
-"""After them: the histogram's buckets, one for larger values, and the sum in microseconds."""
+"""Counters per route: status classes, histogram buckets, an overflow bucket, and the latency sum in microseconds."""
 _FIXED: Final = 2
 _CONNECTIONS, _REFUSED = range(_FIXED)
 
@@ -38,7 +38,7 @@ class Counters:
         self._rows = SharedRows(size, len(self._owners))
 
     def acquire(self, worker: int) -> int:
-        """Assign an array to a new worker and return its number. Called in the master before it forks."""
+        """Assign a counter array to a new worker and return its number. Called in the master before it forks."""
         try:
             slot = self._owners.index(None)
         except ValueError:  # a signal to gunicorn added more workers than planned: they share arrays
@@ -47,7 +47,7 @@ class Counters:
         return slot
 
     def release(self, slot: int) -> None:
-        """Free the array of a worker that has ended. Called in the master."""
+        """Free the counter array of a worker that has exited. Called in gunicorn's master."""
         self._owners[slot] = None
         self._rows.of(slot)[_CONNECTIONS] = 0
 
@@ -86,7 +86,7 @@ class WorkerMetrics:
 
 
 def _requests(counters: Counters) -> Iterator[Any]:
-    from prometheus_client.metrics_core import (  # noqa: PLC0415 - most workers never show metrics
+    from prometheus_client.metrics_core import (  # noqa: PLC0415 - most workers never export metrics
         CounterMetricFamily,
         GaugeMetricFamily,
         HistogramMetricFamily,
@@ -127,6 +127,8 @@ def _cumulative(counts: Sequence[int]) -> list[tuple[str, float]]:
 def exposition(
     counters: Counters, status: Mapping[str, Any] | None, accept: str, further: Sequence[Any] = ()
 ) -> tuple[str, bytes]:
-    """Return the content type and the body, in the format that `accept` prefers. `status`: None if the node is
-    down. `further`: more families of metrics."""
+    """Render the Prometheus metrics as (content type, body), in the format that `accept` prefers.
+
+    `status`: None if the node is down. `further`: more families of metrics.
+    """
     return encode_metrics([*_requests(counters), *node_metrics(status), *further], accept)

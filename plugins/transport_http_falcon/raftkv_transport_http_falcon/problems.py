@@ -29,7 +29,7 @@ _RETRY_AFTER_S: Final = "1"
 
 
 class Problem(Exception):
-    """A failed request, as reported to the client."""
+    """An HTTP error, sent to the client as an RFC 9457 problem document."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ _TITLES: Final = {
     416: "Range Not Satisfiable",
     422: "Unprocessable Content",
 }
-"""Titles of RFC 9110. Before 3.13, Python had others, and answers must not depend on a node's Python version."""
+"""Titles of RFC 9110. Before 3.13, Python had others, and responses must not depend on a node's Python version."""
 
 
 def title_of(status: int) -> str:
@@ -124,7 +124,7 @@ _STATUS_OF: Final[tuple[tuple[type[RequestError], int], ...]] = (
 
 
 def from_error(error: RequestError) -> Problem:
-    """Convert an error of the store."""
+    """Convert a store error to a `Problem` with the matching HTTP status."""
     status = _STATUS_OF_CODE.get(error.code) or next(
         (number for kind, number in _STATUS_OF if isinstance(error, kind)), 500
     )

@@ -1,1 +1,1 @@
-"""The routes of the API: they read requests, execute them and encode the answers."""
+"""The HTTP API's route handlers, which parse requests, execute them and encode the responses."""

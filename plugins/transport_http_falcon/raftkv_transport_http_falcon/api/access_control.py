@@ -1,6 +1,6 @@
 """Access control of a listener: credentials, the Host header, and requests that browsers send for other sites.
 
-    store = access_control.admit(fields, scope, "write", changes=True)      # limited to the caller's rights
+    store = access_control.admit(fields, scope, "write", changes=True)      # limited to the caller's permissions
 
 - If the listener has a token file or `access = "names"`, every request except health checks needs a token
   (`Authorization: Bearer …`) or a client certificate whose subject belongs to a user.
@@ -30,7 +30,7 @@ _CACHED_HOSTS_MAX: Final = 1_000
 
 
 class AccessControl:
-    """The access rules of one listener."""
+    """Authenticates and authorizes the requests of one HTTP listener."""
 
     def __init__(self, bind: str, authenticator: Authenticator, *, hosts: Collection[str] = ()) -> None:
         """`hosts`: names allowed in Host, in addition to addresses, `localhost` and this machine's name."""
@@ -42,8 +42,9 @@ class AccessControl:
         self._good_hosts: set[bytes] = set()
 
     def admit(self, fields: Mapping[bytes, bytes], scope: Scope, right: Right, changes: bool) -> LimitedStore | None:
-        """Return the caller's store, which checks its rights on keys; None if the route needs no credential.
-        `changes`: whether the request may change something.
+        """Authenticate a request, and return a store restricted to the caller's permissions.
+
+        Returns None if the route needs no credential. `changes`: whether the request may modify state.
 
         Raises Problem 403 or 421, Unauthorized, Forbidden, or Unavailable if the node cannot confirm its users.
         """

@@ -4,10 +4,10 @@
     async def on_get(self, req, resp):
         limit = req.query().number("limit")
 
-The description is the only source for the parameters that `req.query()` accepts, the right that the router demands,
-`/openapi.json`, and the table of routes in the built site. For a new route, write its handler and add its path to
-`serving/routes.py` and to the overview in docs/reference/http-api.md; new parameters go into `parameters`, new
-documents into `schemas`.
+The description is the only source for the parameters that `req.query()` accepts, the permission that the router
+requires, `/openapi.json`, and the table of routes in the built site. For a new route, write its handler and add its
+path to `serving/routes.py` and to the overview in docs/reference/http-api.md; new parameters go into `parameters`,
+new documents into `schemas`.
 
 Texts are Markdown. Links are relative to docs/reference/http-api.md.
 """
@@ -46,13 +46,15 @@ Responder = Callable[..., Awaitable[None]]
 ResponderT = TypeVar("ResponderT", bound=Responder)
 
 Right = Literal["open", "any", "metrics", "backup", "read", "write", "admin"]
-"""The right that a caller needs. `open`: not even a token; `any`: a valid token, whatever its rights. For `read` and
-`write`, `req.store` checks each key; the router checks the others.
+"""The permission that a route requires.
+
+`open`: not even a token; `any`: a valid token, whatever its permissions. For `read` and `write`, `req.store` checks
+each key; the router checks the others.
 """
 
 
 class Answer(NamedTuple):
-    """A possible answer. `content`: the type of the document for each media type, or None for any bytes."""
+    """One possible response of a route. `content` maps each media type to its schema, or to None for raw bytes."""
 
     status: int
     content: Mapping[str, Any]
@@ -61,7 +63,7 @@ class Answer(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Operation:
-    """Describes a handler. Use it as the handler's decorator."""
+    """Decorator that declares a handler's summary, required permission, parameters and responses."""
 
     what: str
     right: Right
@@ -70,9 +72,9 @@ class Operation:
     """Names from `PARAMETERS`."""
     body: Mapping[str, Any] | None = None
     errors: frozenset[int] = frozenset()
-    """Statuses of problem documents, in addition to `ANY_REQUEST`."""
+    """The route's HTTP error statuses, in addition to `ANY_REQUEST`."""
     changes: bool = False
-    """Whether it may change something, even if its method is GET."""
+    """Whether the request may modify state, even if its method is GET."""
 
     def __call__(self, responder: ResponderT) -> ResponderT:
         vars(responder)["operation"] = self
@@ -84,13 +86,13 @@ class Operation:
 
 
 def operation_of(responder: Responder) -> Operation:
-    """Return the description of a handler. Raises AttributeError if it has none."""
+    """Return the `Operation` that a handler was decorated with. Raises AttributeError if there is none."""
     return cast("Operation", cast("Any", responder).operation)
 
 
 NO_CONTENT: Final = Answer(204, {})
 READ_HEADERS: Final = ("Raftkv-Revision", "Raftkv-Level")
-"""The headers of the answer to a read."""
+"""The response headers of a read."""
 CONDITIONS: Final = ("If-Match", "If-None-Match")
 ANY_REQUEST: Final = frozenset({400, 401, 403, 408, 413, 417, 421, 429, 431, 500, 501, 503, 505})
 """Statuses that any request may get, from the connection or the node."""
@@ -99,19 +101,19 @@ _WRITING: Final = frozenset({404, 406, 409, 415, 422, 504, 507})
 
 
 def document(shape: Any, *headers: str, status: int = 200) -> Answer:
-    """An answer in JSON or msgpack."""
+    """Declare a JSON or msgpack response with the schema `shape`."""
     return Answer(status, {JSON: shape, MSGPACK: None}, headers)
 
 
 def text(status: int = 200, *headers: str) -> Answer:
-    """An answer in plain text."""
+    """Declare a plain-text response."""
     return Answer(status, {TEXT: None}, headers)
 
 
 def reads(
     what: str, answers: Answer | list[Answer], *parameters: str, errors: Iterable[int] = (), right: Right = "read"
 ) -> Operation:
-    """Describe a read of stored data. `errors`: in addition to those of every read."""
+    """Return the decorator for a handler that reads stored data. `errors` adds to the usual error statuses."""
     each = tuple(answers) if isinstance(answers, list) else (answers,)
     return Operation(what, right, each, parameters, errors=_READING.union(errors))
 
@@ -124,22 +126,22 @@ def writes(
     errors: Iterable[int] = (),
     right: Right = "write",
 ) -> Operation:
-    """Describe a change. `errors`: in addition to those of every write."""
+    """Return the decorator for a handler that writes. `errors` adds to the usual error statuses."""
     return Operation(what, right, (answer,), parameters, body, _WRITING.union(errors), changes=True)
 
 
 def manages(what: str, *parameters: str) -> Operation:
-    """Describe a change of the cluster."""
+    """Return the decorator for an admin-only handler that changes membership or leadership."""
     return writes(what, NO_CONTENT, *parameters, "timeout_s.long", right="admin")
 
 
 def reports(what: str, *answers: Answer, right: Right) -> Operation:
-    """Describe a GET of information on the node or its cluster."""
+    """Return the decorator for a GET handler that returns information about the node or cluster."""
     return Operation(what, right, answers, errors=frozenset({406} if MSGPACK in answers[0].content else ()))
 
 
 def with_description(responder: ResponderT, **changed: Any) -> ResponderT:
-    """Return a handler for a subclass that does the same as `responder`, with `changed` fields in its description."""
+    """Wrap `responder` for reuse in a subclass, overriding the `changed` fields of its `Operation`."""
 
     async def respond(*arguments: Any, **parameters: Any) -> None:
         await responder(*arguments, **parameters)

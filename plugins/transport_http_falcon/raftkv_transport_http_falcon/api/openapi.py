@@ -49,7 +49,7 @@ class ManagementOpenapiResource(OpenapiResource):
 
 
 def document(listener: str, served: Mapping[str, Mapping[str, Operation]]) -> dict[str, Any]:
-    """Describe the API of one listener. `served`: its operations by path and method."""
+    """Build the OpenAPI document of one listener. `served`: its operations by path and method."""
     operations = [operation for methods in served.values() for operation in methods.values()]
     paths = {
         path: {method.lower(): _described(path, method, operation) for method, operation in methods.items()}
@@ -125,7 +125,10 @@ def _answer(answer: Answer, method: str) -> dict[str, Any]:
 
 
 def _content(content: Mapping[str, Any]) -> dict[str, Any]:
-    """Client generators drop a body that has no schema, or no concrete media type."""
+    """Build an OpenAPI `content` object with a schema for every media type.
+
+    Client generators drop a body that has no schema, or no concrete media type.
+    """
     return {
         name: {"schema": _raw_schema(name) if shape is None else _schema(shape)} for name, shape in content.items()
     }

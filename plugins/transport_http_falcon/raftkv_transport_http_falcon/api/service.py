@@ -17,22 +17,24 @@ __all__ = ["Resource", "Service"]
 
 @dataclass
 class Service:
-    """The worker's shared state, for both listeners."""
+    """Configuration, metrics and store connection shared by all request handlers of a worker."""
 
     config: Config
     settings: HttpSettings
     counters: Counters
     node: Store = field(init=False)
-    """The store without any checks, for health checks and plugins; set when the application starts. Handlers use
-    `req.store`, which is limited to the caller's rights."""
+    """The store without any checks, for health checks and plugins; set when the application starts.
+
+    Handlers use `req.store`, which is limited to the caller's permissions.
+    """
     authenticator: Authenticator = field(init=False)
-    """That of the clients' listener."""
+    """The authenticator of the client listener."""
     paths: dict[str, dict[str, Mapping[str, Operation]]] = field(default_factory=dict)
     """The operations that are served, by listener, path and method. The routers fill it."""
 
 
 class Resource:
-    """Answers the requests of a path, with one method for each HTTP method, such as `on_get(req, resp)`."""
+    """Base class of route handlers, with one responder per HTTP method, such as `on_get(req, resp)`."""
 
     def __init__(self, service: Service) -> None:
         self._service = service

@@ -1,1 +1,1 @@
-"""An asyncio protocol that reads requests, writes answers and enforces every limit."""
+"""An asyncio protocol that reads requests, writes responses and enforces every limit."""

@@ -1,4 +1,4 @@
-"""A client connection: passes requests from its reader to the application, and sends the answers in order.
+"""A client connection: passes requests from its reader to the application, and sends the responses in order.
 
 uvicorn's own protocol has no limits on headers, bodies or time, and costs twice as much per request (20 µs against
 10 µs), so this one uses asyncio directly.
@@ -64,8 +64,10 @@ IDLE, READY, DISCARDING = Phase.IDLE, Phase.READY, Phase.DISCARDING
 
 
 class ServerConnection(asyncio.Protocol):
-    """Handles one request at a time. Pipelined requests wait in a queue. Meanwhile, and while the client leaves
-    answers unread, the connection reads nothing more."""
+    """One HTTP/1.1 client connection, which handles one request at a time.
+
+    Pipelined requests are queued. Reading pauses while requests are queued or the client leaves responses unread.
+    """
 
     __slots__ = (
         "_application",
@@ -89,7 +91,7 @@ class ServerConnection(asyncio.Protocol):
     )
 
     def __init__(self, shared: WorkerState, loop: asyncio.AbstractEventLoop, is_stale: bool = False) -> None:
-        """`is_stale`: see `Acceptor`."""
+        """With `is_stale`, the connection waited so long for `accept` that its writes are rejected."""
         self.shared = shared
         self.loop = loop
         self.is_lost = False
@@ -110,7 +112,7 @@ class ServerConnection(asyncio.Protocol):
         self._input = Input(self.transport, self.data_received)
         self.output = Output(self.transport, self.shared.unread, self._drop)
         self.write: Callable[[bytes], None] = self.output.write if self._is_tls else self.transport.write
-        """Sends an answer, or the beginning or end of a stream."""
+        """Sends a response, or the beginning or end of a stream."""
         server = transport.get_extra_info("sockname")
         self._application: Application = self.shared.application_at(server)
         client = (transport.get_extra_info("peername") or ())[:2]  # missing if the connection was reset meanwhile
@@ -167,9 +169,11 @@ class ServerConnection(asyncio.Protocol):
             self._refuse(problem)
 
     def eof_received(self) -> bool:
-        """Handle a half-closed connection. The client may still wait for the answer, or may be gone, which looks the
-        same. If it waits for a lock, it counts as gone, because otherwise a lock could be granted that nobody
-        releases."""
+        """Handle a half-closed connection.
+
+        The client may still wait for the response, or may be gone, which looks the same. If it waits for a lock, it
+        counts as gone, because otherwise a lock could be granted that no client releases.
+        """
         exchange = self._exchange
         if exchange is None or exchange.is_endless or self._is_tls or LONG_POLL in exchange.scope:
             return False
@@ -209,7 +213,7 @@ class ServerConnection(asyncio.Protocol):
     # called by the reader
 
     def send_continue(self) -> None:
-        if self._exchange is None:  # otherwise it would end up in the middle of an answer
+        if self._exchange is None:  # otherwise it would end up in the middle of a response
             self.write(_CONTINUE)
 
     def admit(self, scope: Scope) -> bool:
@@ -225,7 +229,7 @@ class ServerConnection(asyncio.Protocol):
         return is_read
 
     def _admit_again(self, scope: Scope, _answered: object) -> None:
-        """Free the room of a body that is still arriving, if the sign-in has refused its token."""
+        """Recheck a request after asynchronous authentication, and drop its partial body if it is rejected."""
         if self._reader.phase == Phase.BODY and BODY not in scope:
             try:
                 self.admit(scope)
@@ -235,7 +239,7 @@ class ServerConnection(asyncio.Protocol):
                 self._refuse(scope[REFUSAL])
 
     def _count_body_bytes(self, other: ServerConnection) -> int:
-        """The new body does not count, so each name can send one."""
+        """Return the body bytes that `other` has reserved; 0 for this connection, so each user can send one body."""
         return 0 if other is self else other._reader.reserved + (other._exchange.reserved if other._exchange else 0)
 
     def take(self, scope: Scope, body: bytes, *, keep_alive: bool, reserved: int) -> None:
@@ -252,8 +256,10 @@ class ServerConnection(asyncio.Protocol):
             self._input.pause()
 
     def _check_fresh(self, scope: Scope, reserved: int) -> None:
-        """Raise Problem for a write that its client has given up, or may have. One that has only closed its side may
-        still wait for the answer."""
+        """Raise Problem for a write that its client may have abandoned: the connection is stale or was reset.
+
+        A client that has only half-closed the connection may still wait for the response.
+        """
         if scope["method"] not in SAFE and (self._is_stale or state_of(self.transport) == RESET):
             self.shared.bodies_bytes -= reserved
             if self._is_stale:
@@ -274,7 +280,7 @@ class ServerConnection(asyncio.Protocol):
     def set_deadline(self, deadline: float) -> None:
         self._reader.deadline = deadline
 
-    # its share of the worker
+    # per-user shares of the worker's resources
 
     def set_share(self, share: str) -> None:
         if self in self.shared.connections:
@@ -334,7 +340,7 @@ class ServerConnection(asyncio.Protocol):
         self.shared.bodies_bytes -= exchange.reserved
         self._send_last(closing_response(problem, self.shared.common_headers(), exchange.scope["method"]))
 
-    # the queue, and the end
+    # request queue and closing
 
     def _start_next_soon(self) -> None:
         """Start the next request in a new loop iteration. An exchange may finish before `begin` returns, so a long
@@ -362,7 +368,7 @@ class ServerConnection(asyncio.Protocol):
         following.task = begin(self._application(following), loop=self.loop)
 
     def _refuse_queued(self, write: Exchange) -> None:
-        """Refuse a write that may be out of date, and forget the requests behind it."""
+        """Reject a queued write that its client may have abandoned, and drop the requests behind it."""
         self.shared.bodies_bytes -= sum(each.reserved for each in (write, *self._queue) if isinstance(each, Exchange))
         self._queue.clear()
         problem = from_error(PauseDetector.refusal())
@@ -371,10 +377,10 @@ class ServerConnection(asyncio.Protocol):
         self._send_last(closing_response(problem, self.shared.common_headers(), write.scope["method"]))
 
     def _refuse(self, problem: Problem) -> None:
-        """Stop reading requests, and answer with an error once the previous requests are answered."""
+        """Stop reading requests, and send an error after the responses to all earlier requests."""
         if self._reader.phase == DISCARDING:
             return
-        if self._reader.streamed_body is not None:  # its reader answers, and reports how much was written
+        if self._reader.streamed_body is not None:  # the handler responds, and reports how much was written
             self._reader.streamed_body.abort(problem)
             self._discard_input()
             return
@@ -406,15 +412,18 @@ class ServerConnection(asyncio.Protocol):
         self.output.close()
 
     def _discard_input(self, deadline_s: float = 0.0) -> None:
-        """Discard all further input. `deadline_s`: seconds until the connection is closed or, while an answer is due,
-        until the client is probed; 0: never."""
+        """Discard all further input.
+
+        `deadline_s`: seconds until the connection is closed or, while a response is pending, until the client is
+        probed; 0: never.
+        """
         self._reader.phase = DISCARDING
         self._reader.deadline = self.loop.time() + deadline_s if deadline_s else 0.0
 
     # called by the connection manager
 
     def expire(self, now: float) -> None:
-        """Called periodically: act on a deadline that has passed."""
+        """Enforce the connection's read, write and idle timeouts. Called periodically."""
         reader = self._reader
         if self.output.is_full or self.transport.is_closing():
             if self.output.stalled_s(now) >= self._limits.write_timeout_s:
@@ -429,7 +438,7 @@ class ServerConnection(asyncio.Protocol):
             self._refuse(reader.too_slow())
 
     def _expire_discarding(self) -> None:
-        """Probe a half-closed client, or close a connection that has had its last answer."""
+        """Probe a half-closed client, or close a connection that has sent its last response."""
         exchange = self._exchange
         if exchange is None:
             self._close()
@@ -442,13 +451,12 @@ class ServerConnection(asyncio.Protocol):
             self._discard_input()  # sending the rest shows whether the client is there
 
     def shutdown(self) -> None:
-        """Called when the worker stops. Idle connections, watches and requests that wait for a lock end now; other
-        requests still get their answer."""
+        """Shut down gracefully: close if idle, watching or awaiting a lock; else finish the request first."""
         exchange = self._exchange
         problem = from_error(node_stopping())
         if exchange is None:
             if self._reader.phase == Phase.BODY and not self._queue:
-                self._reader.make_last(self._limits.graceful_timeout_s / 2)  # the other half is for the answer
+                self._reader.make_last(self._limits.graceful_timeout_s / 2)  # the other half is for the response
             elif self._reader.phase == Phase.HEAD:
                 self._refuse(problem)
             else:

@@ -46,8 +46,10 @@ LONG_POLL: Final = "raftkv.long_poll"
 """Scope key that marks a request that may wait long. It is cancelled if its client disconnects or the node stops."""
 
 WATCHING: Final = "raftkv.watching"
-"""Scope key that marks a request while it waits for changes. A stop ends it like a `LONG_POLL`, but its client may
-close its side and still get the answer."""
+"""Scope key that marks a request while it waits for changes.
+
+A shutdown cancels it like a `LONG_POLL`, but its client may half-close the connection and still get the response.
+"""
 
 FINITE: Final = "raftkv.finite"
 """Scope key that marks a request whose stream ends by itself. Other streams are cut off when the client closes its
@@ -84,7 +86,7 @@ SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _BODYLESS: Final = frozenset({204, 304})
 
 if sys.version_info >= (3, 12):
-    begin = partial(asyncio.Task, eager_start=True)  # a request that need not wait is answered before this returns
+    begin = partial(asyncio.Task, eager_start=True)  # a request that need not wait completes before this returns
 else:
     begin = asyncio.Task
 
@@ -99,7 +101,7 @@ _STATUS_LINES: Final = {status: _status_line(status) for status in range(100, 60
 
 
 def closing_response(problem: Problem, common_headers: bytes, method: str) -> bytes:
-    """Encode a problem as the last response on a connection. `method` is the request's."""
+    """Encode an error response with `Connection: close`. `method` is the request's method."""
     body = problem.body()
     head = (
         f"content-type: {CONTENT_TYPE}\r\ncontent-length: {len(body)}\r\nconnection: close\r\n"
@@ -110,14 +112,14 @@ def closing_response(problem: Problem, common_headers: bytes, method: str) -> by
 
 
 def internal_error(scope: Scope) -> Problem:
-    """Return the problem for an unexpected exception."""
+    """Build the HTTP 500 error for an unexpected exception."""
     is_read = scope["method"] in SAFE and not scope.get(WRITES)
     detail = "the request failed; see the node's log"
     return Problem(500, "internal_error", detail, outcome="not_applied" if is_read else "unknown")
 
 
 class Channel(Protocol):
-    """The part of a connection that an exchange uses."""
+    """The connection methods that an `Exchange` needs to send its response."""
 
     shared: WorkerState
     loop: asyncio.AbstractEventLoop
@@ -126,11 +128,13 @@ class Channel(Protocol):
     write: Callable[[bytes], None]
 
     def reset_at_close(self, reset: bool) -> None:
-        """Set whether the client sees an error if the connection ends now, even if this process dies. In HTTP/1.0,
-        which nginx speaks, a truncated body cannot be recognised otherwise."""
+        """Set whether closing the connection sends a TCP reset, even if this process dies.
+
+        In HTTP/1.0, which nginx speaks, a truncated body cannot be recognised otherwise.
+        """
 
     async def drained(self) -> None:
-        """Return when the client has read enough, or has disconnected."""
+        """Wait until the output buffer has drained or the client has disconnected."""
 
     def finished(self, exchange: Exchange) -> None:
         """Called when `exchange` has written its whole response."""
@@ -140,7 +144,7 @@ class Channel(Protocol):
 
 
 class Exchange:
-    """A complete request, until `answer` or `stream` has answered it."""
+    """One HTTP request-response cycle, from the parsed request until `answer` or `stream` has sent the response."""
 
     __slots__ = ("_began", "_connection", "keep_alive", "reserved", "scope", "state", "task")
 
@@ -152,7 +156,7 @@ class Exchange:
         self.scope = scope
         self.keep_alive = keep_alive
         self.reserved = reserved
-        """This request's share of `bodies_bytes_max`, which all connections have in common."""
+        """Bytes that this request's body takes from the worker-wide budget `bodies_bytes_max`."""
         self.state = self.WAITING
         self._connection = connection
         self.task: asyncio.Task[None] | None = None
@@ -166,12 +170,12 @@ class Exchange:
 
     @property
     def is_cancellable(self) -> bool:
-        """Whether it can be cancelled: it changes nothing, or undoes its changes when the client disconnects."""
+        """Whether the request can be cancelled: it changes nothing, or undoes its changes on disconnect."""
         return self.scope["method"] in SAFE or LONG_POLL in self.scope
 
     @property
     def is_endless(self) -> bool:
-        """Whether it is sending a stream that may never end."""
+        """Whether the response is an unbounded stream, such as a watch."""
         return self.state == self.STREAMING and FINITE not in self.scope
 
     def free_body(self) -> None:
@@ -193,7 +197,7 @@ class Exchange:
         return task
 
     def fail(self, error: Exception) -> None:
-        """Handle an error of the application before the end of its answer."""
+        """Handle an exception that the application raised before it completed the response."""
         if isinstance(error, Problem):  # in the middle of a stream, which has reported it to the client
             _logger.warning("%s %s broke off: %s", self.scope["method"], self.scope["path"], error.detail)
         else:
@@ -202,7 +206,10 @@ class Exchange:
             self._connection.fail(self)
 
     def answer(self, status: int, headers: dict[str, str], body: bytes, *, is_stream: bool = False) -> None:  # noqa: PLR0912
-        """Send a response, or with `is_stream` only its beginning. For a HEAD, the body is replaced by its length."""
+        """Send a response, or with `is_stream` only its headers.
+
+        A HEAD request gets the body's length but no body.
+        """
         connection, scope = self._connection, self.scope
         shared = connection.shared
         if connection.is_lost:
@@ -240,7 +247,7 @@ class Exchange:
             self._finish(status, duration_s)
 
     async def stream(self, status: int, headers: dict[str, str], parts: AsyncGenerator[bytes, None]) -> None:
-        """Send a response of any length. Each part is sent once the client has read enough of the previous ones."""
+        """Stream a response chunk by chunk, waiting whenever the client reads too slowly."""
         connection = self._connection
         async with aclosing(parts):
             if self.begin_stream(status, headers):
@@ -253,14 +260,14 @@ class Exchange:
         self.end_stream(status)
 
     def begin_stream(self, status: int, headers: dict[str, str]) -> bool:
-        """Send the head of a response of any length. Returns whether a body follows."""
+        """Send the headers of a streamed response. Returns whether a body follows."""
         self.answer(status, headers, b"", is_stream=True)
         if self._has_body(status) and self.scope["http_version"] != "1.1":
             self._connection.reset_at_close(True)
         return self._has_body(status)
 
     def write_part(self, part: bytes) -> bool:
-        """Send a part of a stream's body. Returns False if the client has disconnected."""
+        """Send one chunk of a streamed response. Returns False if the client has disconnected."""
         connection = self._connection
         if connection.is_lost:
             return False
@@ -270,7 +277,7 @@ class Exchange:
         return True
 
     async def drain(self) -> None:
-        """Wait until the client has read enough for the next part."""
+        """Wait until the output buffer has space for the next chunk."""
         if self._connection.output.is_full:
             await self._connection.drained()
 

@@ -20,13 +20,13 @@ from raftkv_transport_http_falcon.connections.worker_state import WorkerState
 __all__ = ["ConnectionManager"]
 
 POLL_INTERVAL_S: Final = 0.01
-"""How often a stopping worker looks whether its requests have ended."""
+"""How often a stopping worker checks whether its requests have finished."""
 
 _logger = logging.getLogger("raftkv.http")
 
 
 class ConnectionManager(WorkerState):
-    """Accepts connections, enforces their deadlines, and ends them."""
+    """Accepts connections, enforces their deadlines, and closes them."""
 
     acceptor: Acceptor
 

@@ -9,7 +9,7 @@ reader is always in one of these phases, each with its own deadline:
     IDLE        between requests (keepalive_s; before the first one header_timeout_s)
     HEAD        in a request line or headers (header_timeout_s)
     BODY        in a body (body_timeout_s)
-    READY       a request is complete and being answered (deadlines are the application's)
+    READY       a request is complete and being handled (deadlines are the application's)
     DISCARDING  all further input is discarded
 """
 
@@ -56,7 +56,7 @@ _logger = SafeLogger("raftkv.http")
 
 
 class Phase(IntEnum):
-    """The phase of a reader, as described above."""
+    """The parsing state of an HTTP connection; the module docstring lists each state's timeout."""
 
     IDLE = 0
     HEAD = 1
@@ -69,7 +69,7 @@ IDLE, HEAD, BODY, READY, DISCARDING = Phase
 
 
 class Receiver(Source, Protocol):
-    """The part of a connection that a reader calls."""
+    """The connection callbacks that the HTTP request parser (`Reader`) invokes."""
 
     def take(self, scope: Scope, body: bytes, *, keep_alive: bool, reserved: int) -> None:
         """Accept a complete request. `reserved`: its share of `bodies_bytes`, which the receiver has to release.
@@ -83,8 +83,10 @@ class Receiver(Source, Protocol):
 
 
 class Reader:
-    """The reading half of a connection. Its owner checks `phase` and `deadline` (loop time, 0 for none), and sets
-    them after each answer."""
+    """Parses the HTTP requests of one connection.
+
+    Its owner checks `phase` and `deadline` (loop time, 0 for none), and sets them after each response.
+    """
 
     __slots__ = (
         "_base_scope",
@@ -136,7 +138,7 @@ class Reader:
         """The body that is being passed on while it arrives."""
 
     def close(self) -> None:
-        """End the reader, and break its reference cycle with the parser."""
+        """Close the reader, and break its reference cycle with the parser."""
         self.phase = DISCARDING
         self._parser = None
         self._body: bytes | bytearray = b""
@@ -192,7 +194,7 @@ class Reader:
         self.deadline = min(self.deadline or math.inf, self._loop.time() + within_s)
 
     def too_slow(self) -> Problem:
-        """The error for a head or a body that did not arrive in time."""
+        """Build the error for request headers or a body that did not arrive in time."""
         if self._is_stopping:
             return from_error(node_stopping())
         if self.phase == HEAD:
@@ -362,7 +364,7 @@ class Reader:
             self._receiver.send_continue()
 
     def _check_head(self) -> None:
-        """Check the exact size. Only needed if the head arrived together with much other data."""
+        """Enforce the exact header size and count limits. Only needed if the headers arrived with much other data."""
         size = len(self._target) + sum(len(name) + len(value) + 4 for name, value in self._fields)
         if len(self._fields) > self._limits.headers_max or size > self._limits.header_bytes_max:
             raise self._header_too_large()
@@ -374,7 +376,7 @@ class Reader:
         try:
             self._receiver.take(self._scope, b"", keep_alive=self._keep_alive, reserved=0)
         except Problem:
-            self.streamed_body = None  # no handler reads it, so the connection must answer
+            self.streamed_body = None  # no handler reads it, so the connection must respond
             raise
 
     def on_body(self, part: bytes) -> None:
@@ -389,11 +391,11 @@ class Reader:
             self._body += part
 
     def partial_scope(self) -> Scope:
-        """Return what is known of the request that is being read."""
+        """Return the ASGI scope of the request being read, as far as it has been parsed."""
         return dict(self._scope if self.phase == BODY else self._base_scope)
 
     def drop_body(self) -> None:
-        """Discard the beginning of a body that will not be read."""
+        """Discard a partly received body, and release its memory reservation."""
         self._shared.bodies_bytes -= self.reserved
         self.reserved = 0
         self._body = b""
@@ -410,7 +412,7 @@ class Reader:
 
     def on_message_complete(self) -> None:
         if self._upgrading:
-            return  # it is parsed again without the offer
+            return  # it is parsed again without the Upgrade header
         if self.streamed_body is not None:
             streamed_body, self.streamed_body = self.streamed_body, None
             if self.phase != DISCARDING:

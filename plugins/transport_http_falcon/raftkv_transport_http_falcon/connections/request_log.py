@@ -1,4 +1,4 @@
-"""The access log and the slow-request log of HTTP. Neither has a query, a body or a credential."""
+"""The access log and the slow-request log of HTTP. Neither records a query, a body or a credential."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ _logger = SafeLogger("raftkv.access")
 
 
 class RequestLog:
-    """Both logs of one worker."""
+    """Writes one worker's access log and slow-request log."""
 
     def __init__(self, settings: HttpSettings) -> None:
         self.logs_all = settings.access_log
         self.threshold_s = -inf if self.logs_all else slow_requests.threshold_s
-        """Quicker requests need no call of `record`."""
+        """Requests faster than this many seconds need not be passed to `record`."""
         self._proxies = [ip_network(proxy) for proxy in settings.trusted_proxies]
 
     def assign_id(self, scope: dict[str, Any], headers: dict[str, str]) -> None:
@@ -82,7 +82,10 @@ class RequestLog:
             slow_requests.log(**fields)
 
     def client_of(self, scope: dict[str, Any]) -> str:
-        """Return the nearest address that is not a trusted proxy. A client can forge all that come before it."""
+        """Return the client's address: the last X-Forwarded-For hop that is not a trusted proxy.
+
+        A client can forge all earlier hops.
+        """
         peer: str = scope["client"][0] if scope["client"] else ""
         client = _parse_address(peer) if self._proxies else None
         if client is None:
@@ -102,7 +105,7 @@ def _outcome_of(status: int) -> str:
 
 
 def _waits_on_purpose(scope: dict[str, Any]) -> bool:
-    """Return whether the client sets the duration: it waits for a lock or a change, or uploads an import."""
+    """Return whether the request is slow by design: it waits for a lock or a change, or uploads an import."""
     return STREAMED_BODY in scope or bool(_WAITS.search(scope["query_string"]))
 
 

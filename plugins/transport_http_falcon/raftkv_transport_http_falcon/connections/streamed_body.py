@@ -26,7 +26,7 @@ _PACE_BYTES: Final = 64 << 10
 
 
 class Source(Protocol):
-    """The part of a connection that a body uses."""
+    """The connection's flow control methods that a `StreamedBody` uses."""
 
     def pause_reading(self) -> None:
         """Stop reading from the client."""
@@ -39,7 +39,7 @@ class Source(Protocol):
 
 
 class WholeBody:
-    """A body that has arrived already, because middleware rewrote another path to the import's."""
+    """Offers a fully received body like a `StreamedBody`, for requests that middleware rewrote to `/v1/import`."""
 
     def __init__(self, body: bytes) -> None:
         self._unread = BytesIO(body)
@@ -49,12 +49,15 @@ class WholeBody:
 
 
 class StreamedBody:
-    """A body. The connection calls `feed`, `end` and `abort`, the handler calls `read`."""
+    """A request body that is consumed while it arrives.
+
+    The connection calls `feed`, `end` and `abort`, the handler calls `read`.
+    """
 
     def __init__(self, source: Source, loop: asyncio.AbstractEventLoop, *, timeout_s: float, expected: bool) -> None:
         self.is_whole = False
         self.is_over = False
-        """Whether no more data is accepted: the body is complete, or broke off."""
+        """Whether no more data is accepted: the body is complete, or was aborted."""
         self._source = source
         self._loop = loop
         self._timeout_s = timeout_s
@@ -79,7 +82,7 @@ class StreamedBody:
         self._wake()
 
     def end(self) -> None:
-        """Mark the body as complete, unless it has broken off."""
+        """Mark the body as complete, unless it was aborted."""
         if not self.is_over:
             self.is_whole = self.is_over = True
             self._wake()
@@ -92,8 +95,10 @@ class StreamedBody:
             self._wake()
 
     async def read(self) -> bytes:
-        """Return the data that has arrived, waiting if there is none; b"" at the end. Raises Problem if it broke
-        off."""
+        """Return the data that has arrived, waiting if there is none; b"" at the end.
+
+        Raises Problem if it was aborted.
+        """
         if not self._parts and not self.is_over:
             self._reader = self._loop.create_future()
             began = self._loop.time()

@@ -1,4 +1,4 @@
-"""State shared by the connections of one worker: limits, counters, applications, and the headers of every answer."""
+"""State shared by the connections of one worker: limits, counters, applications, and common response headers."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ __all__ = ["WorkerState"]
 
 
 class Application(Protocol):
-    """Answers the requests of a listener."""
+    """The application that handles a listener's requests."""
 
     def __call__(self, exchange: Any, /) -> Coroutine[Any, Any, None]:
-        """Answer an `Exchange`, or call its `fail`."""
+        """Send the response for an `Exchange`, or call its `fail`."""
 
     def admit(self, scope: dict[str, Any], /) -> bool:
         """Check a request before its body arrives. Returns whether the body will be read. Raises Problem if the

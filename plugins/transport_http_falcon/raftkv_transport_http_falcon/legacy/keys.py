@@ -1,7 +1,7 @@
 """The key-value API of RaftKV's predecessor: `/insert-val` and `/get-val`.
 
-Requests and answers are unchanged, with these deliberate exceptions: keys are percent-decoded, followers accept
-writes, invalid commands are answered `error`, reads are linearizable, and data is durable.
+Requests and responses are unchanged, with these deliberate exceptions: keys are percent-decoded, followers accept
+writes, invalid commands return `error`, reads are linearizable, and data is durable.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _FIELDS_MAX: Final = 16
 
 
 async def not_found(_req: Request, resp: Response, **_parameters: Any) -> None:
-    """The predecessor's answer to every other route, method and content type."""
+    """Send the legacy API's plain-text 404, used for any unknown route, method or content type."""
     resp.status = "404 Not Found"
     resp.content_type = TEXT
     resp.data = NOT_FOUND

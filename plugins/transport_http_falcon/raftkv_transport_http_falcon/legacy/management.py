@@ -38,7 +38,7 @@ async def method_not_allowed(_req: Request, resp: Response, **_parameters: Any) 
 
 
 class _ChangeResource(Resource):
-    """GET or POST: change the members, with parameters in the query or a form. Answers are text."""
+    """Base of the legacy membership routes: GET or POST, with query or form parameters and plain-text responses."""
 
     @Operation("", "admin", (), changes=True)
     async def answer(self, req: Request, resp: Response) -> None:
@@ -63,9 +63,9 @@ class _ChangeResource(Resource):
 class JoinResource(_ChangeResource):
     """Add the member with the id `peerID` at `peerAddress`.
 
-    A node that already belongs to a cluster sends its id in `clusterID`. The answer has this cluster's id in
+    A node that already belongs to a cluster sends its id in `clusterID`. The response has this cluster's id in
     `Raftkv-Cluster-Id`. `Raftkv-Key-Bytes` and `Raftkv-Value-Bytes` say what its storage can hold. With `replace`,
-    the node takes the place of any member at its address.
+    the node replaces any member at its address.
     """
 
     on_get = on_post = with_description(
@@ -81,7 +81,8 @@ class JoinResource(_ChangeResource):
             raise InvalidRequest("Missing peerAddress or peerID")
         check_member("peerID", node_id, "peerAddress", address)
         cluster_id = await self._check_cluster(req.store, query.text("clusterID"))
-        if "clusterID" in query:  # a node always sends it; a script that asks for one cannot know its storage
+        # a node always sends it; a script that joins on a node's behalf cannot know its storage
+        if "clusterID" in query:
             await _check_sizes(req, node_id)
         role = "observer" if observer_id else ""
         for each in await req.store.members() if role else ():

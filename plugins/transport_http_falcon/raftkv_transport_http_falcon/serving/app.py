@@ -2,7 +2,7 @@
 
 site = Site(service, connect)
 await site.open()                  # connects to the node
-site.data, site.management         # answer the requests of the two listeners
+site.data, site.management         # handle the requests of the two listeners
 """
 
 from __future__ import annotations
@@ -47,14 +47,17 @@ class App(falcon.asgi.App[Request, Response]):
         self._has_middleware = False
 
     def set_up(self, router: Router, access_control: AccessControl, middleware: Sequence[object] = ()) -> None:
-        """Call this once the store is connected, before the first request."""
+        """Install the router, access control and middleware.
+
+        Call once the store is connected, before the first request.
+        """
         router.access_control = access_control
         self.router = router
         self.falcon_loop = FalconLoop(router, middleware)
         self._has_middleware = bool(middleware)
 
     async def __call__(self, exchange: Exchange) -> None:  # type: ignore[override]
-        """Answer a request."""
+        """Route a request, run its handler and send the response."""
         if self._has_middleware:
             await serve_exchange(self.falcon_loop, exchange)
             return
@@ -90,11 +93,14 @@ class App(falcon.asgi.App[Request, Response]):
                 exchange.answer(status, response.fields, body or b"")
             else:
                 await exchange.stream(status, response.fields, cast(AsyncGenerator[bytes, None], response.stream))
-        except Exception as error:  # noqa: BLE001 - the connection goes on
+        except Exception as error:  # noqa: BLE001 - the connection must survive
             exchange.fail(error)
 
     def admit(self, scope: dict[str, Any]) -> bool:
-        """See `Application`."""
+        """Authorize a request before its body arrives; return whether the body will be read.
+
+        See `Application.admit`.
+        """
         try:
             return self.router.admit(Request(scope, _receive, options=self.req_options))
         except Problem as problem:
@@ -116,7 +122,7 @@ async def _receive() -> Any:
 
 
 class Site:
-    """The applications of both listeners, and their common connection to the node."""
+    """The Falcon applications of the client and management listeners, and their shared connection to the node."""
 
     def __init__(self, service: Service, connect: Connect) -> None:
         self.service = service

@@ -19,14 +19,17 @@ Message = dict[str, Any]
 
 
 async def serve_exchange(app: Application, exchange: Exchange) -> None:
-    """Answer a request in the current task, so that a slow client slows its stream down, and a disconnect ends it."""
+    """Run an ASGI application for one request.
+
+    It runs in the current task, so that a slow client applies backpressure and a disconnect cancels the stream.
+    """
     channel = _Channel(exchange)
     exchange.scope[FREE_BODY] = exchange.free_body
     try:
         await app(exchange.scope, channel.receive, channel.send)
     except _Unwanted:
         exchange.end_stream(channel.status)
-    except Exception as error:  # noqa: BLE001 - the connection goes on
+    except Exception as error:  # noqa: BLE001 - the connection must survive
         exchange.fail(error)
     finally:
         del exchange.scope[FREE_BODY]  # a cycle would keep the body
@@ -34,11 +37,11 @@ async def serve_exchange(app: Application, exchange: Exchange) -> None:
 
 
 class _Unwanted(Exception):
-    """Ends a stream whose client has disconnected, or has asked only for its head."""
+    """Raised to stop a response stream whose client has disconnected or sent a HEAD request."""
 
 
 class _Repeated(str):
-    """The name of a header that may occur several times. Each one is a key of its own in a dictionary."""
+    """A header name that compares by identity, so that a dictionary can hold the same header several times."""
 
     __slots__ = ()
     __hash__ = object.__hash__
@@ -46,7 +49,7 @@ class _Repeated(str):
 
 
 class _Channel:
-    """The messages of one request."""
+    """The ASGI `receive` and `send` callables of one request."""
 
     def __init__(self, exchange: Exchange) -> None:
         self.has_ended = asyncio.Event()

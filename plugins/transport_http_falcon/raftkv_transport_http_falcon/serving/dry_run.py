@@ -37,11 +37,14 @@ _MIDDLEWARE_HOOKS: Final = (
     "process_shutdown",
 )
 _SIMILARITY_MIN: Final = 0.86
-"""Less similar names may be helpers, or the hooks of other plugins."""
+"""Similarity from which a name counts as a misspelt hook.
+
+Less similar names may be helpers or other plugins' hooks.
+"""
 
 
 def dry_run(config: Config, registry: Registry) -> list[str]:
-    """Implement `TransportPlugin.dry_run`."""
+    """Load the routes, middleware and gunicorn configuration without serving, and return warnings."""
     table = next(selected.settings for selected in config.transports if selected.name == "http")
     settings = msgspec.convert(table, HttpSettings)
     read_gunicorn_config(settings.gunicorn_config_file)

@@ -1,4 +1,4 @@
-"""Answers every exception of a responder with a problem document."""
+"""Converts every exception of a request handler to an RFC 9457 problem response."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _logger = SafeLogger("raftkv.http")
 
 
 def answer_errors(app: falcon.asgi.App[Request, Response], handler: Callable[..., Awaitable[None]]) -> None:
-    """Let `handler` answer all errors of an application."""
+    """Register `handler` for all exceptions of a Falcon application."""
     app.add_error_handler(Exception, handler)
     app.add_error_handler(falcon.HTTPError, handler)  # otherwise Falcon's own handler would be used
 
 
 def set_problem(req: Request, resp: Response, problem: Problem) -> None:
-    """Replace the status and the body of a response."""
+    """Turn `resp` into the error response for `problem`, replacing its status and body."""
     req.scope[FAILURE] = problem.code, problem.outcome
     resp.status = problem.status
     resp.stream = resp.sse = None
@@ -39,7 +39,7 @@ def set_problem(req: Request, resp: Response, problem: Problem) -> None:
 
 
 def to_problem(req: Request, error: Exception) -> Problem:
-    """Describe an exception for the client, and log it if it is a defect."""
+    """Convert an exception to a `Problem` for the client, and log it if it is unexpected."""
     problem = _problem(req, error)
     error.__traceback__ = None  # a frame that keeps the error would form a cycle with it, and keep the body
     return problem

@@ -40,7 +40,7 @@ _PREFLIGHT_HEADERS: Final = ("access-control-", "allow", "vary")
 
 
 class FalconLoop(falcon.asgi.App[Request, Response]):
-    """The ASGI application of a listener."""
+    """A listener's standard Falcon ASGI application, which runs middleware and plugin routes."""
 
     def __init__(self, router: Router, middleware: Sequence[Any]) -> None:
         # Responses are checked twice: so that middleware sees a refusal, and so that it cannot undo one.
@@ -92,7 +92,7 @@ async def _on_error(req: Request, resp: Response, error: Exception, _parameters:
 
 
 class _Call:
-    """One request on its way through the loop."""
+    """Authorization and response state of one request as it passes through Falcon's middleware stack."""
 
     _req: Request
     _resp: Response
@@ -162,7 +162,7 @@ class _Call:
             self._streams += resp.stream, resp.sse
 
     async def _respond_for_api(self, handler: Handler, req: Request, resp: Response, parameters: Any) -> None:
-        """Our responders report their own outcome, and need no proxy around the store."""
+        """Run a built-in handler. It reports its own write outcome, so it gets the store without write tracking."""
         req.scope[WRITES] += handler.changes
         if self._store is not None:
             req.store = self._store
@@ -185,8 +185,10 @@ class _Call:
         self._authorize_again(req)
 
     def _authorize_again(self, req: Request) -> None:
-        """End a read of a plugin's route if the caller has lost the permission. Our own responders read through
-        `req.store`, which does this itself."""
+        """Abort a read of a plugin's route if the caller has lost the permission.
+
+        Our own responders read through `req.store`, which does this itself.
+        """
         if self.handler is not None and self.handler.is_plugin and not self.handler.changes:
             try:
                 self._router.access_control.admit(req.fields, req.scope, self.handler.right, changes=False)
@@ -194,7 +196,7 @@ class _Call:
                 raise from_error(error) from None
 
     def keep(self, req: Request, resp: Response) -> None:
-        """Remember both for `send`, which gets only ASGI's messages."""
+        """Save the request and response for `send`, which receives only ASGI messages."""
         self._req, self._resp = req, resp
 
     async def check_response(self, req: Request, resp: Response) -> None:
@@ -236,14 +238,17 @@ class _Call:
         await self._send(message)
 
     async def close_streams(self) -> None:
-        """Falcon leaves an unfinished generator to the garbage collector, and with it a watch or a snapshot."""
+        """Close the response's generators, which may hold a watch or snapshot.
+
+        Falcon would leave them to the garbage collector.
+        """
         for stream in reversed(self._streams):
             if isinstance(stream, AsyncGenerator):
                 await stream.aclose()
 
 
 def _is_preflight(req: Request) -> bool:
-    """A browser sends no token with a CORS preflight."""
+    """Return whether this is a CORS preflight request, which browsers send without a token."""
     return req.method == "OPTIONS" and b"access-control-request-method" in req.fields
 
 
@@ -252,8 +257,10 @@ def _is_success(status: int) -> bool:
 
 
 def _require_keys(req: Request, handler: Handler, parameters: dict[str, Any]) -> None:
-    """Check the permissions that the router leaves to a responder. Unless the path names a key, only that responder
-    knows which keys a response covers, so the caller needs them all."""
+    """Check key permissions for a response that middleware supplied in place of the responder.
+
+    Unless the path names a key, only that responder knows which keys a response covers, so the caller needs them all.
+    """
     right: Literal["read", "write"] = "write" if handler.changes else "read"
     if isinstance(handler.resource, KeyResource):
         req.store.require(right, parameters["key"])

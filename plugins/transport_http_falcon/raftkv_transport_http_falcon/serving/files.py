@@ -25,14 +25,17 @@ _TYPES: Final = {
     ".svg": "image/svg+xml",
     ".woff2": "font/woff2",
 }
-"""Not from `mimetypes`, whose answers depend on the machine."""
+"""Content types by file suffix. `mimetypes` is not used, because its results depend on the host."""
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; font-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     "require-trusted-types-for 'script'; trusted-types 'none'"
 )
-"""Stored values have the same origin, so `'self'` alone would admit them as scripts. Trusted types keep a page from
-turning any text into markup or into the address of a script."""
+"""The Content-Security-Policy of static pages.
+
+Stored values have the same origin, so `'self'` alone would admit them as scripts. Trusted types keep a page from
+turning any text into markup or into the address of a script.
+"""
 _HEADERS: Final = {
     "content-security-policy": _POLICY,
     "x-frame-options": "DENY",
@@ -43,10 +46,10 @@ _HEADERS: Final = {
 
 
 class FilesResource:
-    """GET and HEAD: a file of the folder, or its `index.html`."""
+    """GET and HEAD: serve a static file from a plugin's directory; `index.html` by default."""
 
     def __init__(self, folder: Path) -> None:
-        """Raises OSError, or ValueError if the folder has no `index.html`."""
+        """Load the directory's files into memory. Raises OSError, or ValueError if it has no `index.html`."""
         self._files = {
             bytes(path.relative_to(folder)): (_TYPES[path.suffix], path.read_bytes())
             for path in folder.rglob("*")

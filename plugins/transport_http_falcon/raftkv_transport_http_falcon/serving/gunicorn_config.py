@@ -55,7 +55,10 @@ def environment_warnings() -> list[str]:
 
 
 def read_gunicorn_config(path: str) -> dict[str, Any]:
-    """Run the file, if there is one, and return its hooks and settings. Raises ConfigError."""
+    """Execute the gunicorn configuration file, if there is one, and return its hooks and settings.
+
+    Raises ConfigError.
+    """
     if not path:
         return {}
     from gunicorn.config import Config  # type: ignore[import-untyped]  # noqa: PLC0415 - only Linux has gunicorn
@@ -91,7 +94,7 @@ def _run_file(path: str) -> dict[str, Any]:
 
 
 def merge_settings(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of both. The file's values replace ours, and its hooks run after ours."""
+    """Merge RaftKV's gunicorn settings with the user's. The user's values win, and the user's hooks run second."""
     shared_hooks = {name: _chain(ours[name], hook) for name, hook in theirs.items() if callable(ours.get(name))}
     return {**ours, **theirs, **shared_hooks}
 

@@ -26,21 +26,27 @@ __all__ = ["InProcessHttp"]
 
 
 class _AdoptedConnection(ServerConnection):
-    """Shuts its socket down in the end. A forked child may have a copy, so a close would not reach the client."""
+    """A connection on a caller-supplied socket, which it shuts down explicitly when done.
+
+    A forked child may hold a copy of the socket, so a plain close would not reach the client.
+    """
 
     def __init__(self, manager: ConnectionManager, loop: asyncio.AbstractEventLoop, sock: socket.socket) -> None:
         super().__init__(manager, loop)
         self._copy = sock.dup()  # uvloop's transports offer no shutdown
 
     def connection_lost(self, error: Exception | None) -> None:
-        with self._copy, suppress(OSError):  # the client has left
+        with self._copy, suppress(OSError):  # the client has disconnected
             self._copy.shutdown(socket.SHUT_RDWR)
         super().connection_lost(error)
 
 
 class InProcessHttp(InProcessTransport):
-    """With `listens`, it serves the configured ports, without TLS. Otherwise it serves the sockets that it adopts,
-    with the routes of both listeners and without a token: their program can open the data directory anyway."""
+    """Serves the HTTP API on the node's own event loop, without gunicorn.
+
+    With `listens`, it serves the configured ports, without TLS. Otherwise it serves the sockets passed to `adopt`,
+    with the routes of both listeners and without a token: the embedding program can open the data directory anyway.
+    """
 
     def __init__(self, store: Store, config: Config, *, listens: bool = False) -> None:
         table = next((each.settings for each in config.transports if each.name == "http"), {})
@@ -72,7 +78,7 @@ class InProcessHttp(InProcessTransport):
         self._manager = ConnectionManager(
             site.data, management, service.settings, service.counters.of(0), node_id=service.config.node.id
         )
-        self._manager.start(())  # its own way to accept needs Linux
+        self._manager.start(())  # the manager's own accept loop needs Linux
         self._connection = partial(ServerConnection, self._manager, self._loop)
         for each in sockets:
             each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # its connections inherit the option
@@ -80,7 +86,7 @@ class InProcessHttp(InProcessTransport):
         self._is_serving = True
 
     def adopt(self, sock: socket.socket) -> None:
-        """Serve a connected socket, and close it in the end."""
+        """Serve HTTP on an already connected socket, and close the socket when done."""
         if not self._is_serving:
             sock.close()
             return
@@ -89,12 +95,12 @@ class InProcessHttp(InProcessTransport):
 
     async def _open(self, sock: socket.socket) -> None:
         try:
-            if sock.family in (socket.AF_INET, socket.AF_INET6):  # on Windows, so is a pair of sockets
+            if sock.family in (socket.AF_INET, socket.AF_INET6):  # on Windows, a socket pair uses TCP too
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await self._loop.connect_accepted_socket(
                 partial(_AdoptedConnection, self._manager, self._loop, sock), sock
             )
-        except OSError:  # its client has left
+        except OSError:  # the client has disconnected
             sock.close()
 
     async def stop(self, deadline_s: float) -> None:

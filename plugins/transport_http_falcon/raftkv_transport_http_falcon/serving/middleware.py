@@ -12,7 +12,7 @@ __all__ = ["make_middleware"]
 
 
 def make_middleware(config: Config, registry: Registry) -> dict[str, object]:
-    """Return the components by name, outermost first. Raises PluginError."""
+    """Instantiate the configured middleware, and return it by name, outermost first. Raises PluginError."""
     components = {}
     for plugin, settings in config.extensions_of("middleware", registry):
         factory = registry.load(plugin)

@@ -59,19 +59,19 @@ class Route:
     listener: Literal["http", "management"]
     path: str
     resource: type
-    """Created with the service. It has a described responder for each HTTP method of the path."""
+    """The resource class, instantiated with the `Service`. It has a decorated responder for each HTTP method."""
     otherwise: Responder | None = None
     """The responder for other methods; None: problem 405."""
 
     @cached_property
     def methods(self) -> dict[str, Operation]:
-        """The description of each method."""
+        """The `Operation` of each HTTP method that the route supports."""
         found = cast("dict[str, Responder]", map_http_methods(self.resource))
         return {method: operation_of(found[method]) for method in dict.fromkeys((*_ORDER, *found)) if method in found}
 
     @property
     def is_open(self) -> bool:
-        """Whether it is served without a token."""
+        """Whether the route is served without authentication."""
         return all(operation.right == "open" for operation in self.methods.values())
 
 
@@ -141,13 +141,16 @@ ROUTES: Final = (
 
 
 def route_labels(added: Iterable[str] = ()) -> list[str]:
-    """The names under which requests are counted. `added`: the paths of other plugins on the clients' listener."""
+    """Return the route labels of the request metrics.
+
+    `added`: the paths of other plugins on the clients' listener.
+    """
     return ["none", *(f"{route.listener}:{route.path}" for route in ROUTES), *(f"http:{path}" for path in added)]
 
 
 @dataclass(frozen=True, slots=True)
 class Handler:
-    """One method of a path."""
+    """The responder for one HTTP method of one path, with its required permission and metadata."""
 
     responder: Responder
     right: Right
@@ -184,7 +187,7 @@ def _without_conditions(responder: Responder) -> Responder:
 
 
 class Router:
-    """Finds the routes of one listener, and applies its access rules."""
+    """Routes the requests of one listener to their handlers, and enforces access control."""
 
     access_control: AccessControl
     """Set once the store is connected, before the first request."""
@@ -213,7 +216,7 @@ class Router:
         about = self._number(f"{route.listener}:{route.path}"), route.path, resource
         responders = cast("dict[str, Responder]", map_http_methods(resource))
         set_default_responders(responders, asgi=True)  # type: ignore[arg-type]
-        # No resource supports CONNECT, so its responder answers 405.
+        # No resource supports CONNECT, so its responder returns 405.
         refuse, options = route.otherwise or responders["CONNECT"], route.otherwise or responders["OPTIONS"]
         right: Right = "open" if all(each.right == "open" for each in operations.values()) else "any"
         methods = _Methods({method: Handler(refuse, right, False, {}, *about) for method in SAFE})
@@ -254,7 +257,7 @@ class Router:
             self._home = open_to_all(RedirectResource(files.path[1:]))
 
     def _number(self, name: str) -> int:
-        """The route's number in the metrics; 0 if it was installed after the start."""
+        """Return the route's index in the metrics; 0 if its plugin was installed after startup."""
         return self._counted.index(name) if name in self._counted else 0
 
     def find(self, req: Request, raw_path: bytes) -> tuple[Handler, dict[str, Any]]:

@@ -140,7 +140,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
 
 
 class _Master(Arbiter):  # type: ignore[misc]  # gunicorn is not typed
-    """Beats, and keeps the files fresh that new workers inherit."""
+    """gunicorn's master, extended to send heartbeats and reload the TLS and token files that new workers inherit."""
 
     def __init__(self, server: HttpServer, refresh: Callable[[], object]) -> None:
         self._refresh = refresh
@@ -153,7 +153,7 @@ class _Master(Arbiter):  # type: ignore[misc]  # gunicorn is not typed
         super().manage_workers()
 
     def handle_usr2(self) -> None:
-        """gunicorn would start a second master, which the supervisor does not know."""
+        """Ignore SIGUSR2, on which gunicorn would start a second master unknown to the supervisor."""
         _logger.warning("SIGUSR2 is ignored; to upgrade, restart the node")
 
 
@@ -164,7 +164,7 @@ def _taken(arbiter: Arbiter, count: int) -> list[Any]:
 
 
 class _Logger(Logger):  # type: ignore[misc]  # gunicorn is not typed
-    """Leaves formatting and output to `raftkv_server.process.observability`."""
+    """A gunicorn logger that leaves formatting and output to `raftkv_server.process.observability`."""
 
     def setup(self, cfg: Any) -> None:
         super().setup(cfg)
@@ -216,8 +216,11 @@ def serve(config: Config, connect: Connect) -> int:
 
 
 def _exit_failed_worker(code: int, *, is_replacement: bool) -> NoReturn:
-    """A boot failure stops gunicorn's master, and with it the node. That is right at the start. Later, a plugin's
-    passing failure must not cost the cluster a member, so the master forks again after a backoff."""
+    """Exit a worker that failed to boot, with a status that tells gunicorn whether to try again.
+
+    A boot failure stops gunicorn's master, and with it the node, which is right at startup. Later, a plugin's
+    transient failure must not cost the cluster a member, so the master forks again after a backoff.
+    """
     if is_replacement:
         time.sleep(_BOOT_RETRY_S)
     atexit._run_exitfuncs()  # writes the queued log lines, which name the cause

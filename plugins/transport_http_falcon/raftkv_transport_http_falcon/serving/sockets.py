@@ -1,6 +1,6 @@
-"""Assigns the clients' listening sockets to workers, as gunicorn's master starts and ends them.
+"""Assigns the clients' listening sockets to workers, as gunicorn's master starts and stops them.
 
-A socket without a worker must be closed: the kernel would still assign connections to it, and nothing would answer
+A socket without a worker must be closed: the kernel would still assign connections to it, and nothing would accept
 them.
 """
 

@@ -1,4 +1,4 @@
-"""Keeps clients from going back to a cluster that was given up.
+"""Fences off the old cluster after a disaster recovery, so that clients do not reconnect to it.
 
 A recovered cluster names the former epoch in each response. A client that has seen that sends it with each request,
 and nodes of that epoch refuse the request.
@@ -21,12 +21,12 @@ POLL_INTERVAL_S: Final = 1.0
 
 
 async def announce(store: Store, shared: WorkerState) -> None:
-    """Keep the headers `Raftkv-Succeeds` and `Raftkv-Impaired` current, until this is cancelled."""
+    """Keep the response headers `Raftkv-Succeeds` and `Raftkv-Impaired` up to date, until cancelled."""
     known = b""
     while True:
         shared.set_header("raftkv-impaired", store.leader_monitor().impairment)
         if (epoch := store.standing().history_id) != known:
-            with suppress(RequestError):  # the next round asks again
+            with suppress(RequestError):  # the next iteration retries
                 if former := (await store.status()).get("succeeds"):
                     shared.set_header("raftkv-succeeds", former)
                 known = epoch
@@ -34,7 +34,7 @@ async def announce(store: Store, shared: WorkerState) -> None:
 
 
 def check_epoch(store: Store, refused: bytes) -> None:
-    """Raise Unavailable if this node's epoch is among those that the client refuses."""
+    """Raise Unavailable if the client's `Raftkv-Refused-Epochs` header marks this cluster as superseded."""
     if (epoch := store.standing().history_id) and epoch.hex().encode() in refused:
         raise Unavailable(
             "this node belongs to a cluster that was given up: the client has met the one that was recovered from "

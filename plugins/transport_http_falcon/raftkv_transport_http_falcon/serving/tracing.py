@@ -36,7 +36,7 @@ _HEADER_PARSERS: Final = ("opentelemetry.baggage", "opentelemetry.trace.span")
 
 
 class Tracing:
-    """Uses the process's tracer provider if a hook of gunicorn has set one, and otherwise creates it."""
+    """OpenTelemetry middleware. Uses the tracer provider that a gunicorn hook has set, or else creates one."""
 
     def __init__(self, _settings: object) -> None:
         for name in _HEADER_PARSERS:

@@ -26,12 +26,12 @@ _logger = logging.getLogger("raftkv.http")
 
 
 class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
-    """A worker process."""
+    """A gunicorn worker process that serves the HTTP API on uvloop."""
 
     sockets: list[Any]
     """The socket for clients and, if there is one, the management listener's. Set before the fork."""
     slot = 0
-    """The number of its array of counters. Set before the fork."""
+    """Index of the worker's counter array in shared memory. Set before the fork."""
 
     def init_signals(self) -> None:
         super().init_signals()

@@ -40,7 +40,10 @@ class _Tracked:
 
 
 def _begin_write(method: Callable[..., Awaitable[Any]], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
-    """Count at the call already: the plugin may hand the write to a task, and fail before that task starts."""
+    """Call a write method, and count the write at once rather than when it is awaited.
+
+    The plugin may hand the write to a task, and fail before that task starts.
+    """
     scope = CURRENT_SCOPE.get({WRITES: 0})
     write = method(*arguments, **options)
     scope[WRITES] += 1

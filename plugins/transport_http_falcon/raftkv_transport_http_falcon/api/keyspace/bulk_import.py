@@ -40,13 +40,13 @@ from raftkv_transport_http_falcon.problems import Problem, from_error
 __all__ = ["ImportResource"]
 
 _PUTS: Final = 256
-"""Puts in a transaction: few enough to delay others no longer than one large value does."""
+"""Puts per transaction: few enough to delay other clients no longer than one large value does."""
 _BYTES: Final = 256 << 10
-"""Size of the lines at which a transaction is sent."""
+"""Buffered input size at which a transaction is sent."""
 _IMPORTS_MAX: Final = 8
 """Concurrent imports in one worker; each takes a few MiB."""
 _LIMITED_IMPORTS_MAX: Final = 2
-"""The same for each name with limits. Its imports may wait for long, so they must not take the places of others."""
+"""Concurrent imports per rate-limited user. These may wait a long time, so they must not use other users' slots."""
 _ETCD_ORDER: Final = ("key", "create_revision", "mod_revision", "version")
 """The first fields of etcd's rows. Ours have the same names, but the value comes second."""
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/]+={0,2}")
@@ -55,11 +55,14 @@ assert _PUTS <= TXN_OPERATIONS_MAX
 
 
 class _Leased:
-    """A key with a lease. Imports skip it: it belongs to the client that renews the lease, which sets it again."""
+    """Marks an input line whose key has a lease.
+
+    Imports skip such keys: the client that renews the lease owns them, and sets them again.
+    """
 
 
 class ImportResource(Resource):
-    """POST: import. Each worker has one instance, which counts its running imports."""
+    """`POST /v1/import`: bulk-load keys. Each worker has one instance, which counts its running imports."""
 
     def __init__(self, service: Service) -> None:
         super().__init__(service)
@@ -103,7 +106,7 @@ class ImportResource(Resource):
 
 
 class _Import:
-    """One import. After a failure, all lines before the one in the error are written."""
+    """Writes one import's lines in batches. After a failure, all lines before the reported one are written."""
 
     def __init__(self, store: LimitedStore, timeout_s: float | None, *, only_changes: bool) -> None:
         self.written = 0
@@ -145,7 +148,7 @@ class _Import:
         return self._only_changes and self._running is None and fits
 
     async def _begin(self, maximum: int) -> None:
-        """Start to write the waiting lines, after the previous transaction. Meanwhile, the next lines are read."""
+        """Wait for the previous batch, then write the buffered lines in the background while reading continues."""
         if self._running is not None:
             await self._running
         waiting, self._waiting = self._waiting, []
@@ -179,7 +182,7 @@ class _Import:
             self.unchanged += len(part) - len(puts)
 
     async def _changes(self, puts: list[Operation]) -> list[Operation]:
-        """Return the puts that change a key. Unlike `get_many`, a query limits the bytes that it reads."""
+        """Filter out puts that would change nothing. Reads with a query, which unlike `get_many` limits its bytes."""
         query = commands.txn([], [commands.op_get(key) for key in {key for _op, key, *_ in puts}])
         _succeeded, results = raise_for_status(await self._store.query(query, timeout_s=self._timeout_s)).payload
         last: dict[bytes, Operation] = {}
@@ -187,7 +190,7 @@ class _Import:
             record = decode_record(row)
             content_type = (record.attributes or {}).get(CONTENT_TYPE)
             attributes = {CONTENT_TYPE: content_type} if content_type else None
-            if not record.lease:  # a put would take the lease away
+            if not record.lease:  # a put would detach the lease
                 last[key] = commands.op_put(key, record.value, attributes=attributes)
         changes = []
         for put in puts:
@@ -206,7 +209,7 @@ class _Import:
 async def _puts(
     streamed_body: StreamedBody | WholeBody, line_bytes_max: int
 ) -> AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]:
-    """Yield the number, size and put of each line with a key. Ends after a Problem."""
+    """Parse the NDJSON body, yielding (line number, size, put) for each key. Stops after yielding a Problem."""
     number, rest, is_whole = 0, b"", False
     while not is_whole:
         try:
@@ -252,7 +255,7 @@ def _put(line: bytes) -> Operation | _Leased | Problem | None:
 
 
 def _check_text(fields: dict[str, Any]) -> None:
-    """Raise Problem for the usual mistakes of rows from elsewhere: etcd's base64, and a value without quotes."""
+    """Raise Problem for common input mistakes: a base64 row from etcd, or an unquoted key or value."""
     if tuple(fields)[:4] == _ETCD_ORDER:
         key = fields["key"]
         if isinstance(key, str) and len(key) % 4 == 0 and _BASE64.fullmatch(key):

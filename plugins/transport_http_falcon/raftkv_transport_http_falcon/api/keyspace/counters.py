@@ -24,7 +24,7 @@ _READ_TIMEOUT_S: Final = 1.0
 
 
 class CounterResource(Resource):
-    """POST: add to a number. Use `/v1/kv/{key}` to read, set or remove it."""
+    """`POST /v1/counters/{key}`: atomically add to a counter. Use `/v1/kv/{key}` to read, set or remove it."""
 
     @writes(
         "[add](#counters) to the number in a key",
@@ -47,7 +47,7 @@ class CounterResource(Resource):
         resp.data = total + b"\n"
 
     async def _sum_at(self, req: Request, key: bytes, revision: int) -> bytes:
-        """Look up the sum of an earlier attempt, if the store did not keep its result (`dedupe_outcome_bytes`)."""
+        """Read the counter at `revision`, for a retry whose original result was not kept (`dedupe_outcome_bytes`)."""
         try:
             record, _info = await req.store.get(
                 key, revision=revision, min_revision=revision, level="stale", timeout_s=_READ_TIMEOUT_S

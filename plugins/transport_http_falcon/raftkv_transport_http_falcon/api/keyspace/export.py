@@ -34,12 +34,14 @@ __all__ = ["ExportResource"]
 
 _PAGE_ROWS: Final = 1_000
 _TEXT_BYTES_MAX: Final = 3 << 20
-"""A longer line has its value in base64, or an import would refuse it: JSON takes six bytes for a control
-character."""
+"""Line length above which the value is exported as base64.
+
+JSON takes six bytes for a control character, so an import might otherwise reject the line.
+"""
 
 
 class ExportResource(Resource):
-    """GET only."""
+    """`GET /v1/export`: stream a key range as NDJSON."""
 
     @reads(
         "[export many keys](#many-keys), one per line",
@@ -49,8 +51,7 @@ class ExportResource(Resource):
         *READ,
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        """Begin the answer. Errors are raised before the first page is sent, while the status can still report
-        them."""
+        """Start the export stream. The first page is read up front, so that its errors can set the HTTP status."""
         query = req.query()
         options = read_options(query)
         start, end = read_range(query)
@@ -76,7 +77,10 @@ class ExportResource(Resource):
 async def _lines(
     page: Range, read: Callable[..., Awaitable[Range]], end: bytes | None, *, revision: int
 ) -> AsyncIterator[bytes]:
-    """The body, page by page. The next page is read when the client has received the previous one."""
+    """Yield the NDJSON response body page by page.
+
+    The next page is read when the client has received the previous one.
+    """
     count = 0
     while page.rows:
         lines = (_line(key, record) for key, record in page.rows)

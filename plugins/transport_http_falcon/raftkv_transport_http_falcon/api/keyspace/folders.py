@@ -1,4 +1,4 @@
-"""Lists with `delimiter`: the keys directly below the prefix, and each folder once instead of its keys.
+"""Listings with `delimiter`, as in S3: keys that share a path segment are collapsed into one folder entry.
 
     folders = Folders(b"app/", b"/")
     folders.of(b"app/config/port")     # b"app/config/"
@@ -25,7 +25,7 @@ _ROWS_MAX: Final = 32
 
 
 class Folders:
-    """The rules for folders in one list."""
+    """Groups the keys under a prefix into folders by a delimiter, like common prefixes in S3."""
 
     def __init__(self, prefix: bytes, delimiter: bytes) -> None:
         self._prefix = prefix
@@ -33,7 +33,7 @@ class Folders:
 
     @classmethod
     def from_query(cls, query: Query) -> Folders | None:
-        """Read the parameters; None without `delimiter`. Raises Problem 400."""
+        """Build from the `prefix` and `delimiter` parameters; return None without a delimiter. Raises Problem 400."""
         delimiter = query.get("delimiter")
         if delimiter is None:
             return None
@@ -48,7 +48,7 @@ class Folders:
         return cls(query.get("prefix") or b"", delimiter)
 
     def of(self, key: bytes) -> bytes | None:
-        """The folder that contains `key`, with its delimiter, or None."""
+        """Return the folder that contains `key`, including the trailing delimiter, or None."""
         if not key.startswith(self._prefix):
             return None
         found = key.find(self._delimiter, len(self._prefix))
@@ -57,7 +57,7 @@ class Folders:
     def continued(
         self, start: bytes, end: bytes | None, after: bytes, *, reverse: bool
     ) -> tuple[bytes, bytes | None] | None:
-        """Like `ranges.continued`, but if `after` is a folder or in a folder, skip the whole folder."""
+        """Return the range left to list after `after`, skipping the rest of its folder; None if nothing is left."""
         folder = self.of(after)
         if folder is None or reverse:
             return continued(start, end, folder or after, reverse=reverse)

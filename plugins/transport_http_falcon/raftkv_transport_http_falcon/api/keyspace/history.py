@@ -30,7 +30,7 @@ _MILLISECOND: Final = timedelta(milliseconds=1)
 
 
 class HistoryResource(Resource):
-    """GET and HEAD."""
+    """`GET /v1/history/{key}`: list the versions of a key."""
 
     @reads("[list the versions of a key](#history)", document(schemas.History), "before", "limit.some", "timeout_s")
     async def on_get(self, req: Request, resp: Response, key: bytes) -> None:
@@ -53,7 +53,7 @@ class HistoryResource(Resource):
 
 
 class RevisionResource(Resource):
-    """GET, HEAD and POST."""
+    """`/v1/revision`. GET: find the revision for a timestamp. POST: advance the revision of an empty store."""
 
     @reads(
         "[find the revision for a time](#history)",

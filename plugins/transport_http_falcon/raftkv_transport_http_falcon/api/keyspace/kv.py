@@ -30,12 +30,12 @@ __all__ = ["KeyResource"]
 
 
 _DEFAULT_TYPES: Final = frozenset({OCTETS, "application/x-www-form-urlencoded"})
-"""The defaults of curl and urllib, which say nothing about the value and are not stored."""
+"""Default content types of curl and urllib, which say nothing about the value and are not stored."""
 
 _ETAG: Final = re.compile(r'"([1-9][0-9]{0,18})"')
 
 _READ_TIMEOUT_S: Final = 1.0
-"""How long a refused request may take to look up the present revision for its error message."""
+"""Timeout for looking up the key's current revision, for the error message of a failed precondition."""
 
 _LEFT_ATTEMPTS: Final = 10
 _NO_OPTIONS: Final[dict[str, Any]] = {}
@@ -94,7 +94,7 @@ class KeyResource(Resource):
     async def _get_with_left(
         self, req: Request, key: bytes, options: Mapping[str, Any]
     ) -> tuple[Record | None, ReadInfo, int | None]:
-        """Read a key and the milliseconds left of its lease. Readers of the key need not own the lease."""
+        """Read a key and its lease's remaining TTL in milliseconds. The reader need not own the lease."""
         ended = 0
         for _ in range(_LEFT_ATTEMPTS):
             record, info = await req.store.get(key, **options)
@@ -199,7 +199,10 @@ async def _read_current(req: Request, key: bytes, **options: Any) -> Record | Re
 
 @lru_cache(maxsize=256)
 def _get_options(text: bytes) -> tuple[Mapping[str, Any], bool]:
-    """Read the arguments of `Store.get`, and the parameter `left`. Cached, because clients repeat the same few."""
+    """Parse a query string into the arguments of `Store.get` and the `left` flag.
+
+    Cached, because clients repeat the same few queries.
+    """
     query = Query(text, limits_of((*READ, "left")))
     if query.flag("left") and "revision" in query:
         raise Problem(400, "bad_parameter", "older revisions have no time left; give either left or revision")
@@ -207,7 +210,7 @@ def _get_options(text: bytes) -> tuple[Mapping[str, Any], bool]:
 
 
 def _put_options(req: Request) -> tuple[float | None, dict[str, Any]]:
-    """Read the timeout and the key's lease: an existing one, or with `ttl_s` a new one."""
+    """Parse a PUT's timeout and lease arguments: an existing `lease`, or a new one for `ttl_s`."""
     read = req.query()
     timeout_s = read.seconds("timeout_s")
     ttl_ms = read_ttl_ms(read)
@@ -267,14 +270,17 @@ def _single(header: str) -> str:
 
 
 def _revision(tag: str) -> int:
-    """The revision in an ETag, or 0 if it is not one of ours."""
+    """Return the revision in an ETag, or 0 if RaftKV cannot have issued the ETag."""
     matched = _ETAG.fullmatch(tag)
     revision = int(matched[1]) if matched else 0
     return revision if revision < 1 << 63 else 0
 
 
 def _precondition_failed(req: Request, present: Record | RequestError | None) -> Problem:
-    """The error for a condition that does not hold. `present`: the current record, or why it could not be read."""
+    """Build the 412 error for a failed precondition.
+
+    `present` is the current record, or the error from reading it.
+    """
     if req.text_field(b"if-none-match") == "*":
         detail = "the key exists"
     elif isinstance(present, RequestError):

@@ -1,4 +1,4 @@
-"""`/v1/leases`: times to live shared by keys. Ids are hexadecimal, as in the keys of locks.
+"""`/v1/leases`: grant, renew, list and revoke leases. Ids are hexadecimal, as in the keys of locks.
 
 POST /v1/leases?ttl_s=30           create one: {"lease": "5d1c…", "ttl_s": 30}
 POST /v1/leases/5d1c…              renew it for its full time
@@ -40,7 +40,7 @@ _ID: Final = re.compile(r"[0-9a-f]{1,16}")
 
 
 def lease_id(lease: int) -> str:
-    """The id as hexadecimal text, because JSON numbers of 63 bits are not safe in all clients."""
+    """Format a lease id as hexadecimal, because not all JSON clients handle 63-bit numbers."""
     return f"{lease:x}"
 
 
@@ -96,7 +96,7 @@ class LeasesResource(Resource):
 
 
 class LeaseResource(Resource):
-    """One lease. GET: show its time and keys. POST: renew it. DELETE: end it and remove its keys."""
+    """`/v1/leases/{lease}`. GET: return its TTL and keys. POST: renew it. DELETE: revoke it and delete its keys."""
 
     @reads("show a lease and its keys", document(schemas.Lease, *READ_HEADERS), "timeout_s", errors={404})
     async def on_get(self, req: Request, resp: Response, lease: bytes) -> None:
@@ -130,7 +130,7 @@ class LeaseResource(Resource):
 
 
 class KeepaliveResource(Resource):
-    """POST: renew several leases. For one that no longer exists, the answer has 0 seconds."""
+    """POST: renew several leases. The response has a TTL of 0 for a lease that no longer exists."""
 
     @writes("renew several leases", document(schemas.Kept), "timeout_s", body={JSON: schemas.Alive, MSGPACK: None})
     async def on_post(self, req: Request, resp: Response) -> None:

@@ -38,7 +38,7 @@ _STEP_ROWS: Final = 100
 
 
 class RangeResource(Resource):
-    """GET and HEAD: list a range. DELETE: remove it."""
+    """`/v1/kv`. GET and HEAD: list a key range. DELETE: delete a key range."""
 
     @reads(
         "[list a range of keys](#ranges)",
@@ -142,7 +142,7 @@ class RangeResource(Resource):
 
 
 async def _described(rows: Sequence[Row], *, binary: bool, with_value: bool) -> list[dict[str, Any]]:
-    """Convert rows in short steps, because a request of another client needs several turns of the event loop."""
+    """Convert rows to response dictionaries, yielding to the event loop often so that other requests proceed."""
     done: list[dict[str, Any]] = []
     for first in range(0, len(rows), _STEP_ROWS):
         if first:
@@ -162,8 +162,11 @@ def _next_link(query: Query, last: bytes, revision: int) -> str:
 
 
 async def _end_of_part(req: Request, last: bytes, end: bytes | None, timeout_s: float | None) -> bytes | None:
-    """Return a bound between `last` and the next key of the range. The nearest one is a byte longer than `last`,
-    which a store without long keys may not take."""
+    """Return the exclusive range end for a delete that stops after the key `last`.
+
+    The nearest bound is one byte longer than `last`. If that may exceed the store's key size limit, the next key is
+    used instead.
+    """
     if len(last) != KEY_BYTES_MAX:
         return above(last)
     rest = await req.store.range(last + b"\0", end, limit=1, keys_only=True, timeout_s=timeout_s)

@@ -1,4 +1,4 @@
-"""`/v1/locks`, `/v1/elections` and `/v1/semaphores`: list the names that have claims, with holders and waiters."""
+"""`/v1/locks`, `/v1/elections` and `/v1/semaphores`: list those in use, with their holders and waiters."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ __all__ = ["ElectionsResource", "LocksResource", "SemaphoresResource"]
 
 _LIMIT: Final = 100
 _CLAIMS_MAX: Final = 1_000
-"""A page ends with the name at which it has this many claims, or `page_bytes_max` of them."""
+"""A page ends with the lock that brings it to this many holders and waiters, or to `page_bytes_max`."""
 
 
 class LocksResource(Resource):
-    """GET and HEAD."""
+    """`GET /v1/locks`: list the locks in use, with their holders and waiters."""
 
     ONE: type[LockResource] = LockResource
 
@@ -76,7 +76,7 @@ class LocksResource(Resource):
             if min(rows_left, bytes_left) <= 0 and folder != last:
                 last, more = folder, True
                 break
-            await asyncio.sleep(0)  # a quick read lets no other request run
+            await asyncio.sleep(0)  # a fast read does not yield to other requests
         following = urlencode({**dict(query), "after": last[len(root) :]}, quote_via=quote)
         link = {"next": f"/v1/{self.ONE.KIND.decode()}?{following}"} if more else {}
         held = [each for each in names if each[2].rows]
@@ -87,12 +87,12 @@ class LocksResource(Resource):
     def _describe(self, name: str, folder: bytes, claims: Range) -> dict[str, Any]:
         try:
             return self.ONE.describe(name, claims_in(folder, claims))
-        except (Refused, Overloaded) as error:  # one blocked name must not hide the others
+        except (Refused, Overloaded) as error:  # one unreadable lock must not hide the others
             return {**self.ONE.describe(name, []), "problem": str(error)}
 
 
 class ElectionsResource(LocksResource):
-    """GET and HEAD."""
+    """`GET /v1/elections`: list the elections, with their leaders and candidates."""
 
     ONE = ElectionResource
 
@@ -100,7 +100,7 @@ class ElectionsResource(LocksResource):
 
 
 class SemaphoresResource(LocksResource):
-    """GET and HEAD."""
+    """`GET /v1/semaphores`: list the semaphores in use, with their holders and waiters."""
 
     ONE = SemaphoreResource
 

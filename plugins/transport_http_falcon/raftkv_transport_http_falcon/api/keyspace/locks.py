@@ -1,7 +1,8 @@
-"""`/v1/locks/NAME`, `/v1/elections/NAME` and `/v1/semaphores/NAME`: queues of claims, of which the oldest are
-granted.
+"""`/v1/locks/NAME`, `/v1/elections/NAME` and `/v1/semaphores/NAME`.
 
-POST ?ttl_s=10&wait_s=60&holder=host-7     claim it; answers once the claim is granted
+Each is a queue of claims (requests to acquire it), of which the oldest are granted.
+
+POST ?ttl_s=10&wait_s=60&holder=host-7     acquire it; responds once the claim is granted
 GET                                        show holders and waiters
 DELETE ?lease=5d1c…                        release it
 
@@ -34,11 +35,11 @@ _TTL_MS: Final = 10_000
 _CLAIM: Final = ("ttl_s", "wait_s.long", "holder")
 _HOLDER_BYTES_MAX: Final = 256
 _SHOWN_MAX: Final = 1_024
-"""Letters that are shown of a holder. Other clients may write claims with values of any size."""
+"""Maximum characters returned of a holder's name or address. Other clients may write lock keys of any size."""
 
 
 class LockResource(Resource):
-    """A lock, with one holder at a time, or several who all share it."""
+    """`/v1/locks/{name}`: inspect, acquire and release an exclusive or shared lock."""
 
     KIND = b"locks"
     IS_SEMAPHORE = False
@@ -104,7 +105,7 @@ class LockResource(Resource):
 
     @classmethod
     def describe(cls, name: str, claims: list[Claim]) -> dict[str, Any]:
-        """The document of a name, given its claims, oldest first."""
+        """Build the response that lists a lock's holders and waiters from its queue, oldest first."""
         rows, held = [cls._row(claim) for claim in claims], len(holding(claims))
         return {"name": name, "holders": rows[:held], "waiting": rows[held:]}
 
@@ -130,7 +131,7 @@ class ElectionResource(LockResource):
 
 
 class SemaphoreResource(LockResource):
-    """A semaphore: a lock with several holders. Each claim states how many."""
+    """A semaphore: a lock with several holders. Each acquire request states the maximum number."""
 
     KIND = b"semaphores"
     IS_SEMAPHORE = True

@@ -1,6 +1,6 @@
-"""`/v1/quotas` and `/v1/usage`: the limits on prefixes, and the space that each folder takes.
+"""`/v1/quotas` and `/v1/usage`: quotas on key prefixes, and the space that each prefix uses.
 
-Quotas are set on the clients' listener, because that is the only one that the console asks.
+Quotas are set on the client listener, because the web console uses only that one.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class QuotasResource(Resource):
 
 
 class UsageResource(Resource):
-    """GET and HEAD."""
+    """`GET /v1/usage`: return key counts and sizes under a prefix, grouped by the next path segment."""
 
     @reads(
         "[keys and bytes by folder](../run/limits.md#see-the-use)",
@@ -98,7 +98,10 @@ class UsageResource(Resource):
 
 
 def _prefix(query: Query) -> bytes:
-    """Raises Problem 400 without the parameter, so that no slip puts a quota on everybody."""
+    """Return the required `prefix` parameter.
+
+    Raises Problem 400 if it is missing, so that an oversight cannot put a quota on the whole store.
+    """
     if (prefix := query.get("prefix")) is None:
         raise Problem(400, "bad_parameter", "give the quota's prefix: ?prefix=red/, or ?prefix= for the whole store")
     return prefix

@@ -30,11 +30,11 @@ __all__ = ["RevertResource"]
 
 _PARAMETERS: Final = ("prefix", "to", "revision.shown", "start.part", "timeout_s")
 _HISTORY_STEP_BYTES: Final = 4 << 10
-"""Amounts of history are rounded to this, or the room would show the sizes of other users' changes."""
+"""History sizes are rounded to this step, so that the free capacity does not reveal other users' write sizes."""
 
 
 class RevertResource(Resource):
-    """GET, HEAD and POST."""
+    """`/v1/revert`. GET: preview the rollback of a prefix to an older revision. POST: apply it."""
 
     @reads("[show what a revert would change](#revert)", document(schemas.Difference), *_PARAMETERS)
     async def on_get(self, req: Request, resp: Response) -> None:
@@ -107,7 +107,7 @@ def _prefix_range(req: Request) -> tuple[bytes, bytes | None]:
 
 
 async def _read_part(req: Request) -> RevertPart:
-    """Read the part that the query names. Raises Problem 400, RequestError."""
+    """Plan the transaction-sized batch of the revert that the query selects. Raises Problem 400, RequestError."""
     query = req.query()
     prefix, end = _prefix_range(req)
     req.store.require_range("read", prefix, end)
@@ -129,14 +129,16 @@ async def _read_part(req: Request) -> RevertPart:
 
 
 def _link(req: Request, part: RevertPart, revision: int) -> dict[str, str]:
-    """Return the field `next`, unless this is the last part."""
+    """Return the response field `next` with the URL of the next batch; {} after the last batch."""
     query = {"prefix": req.query().get("prefix"), "to": part.to, "revision": revision, "start": part.end}
     return {"next": "/v1/revert?" + urlencode(query, quote_via=quote)} if part.more else {}
 
 
 async def _is_retry(req: Request, idempotency_key: bytes | None, timeout_s: float | None) -> bool:
-    """Return whether an earlier attempt was applied, which then is the change that was found. If not, this uses up
-    the key, so that none is applied later."""
+    """Return whether an earlier attempt with this idempotency key was applied, which would explain a conflict.
+
+    If not, this call consumes the key, so that no delayed attempt can be applied later.
+    """
     if idempotency_key is None:
         return False
     outcome = await req.store.propose(commands.txn([], [], idempotency_key=idempotency_key), timeout_s=timeout_s)

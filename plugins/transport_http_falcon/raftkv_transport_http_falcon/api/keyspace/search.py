@@ -1,7 +1,7 @@
-"""`/v1/search`: finds keys by any part of them or of their values, in steps of bounded cost.
+"""`/v1/search`: substring search in keys or values, in steps of bounded cost.
 
-No index could serve this, so a search reads every key below its prefix. One request reads only so many, and the
-client decides whether to go on. Each step sees the newest revision, so that compaction never ends a long search.
+No index could serve this, so a search reads every key below its prefix. One request reads a limited number, and the
+client decides whether to continue. Each step sees the newest revision, so that compaction never aborts a long search.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ __all__ = ["SearchResource"]
 _LIMIT: Final = 100
 _READS_MAX: Final = 10
 _READ_KEYS: Final = 1_000
-"""Keys of one read. Other requests are served between the reads of a step."""
+"""Keys per range read. Other requests are served between the reads of one search request."""
 _READ_BYTES: Final = 512 << 10
-"""A read of long keys or values ends sooner."""
+"""Bytes per range read, so that a read of long keys or values stops sooner."""
 
 
 class SearchResource(Resource):
-    """GET and HEAD."""
+    """`GET /v1/search`: find keys or values that contain a substring, ignoring case."""
 
     @reads(
         "[find keys by any part of them](#search)",
@@ -83,5 +83,5 @@ class SearchResource(Resource):
 
 
 def _folded(data: bytes) -> str:
-    """The text without differences of case. Bytes that are not UTF-8 stand for themselves."""
+    """Decode and case-fold bytes for comparison. Bytes that are not UTF-8 are preserved."""
     return data.decode(errors="surrogateescape").casefold()

@@ -57,7 +57,7 @@ _OPERATORS: Final = {
     ">": Operator.GREATER,
 }
 _ETCD_FIELDS: Final = {"if": "compare", "success": "then", "failure": "else", "range_end": "end"}
-"""Our names for the fields of etcd and its clients."""
+"""Maps etcd's field names to RaftKV's, for suggestions in error messages."""
 _PLAIN_PUT: Final = ("op", "key", "value")
 _PUT: Final = int(commands.Op.PUT)
 _DONE: Final = {"op": "put"}
@@ -65,7 +65,7 @@ _ROW_NUMBERS: Final = frozenset({"create_revision", "mod_revision", "version"})
 
 
 class TransactionResource(Resource):
-    """POST only."""
+    """`POST /v1/txn`: execute a transaction."""
 
     @writes(
         "[carry out a transaction](#transactions)",
@@ -96,7 +96,7 @@ class TransactionResource(Resource):
 
 
 class CheckResource(Resource):
-    """POST only."""
+    """`POST /v1/check`: dry-run a transaction against the write-check plugins, without writing."""
 
     @writes(
         "ask the [write checks](../extend/plugins.md#a-write-check) about a transaction, and write nothing",
@@ -111,7 +111,7 @@ class CheckResource(Resource):
 
 
 async def _read_transaction(req: Request) -> tuple[bytes, Sequence[Operation], Sequence[Operation]]:
-    """Return the command, and its two branches."""
+    """Parse the request body; return the encoded transaction and its `then` and `else` operations."""
     table = _Table(await read_document(req), "the transaction")
     new_lease_id = req.lease_ids()
     compares = [
@@ -125,7 +125,7 @@ async def _read_transaction(req: Request) -> tuple[bytes, Sequence[Operation], S
 
 
 class _Table:
-    """A map from the client, read field by field. `close` refuses unknown fields."""
+    """Reads and validates one object of the request body, field by field. `close` rejects unknown fields."""
 
     def __init__(self, fields: Any, what: str) -> None:
         if not isinstance(fields, dict) or not all(isinstance(name, str) for name in fields):
@@ -161,7 +161,7 @@ class _Table:
         return number
 
     def milliseconds(self, name: str) -> int:
-        """Convert a field in seconds; 0 if it is absent."""
+        """Read a field given in seconds and return it in milliseconds; 0 if it is absent."""
         is_given, seconds = name in self._left, self._take(name)
         if not is_given:
             return 0
@@ -233,8 +233,7 @@ def _put(table: _Table, new_lease_id: LeaseIdGenerator) -> Operation:
 
 
 def _lease(table: _Table, new_lease_id: LeaseIdGenerator) -> tuple[int, int]:
-    """Read the lease of a put: an existing one, or with `ttl_s` a new one. Returns its id, and the time of a new
-    one."""
+    """Return a put's (lease id, TTL in ms): a new lease for `ttl_s`, or else the given `lease` and 0."""
     lease, ttl_ms = table.text("lease"), table.milliseconds("ttl_s")
     if lease is not None and ttl_ms:
         raise Problem(400, "malformed_body", "give either lease or ttl_s, not both")
@@ -282,8 +281,7 @@ def _operations(table: _Table, name: str, new_lease_id: LeaseIdGenerator) -> lis
 
 
 def _plain_puts(entries: Sequence[Any]) -> list[Operation] | None:
-    """Decode a list of plain puts in a tenth of the time of `_operation`. Returns None if it contains anything
-    else."""
+    """Fast path that decodes a list of puts without options, ten times faster; None for any other list."""
     if set(map(type, entries)) != {dict} or set(map(len, entries)) != {len(_PLAIN_PUT)}:
         return None
     try:

@@ -1,7 +1,8 @@
 """Changes as they happen: `/v1/watch` as server-sent events, `/v1/changes` page by page.
 
-Both resume after a revision. If changes after it have been compacted, the answer is 410, never a silent gap. A node
-that is cut off from its peers sends the error `no_leader` instead of waiting, so that the client goes to another.
+Both resume after a revision. If changes after it have been compacted, the status is 410, never a silent gap. A node
+that is partitioned from its peers sends the error `no_leader` instead of waiting, so that the client fails over to
+another node.
 
     id: 8
     event: put
@@ -109,7 +110,8 @@ class ChangesResource(Resource):
         if wait_s is not None:
             req.scope[WATCHING] = True
             await req.scope[CONNECTION].require_room_to_wait()
-        if store.is_limited and wait_s is not None:  # refuse one too many before its reads hurry a storage commit
+        # reject an excess watch before its reads force an early storage commit
+        if store.is_limited and wait_s is not None:
             (await store.open_watch())()
         if after is None:
             after = await _current_revision(store, start, end)
@@ -126,7 +128,7 @@ class ChangesResource(Resource):
             pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
             with store.leader_monitor().guard():
                 page = _limited(await _wait(page, pages, wait_s), limit)
-        req.scope.pop(WATCHING, None)  # a stop must not cut into the answer
+        req.scope.pop(WATCHING, None)  # a shutdown must not interrupt the response
         binary = wants_msgpack(req)
         with_previous = query.flag("previous")
         rows = (change_row(change, binary=binary, with_previous=with_previous) for change in page.changes)
@@ -136,7 +138,7 @@ class ChangesResource(Resource):
 
 
 def _limited(page: ChangesPage, limit: int) -> ChangesPage:
-    """End a page with the revision in which it reaches `limit` changes."""
+    """Truncate a page to about `limit` changes, without splitting a revision."""
     if len(page.changes) <= limit:
         return page
     last = page.changes[limit - 1].revision
@@ -172,7 +174,7 @@ async def _check_reached(store: Store, start: bytes, end: bytes | None, after: i
 
 
 async def _current_revision(store: Store, start: bytes, end: bytes | None) -> int:
-    """The present revision, after which a watch gets all new changes. The caller may only read its own range."""
+    """Return the store's current revision. Reads the watched range, because the caller may have no other access."""
     page = await store.range(start, end, limit=1, keys_only=True)
     return page.info.revision
 
@@ -202,9 +204,12 @@ async def _events(
     *,
     with_previous: bool,
 ) -> AsyncGenerator[bytes, None]:
-    """The body of a watch: `page`, then `pages`. An error, such as a withdrawn right, is the last event.
+    """Yield the server-sent events of a watch: `page`, then `pages`.
 
-    Pages are dropped before they are sent, because a slow client would keep them in memory for long."""
+    An error, such as a revoked permission, is sent as the last event.
+
+    Pages are dropped before they are sent, because a slow client would keep them in memory for long.
+    """
     try:
         parts = [_RETRY]
         if page.changes:
@@ -214,7 +219,8 @@ async def _events(
         while True:
             del page
             while parts:
-                if len(parts[0]) >= STEP_BYTES:  # all watchers of a large event would write it in the same turn
+                # all watchers of a large event would write it in the same loop iteration
+                if len(parts[0]) >= STEP_BYTES:
                     await events.pause()
                 yield parts.pop(0)
             with guard:

@@ -1,4 +1,4 @@
-"""The cluster's routes: both listeners list members; the management listener changes them, and the settings."""
+"""Cluster routes. Both listeners list members; only the management listener changes members and settings."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ __all__ = [
 ]
 
 Members = Sequence[dict[str, Any]]
-"""The members as in the JSON answer."""
+"""The members as in the JSON response."""
 
 ADD_S: Final = 600.0
-"""Default timeout for adding a member, which first gets a copy of the whole store."""
+"""Default timeout for adding a member, which first receives a snapshot of the whole store."""
 CHANGE_S: Final = 30.0
 _ELECTION_S: Final = 3.0
 """How long to wait for a leader: longer than an election, but short enough to report a lost majority soon."""
@@ -63,7 +63,7 @@ class MembersResource(Resource):
 
 
 class MembersAdminResource(MembersResource):
-    """Adds POST and DELETE.
+    """`/v1/members` on the management listener, which can also change the membership.
 
     POST `?node_id=…&address=host:port` adds a member; with `replaces=…` it replaces one. POST `?node_id=…&role=…`
     changes a member's role. DELETE `?node_id=…` removes a member.
@@ -137,7 +137,7 @@ class LeaderResource(Resource):
 
 
 class SettingsResource(Resource):
-    """GET: show the replicated settings. PUT: change those in the document, at one log entry on all members."""
+    """GET: return the replicated settings. PUT: change those in the request body, at one log entry on all members."""
 
     @reports("[the replicated settings](#settings)", document(schemas.Settings), right="admin")
     async def on_get(self, req: Request, resp: Response) -> None:
@@ -191,9 +191,12 @@ async def add_member(store: Store, node_id: str, address: str, role: str, *, tim
 
 
 async def take_address(store: Store, node_id: str, address: str, role: str, *, timeout_s: float) -> None:
-    """Add a member, and then remove those that had its address. The leader adds it only if it answers there with the
-    cluster's secret, so they are gone. An interrupted call can be repeated. Raises Unavailable, also while another
-    address changes hands: its former member still counts for the majority."""
+    """Add a member, then remove the members that previously had its address.
+
+    The leader adds the member only if it authenticates at that address with the cluster secret, so the previous
+    members must be gone. An interrupted call can be repeated. Raises Unavailable, also while a replacement at another
+    address is in progress, because the old member there still counts towards the quorum.
+    """
     await _wait_for_leader(store)
     plan = plan_join(await _members(store), node_id, address, role)
     if isinstance(plan, Wait):
@@ -249,8 +252,10 @@ def _timeout_s(query: Query, default_s: float) -> float:
 
 
 async def _too_few_without(node_id: str, store: Store) -> str:
-    """Explain why the remaining members could not form a majority. Returns "" if they could, if none would remain, or
-    if `node_id` is not a voting member."""
+    """Return an error message if removing `node_id` would leave no reachable quorum.
+
+    Returns "" if a quorum would remain, if no member would remain, or if `node_id` is not a voting member.
+    """
     found = [each for each in await _members(store) if each["role"] not in ("learner", "observer")]
     left = [each for each in found if each["node_id"] != node_id]
     away = [each["node_id"] for each in left if each["reachable"] is False]

@@ -1,4 +1,4 @@
-"""`GET /v1/backup`, `POST /v1/compact` and `POST /v1/scrub`: copy the data, drop its history, and check it."""
+"""`GET /v1/backup`, `POST /v1/compact` and `POST /v1/scrub`: backup, compaction and integrity checks."""
 
 from __future__ import annotations
 
@@ -25,12 +25,15 @@ __all__ = ["BackupResource", "CompactResource", "ScrubResource"]
 
 
 class BackupResource(Resource):
-    """GET only. After a failure the connection is closed before the end of the body, so that clients notice."""
+    """`GET /v1/backup`: stream a snapshot of the store.
+
+    After a failure the connection is closed before the end of the body, so that clients notice.
+    """
 
     @reads("[download a backup](#backup-and-compaction)", Answer(200, {OCTETS: None}), "stale", right="backup")
     async def on_get(self, req: Request, resp: Response) -> None:
         parts = _backup_parts(req.store, stale=req.query().flag("stale"))
-        await anext(parts)  # raises while the status can still say why
+        await anext(parts)  # raise errors while they can still set the HTTP status
         resp.content_type = OCTETS
         resp.set_header("Cache-Control", "no-store")
         req.scope[FINITE] = True
@@ -49,7 +52,7 @@ async def _backup_parts(store: Store, *, stale: bool) -> AsyncGenerator[bytes, N
 
 
 class CompactResource(Resource):
-    """POST only. It may be repeated: a history that is already shorter is no error."""
+    """`POST /v1/compact`: compact the history. Idempotent: an already compacted revision is not an error."""
 
     @writes(
         "[drop the history](#backup-and-compaction)",
@@ -66,12 +69,13 @@ class CompactResource(Resource):
         if outcome.status != Status.COMPACTED:
             raise_for_status(outcome)
         with suppress(RequestError):  # it is done, whether or not this read succeeds
-            await req.store.get_many([], timeout_s=timeout_s)  # now storage shows it, to watches and stale reads
+            # makes the compaction visible to watches and stale reads
+            await req.store.get_many([], timeout_s=timeout_s)
         respond(req, resp, {"revision": revision})
 
 
 class ScrubResource(Resource):
-    """POST only. It answers once the scrubs have begun."""
+    """`POST /v1/scrub`: start a data integrity scan on every member. Responds once the scans have started."""
 
     @writes("[scrub the store of every member](../run/damage.md#the-scrub)", Answer(204, {}), right="admin")
     async def on_post(self, req: Request, resp: Response) -> None:

@@ -64,7 +64,8 @@ class ClusterResource(Resource):
         errors=frozenset({406}),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        from raftkv_client.health import Survey, report  # noqa: PLC0415 - a node starts beside any client
+        # a node must start with any client version installed
+        from raftkv_client.health import Survey, report  # noqa: PLC0415
 
         with_statuses = req.query().flag("statuses")
         statuses, members = await asyncio.gather(req.store.statuses(), req.store.members())
@@ -76,7 +77,7 @@ class ClusterResource(Resource):
 
 
 class TopResource(Resource):
-    """GET `/v1/top`: what each caller uses, over all members."""
+    """GET `/v1/top`: request rates and resource usage per user or address, summed over all members."""
 
     @reports("[who uses what](../run/limits.md#who-uses-what)", document(schemas.Top), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
@@ -87,7 +88,7 @@ class TopResource(Resource):
 
 
 class LiveResource(Resource):
-    """GET `/livez`: the supervisor works. It ignores the other processes, as the supervisor replaces them."""
+    """GET `/livez`: liveness probe. Checks only the supervisor process, which restarts the others itself."""
 
     @reports("whether the node can do without a restart", text(), text(503), right="open")
     async def on_get(self, _req: Request, resp: Response) -> None:

@@ -12,20 +12,20 @@ Members = Sequence[Mapping[str, Any]]
 
 
 class Join(NamedTuple):
-    """Add the node, and then remove the members that had its address."""
+    """Decision to add the joining node, and then remove the members that had its address."""
 
     predecessors: set[str]
     is_observer: bool
 
 
 class Wait(NamedTuple):
-    """Another address is changing hands, and its former member still counts for the majority."""
+    """Decision to defer a join: the member at `address` is being replaced, and still counts towards the quorum."""
 
     address: str
 
 
 def plan_join(members: Members, node_id: str, address: str, role: str) -> Join | Wait:
-    """Decide on a node's request to join at an address. A join that has begun may always be finished."""
+    """Decide whether a node may join now, and which members it replaces. A started join may always finish."""
     has_begun = any(each["node_id"] == node_id for each in members)
     if not has_begun:
         for other, count in _count_by_address(members).items():
@@ -36,7 +36,10 @@ def plan_join(members: Members, node_id: str, address: str, role: str) -> Join |
 
 
 def is_observer(members: Members, node_id: str, role: str, predecessors: Collection[str] = ()) -> bool:
-    """Decide a node's role. Unless `role` is given, a member keeps its own, and a new one gets its predecessors'."""
+    """Return whether a node should be a non-voting observer.
+
+    Unless `role` is given, a member keeps its role, and a new member inherits that of the members it replaces.
+    """
     if role:
         return role == "observer"
     roles = {each["node_id"]: each["role"] for each in members if each["role"] != "learner"}
@@ -46,5 +49,5 @@ def is_observer(members: Members, node_id: str, role: str, predecessors: Collect
 
 
 def _count_by_address(members: Members) -> Counter[str]:
-    """Count the members at each address, except lost learners: these stay if the leader that added them was lost."""
+    """Count the members at each address, ignoring unreachable learners, which a failed leader can leave behind."""
     return Counter(each["address"] for each in members if each["role"] != "learner" or each["reachable"])

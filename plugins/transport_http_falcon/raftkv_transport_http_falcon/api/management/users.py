@@ -1,5 +1,7 @@
-"""Routes that manage users with their rights, roles, limits and tokens, for `raftkv token` and `raftkv role`.
-`/v1/whoami` tells any caller its own."""
+"""Routes that manage users, permissions, roles, limits and tokens, for `raftkv token` and `raftkv role`.
+
+`/v1/whoami` returns the caller's own user and permissions.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ class UsersResource(Resource):
 
 
 class UserResource(Resource):
-    """POST: create a user or add to it. DELETE: remove it, or parts of it."""
+    """POST: create a user, or add permissions or tokens. DELETE: remove the user, or some of these."""
 
     @writes(
         "create a user, or add permissions or a token to it",
@@ -56,7 +58,7 @@ class UserResource(Resource):
     )
     async def on_post(self, req: Request, resp: Response, caller: bytes) -> None:
         req.query()
-        wants_msgpack(req)  # raises 406 before a token is made that nobody would see
+        wants_msgpack(req)  # raises 406 before creating a token that could not be returned
         grant = await _read_fields(req, schemas.Grant)
         respond(req, resp, await Administration(req.store).add(_text(caller), **grant))
 
@@ -82,7 +84,7 @@ class RolesResource(Resource):
 
 
 class RoleResource(Resource):
-    """POST: create a role or add rules to it. DELETE: remove it, or some of its rules."""
+    """POST: create a role or add permissions to it. DELETE: remove the role, or some of its permissions."""
 
     @writes(
         "create a role, or add rules to it",
@@ -103,7 +105,7 @@ class RoleResource(Resource):
 
 
 class GrantsResource(Resource):
-    """POST: give a role to a user. DELETE: take it away."""
+    """POST: grant a role to a user. DELETE: revoke it."""
 
     @writes("give a role to a user", document(schemas.RoleChanged), "role.granted", right="admin")
     async def on_post(self, req: Request, resp: Response, caller: bytes) -> None:
@@ -117,7 +119,7 @@ class GrantsResource(Resource):
 
 
 class TokensResource(Resource):
-    """DELETE: end exchanged tokens, of all users."""
+    """DELETE: revoke, for all users, tokens that were issued in exchange for external credentials."""
 
     @writes(
         "end the exchanged tokens of an issuer or a person",
@@ -134,7 +136,7 @@ class TokensResource(Resource):
 
 
 class LimitsResource(Resource):
-    """PATCH: change a user's limits. The clients' listener has it too, for the console."""
+    """PATCH: change a user's rate and resource limits. Also served on the client listener, for the web console."""
 
     @writes(
         "[set or lift a user's limits](../run/limits.md#rates)",
@@ -152,7 +154,7 @@ class LimitsResource(Resource):
 
 
 class CanResource(Resource):
-    """GET: whether a user has a right."""
+    """`GET /v1/can`: check whether a user has a permission."""
 
     @reads(
         "whether a user has a permission",
@@ -183,7 +185,7 @@ class WhoamiResource(Resource):
 
 
 class ExchangeResource(Resource):
-    """POST: exchange the request's own credential."""
+    """`POST /v1/exchange`: trade the request's external credential, such as a JWT, for a longer-lived token."""
 
     @writes("exchange a sign-in's token for one that lasts longer", document(schemas.Exchanged), right="any")
     async def on_post(self, req: Request, resp: Response) -> None:
@@ -210,12 +212,12 @@ def _role_in_query(req: Request) -> str:
 
 
 def _parts(req: Request) -> dict[str, Any]:
-    """Read which parts of a user or a role to remove.
+    """Parse which permissions or credentials to remove from a user or role.
 
-    Raises Problem 400 for a parameter that selects nothing, because a request without parts removes the whole.
+    Raises Problem 400 for an empty parameter, because a request that selects nothing deletes the whole user or role.
     """
     parts: dict[str, Any] = {"read": [], "write": []}
-    for pair in req.scope["query_string"].split(b"&"):  # one by one, because rules may be repeated
+    for pair in req.scope["query_string"].split(b"&"):  # one by one, because `read` and `write` may be repeated
         query = Query(pair, req.limits)
         for name, value in query:
             selected = query.flag(name) if name in _FLAGS else _text(value)

@@ -1,1 +1,1 @@
-"""Reads requests and encodes answers, for all routes."""
+"""Request parsing and response encoding, shared by all routes."""

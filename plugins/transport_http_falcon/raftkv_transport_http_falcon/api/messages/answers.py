@@ -75,7 +75,7 @@ def wants_msgpack(req: Request) -> bool:
 
 
 def respond(req: Request, resp: falcon.asgi.Response, document: Mapping[str, Any]) -> None:
-    """Answer with a document, in the format that the client accepts."""
+    """Set `document` as the response body, in JSON or msgpack according to the Accept header."""
     if wants_msgpack(req):
         resp.data = msgspec.msgpack.encode(document)
         resp.content_type = MSGPACK
@@ -85,7 +85,7 @@ def respond(req: Request, resp: falcon.asgi.Response, document: Mapping[str, Any
 
 
 def put_bytes(row: dict[str, Any], name: str, data: bytes, *, binary: bool) -> None:
-    """Put bytes into `row[name]`, or as base64 into `name_base64`."""
+    """Store `data` in `row[name]`. For JSON, bytes that are not UTF-8 go into `<name>_base64` instead."""
     if binary:
         row[name] = data
         return
@@ -102,7 +102,7 @@ def key_row(key: bytes, *, binary: bool) -> dict[str, Any]:
 
 
 def row_of(key: bytes, record: Record, *, binary: bool, with_value: bool = True) -> dict[str, Any]:
-    """Encode a key with its value, revisions and other facts."""
+    """Build the response dictionary of a key, with its value, revisions and metadata."""
     row = key_row(key, binary=binary)
     if with_value:
         put_bytes(row, "value", record.value, binary=binary)
@@ -120,7 +120,7 @@ def row_of(key: bytes, record: Record, *, binary: bool, with_value: bool = True)
 
 
 def change_row(change: Change, *, binary: bool, with_previous: bool = False) -> dict[str, Any]:
-    """Encode one change."""
+    """Build the response dictionary of a watch event."""
     row: dict[str, Any] = {"type": "delete" if change.record is None else "put", "revision": change.revision}
     if change.record is None:
         row.update(key_row(change.key, binary=binary))
@@ -136,7 +136,10 @@ def read_headers(info: ReadInfo) -> dict[str, str]:
 
 
 def content_type_of(attributes: Mapping[str, str]) -> str:
-    """The content type for a raw value. Other transports may have stored one that is not a valid header."""
+    """Return a value's stored content type, or `application/octet-stream` if it is missing or not a valid header.
+
+    Other transports may store invalid ones.
+    """
     content_type = attributes.get(CONTENT_TYPE, OCTETS)
     return content_type if is_header_text(content_type) else OCTETS
 

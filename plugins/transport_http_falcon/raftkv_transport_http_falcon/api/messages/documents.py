@@ -1,4 +1,4 @@
-"""Decodes clients' documents, in JSON or msgpack. Extension types and duplicate fields are refused."""
+"""Decodes request bodies in JSON or msgpack. Extension types and duplicate fields are refused."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _MAPS_MAX: Final = 1 + 3 * TXN_OPERATIONS_MAX
 _FIELDS_MAX: Final = 1_000
 _ALL_FIELDS_MAX: Final = 16 * _MAPS_MAX
 _ELEMENTS_MAX: Final = 250_000
-"""More than the ids of leases that fit into a body of the default size."""
+"""Maximum list elements in a body: more than the number of lease ids that fit the default body size."""
 _MARKS_MAX: Final = {b"[": _MAPS_MAX, b"{": _MAPS_MAX, b":": _ALL_FIELDS_MAX, b",": _ELEMENTS_MAX}
 """The characters by which JSON's lists, maps, fields and elements are counted."""
 
@@ -53,7 +53,7 @@ def decode_json(data: bytes) -> Any:
 
 
 def no_extension(code: int, _data: bytes) -> Any:
-    """Hook for extension types. Raises ValueError."""
+    """msgpack hook that rejects extension types with ValueError."""
     raise ValueError(f"extension type {code} is not supported")
 
 
@@ -82,8 +82,10 @@ def decode_msgpack(data: bytes, **limits: int) -> Any:
 
 
 def _check_number(lists: int = 0, maps: int = 0, fields: int = 0, elements: int = 0) -> None:
-    """Raise ValueError or Problem 413 for more parts than any request needs. An empty one takes only one to three
-    bytes, but costs as much to decode as a long text."""
+    """Raise ValueError or Problem 413 if a body has too many lists, maps, fields or elements.
+
+    An empty item takes only one to three bytes, but costs as much to decode as a long string.
+    """
     if maps > _MAPS_MAX:
         raise Problem(413, "txn_too_large", f"a document may contain at most {_MAPS_MAX} maps")
     if lists > _MAPS_MAX:
@@ -93,7 +95,10 @@ def _check_number(lists: int = 0, maps: int = 0, fields: int = 0, elements: int 
 
 
 def unique_fields(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
-    """Hook for maps. Raises ValueError for a duplicate field, because parsers disagree on which value counts."""
+    """Decoder hook that builds a dictionary.
+
+    Raises ValueError for a duplicate field, because parsers disagree on which value counts.
+    """
     fields = dict(pairs)
     if len(fields) != len(pairs):
         raise ValueError("a field is given twice")

@@ -17,7 +17,7 @@ from raftkv_transport_http_falcon.api.messages.large import in_parts
 __all__ = ["Events", "event", "resume_point"]
 
 CACHE_BYTES_MAX: Final = 19 << 20
-"""The longest event fits: a value and a previous one, in which JSON takes six characters for each byte."""
+"""Size of the event cache. It fits the largest event: a value and its predecessor at six JSON characters per byte."""
 CACHE_EVENTS_MAX: Final = 20_000
 
 
@@ -27,12 +27,12 @@ def event(name: str, data: bytes) -> bytes:
 
 
 def resume_point(page: ChangesPage) -> bytes:
-    """A heartbeat that tells where to resume: an event without data only sets Last-Event-ID."""
+    """Encode a heartbeat: a server-sent event without data, which only updates the client's Last-Event-ID."""
     return b"id: %d\n\n" % page.revision
 
 
 class Events:
-    """Encodes changes, and caches the newest for other clients."""
+    """Encodes changes as server-sent events, and caches the newest so that watchers share the work."""
 
     def __init__(self) -> None:
         self._cache: OrderedDict[tuple[int, int, bool], tuple[Change, bytes]] = OrderedDict()
@@ -45,7 +45,7 @@ class Events:
         self._turn = asyncio.Lock()
 
     async def of(self, page: ChangesPage, *, with_previous: bool) -> Sequence[bytes]:
-        """Encode the changes of a page, in one or more parts. Without changes, the result is the point to resume."""
+        """Encode a page's changes as one or more chunks of server-sent events; a heartbeat if it has no changes."""
         if not page.changes:
             return [resume_point(page)]
         newest = self._newest.get(with_previous)
@@ -59,7 +59,7 @@ class Events:
         return await asyncio.shield(self._encoding[cache_key])
 
     async def pause(self) -> None:
-        """Wait for a turn of the event loop that no other watch uses for long work."""
+        """Yield to the event loop, letting only one watch do expensive work per loop iteration."""
         async with self._turn:
             await asyncio.sleep(0)
 

@@ -1,7 +1,7 @@
-"""Answers with documents of many megabytes, without keeping other clients waiting.
+"""Sends responses of many megabytes, without keeping other clients waiting.
 
-JSON can be six times as long as the values in it, and even copying that much takes too long for one turn of the event
-loop. So a large document is encoded row by row, and sent in parts.
+JSON can be six times as long as the values in it, and even copying that much takes too long for one iteration of the
+event loop. So a large document is encoded row by row, and sent in chunks.
 """
 
 from __future__ import annotations
@@ -23,16 +23,24 @@ from raftkv_transport_http_falcon.connections.exchange import FINITE
 __all__ = ["STEP_BYTES", "in_parts", "respond_with"]
 
 PART_BYTES: Final = 6 << 20
-"""Shorter answers are sent whole, with a Content-Length. Parts are large because only what was written counts towards
-`answers_bytes_max`."""
+"""Chunk size of large responses; smaller responses are sent whole, with a Content-Length.
+
+Chunks are large because only written bytes count towards `answers_bytes_max`.
+"""
 STEP_BYTES: Final = 64 << 10
-"""Bytes that are encoded before other clients get their turn."""
+"""Bytes to encode before yielding to the event loop."""
 LIMITED_STEP_BYTES: Final = 8 << 10
-"""The same for a name with limits. Another client's request needs several turns, and waits for a step in each."""
+"""`STEP_BYTES` for rate-limited users.
+
+Another client's request needs several loop iterations, and waits for one step in each.
+"""
 
 
 async def respond_with(req: Request, resp: Response, data: object, describe: Callable[[], Mapping[str, Any]]) -> None:
-    """Like `respond`, for a document that `describe` makes of `data`. If that is large, it runs in a thread."""
+    """Respond with the document that `describe()` returns.
+
+    If `data`, its source, is large, the document is built in a thread and encoded incrementally.
+    """
     step_bytes = LIMITED_STEP_BYTES if req.store.is_limited else None
     if is_small(data, step_bytes):
         respond(req, resp, describe())
@@ -56,8 +64,10 @@ async def in_parts(
     pause: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
     step_bytes: int = STEP_BYTES,
 ) -> AsyncGenerator[bytes, None]:
-    """Join pieces that are encoded on demand, with a pause after each step. Only the last part is shorter than
-    `PART_BYTES`; it may be empty."""
+    """Join lazily encoded fragments into chunks, awaiting `pause` after every `step_bytes`.
+
+    Only the last chunk is shorter than `PART_BYTES`; it may be empty.
+    """
     part: list[bytes] = []
     size = paused_at = 0
     for piece in pieces:
@@ -84,7 +94,7 @@ def _has_list(value: object) -> bool:
 
 
 def _json(value: Any) -> Iterator[bytes]:
-    """Yield the encoding in pieces: each element of a list is one, unless it has lists itself."""
+    """Encode `value` as JSON incrementally, yielding one fragment per innermost list element."""
     if isinstance(value, list):
         yield b"["
         for number, element in enumerate(value):
@@ -101,7 +111,7 @@ def _json(value: Any) -> Iterator[bytes]:
 
 
 def _msgpack(value: Any) -> Iterator[bytes]:
-    """Like `_json`."""
+    """Encode `value` as msgpack incrementally, yielding one fragment per innermost list element."""
     if isinstance(value, list):
         yield msgpack.Packer().pack_array_header(len(value))
         for element in value:

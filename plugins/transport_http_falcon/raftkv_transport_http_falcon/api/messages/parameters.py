@@ -1,4 +1,4 @@
-"""The parameters of requests and the headers of answers, with their types and limits.
+"""Request parameters and response headers, with their types and limits.
 
 Routes refer to them by name (`description`). `Query` enforces the limits, and `/openapi.json` shows them.
 """
@@ -128,14 +128,14 @@ HEADERS: Final[Mapping[str, tuple[Any, str]]] = {
 RANGE: Final = ("prefix", "start", "end")
 """The parameters that select a range of keys."""
 READ: Final = ("level", "revision", "min_revision", "max_lag_ms", "timeout_s")
-"""The parameters that say how fresh a read must be."""
+"""The parameters that control a read's consistency, revision and timeout."""
 
 Limits = Mapping[str, tuple[Any, Any]]
 """The parameters that a query may have, each with its lowest and highest value; None if it is not a number."""
 
 
 def limits_of(parameters: Iterable[str]) -> Limits:
-    """Return the limits of those `parameters` that belong in the query."""
+    """Return the (minimum, maximum) of each query parameter in `parameters`, skipping headers."""
     found = {}
     for name in parameters:
         if "-" not in name:

@@ -29,14 +29,17 @@ REVISION_MAX: Final = (1 << 63) - 1
 
 
 class Request(falcon.asgi.Request):
-    """Falcon's request, with additions for our handlers."""
+    """Falcon's request, extended with the caller's store, the raw body and query parsing."""
 
     __slots__ = ("limits", "store")
 
     limits: Limits
     """The parameters in the route's description. Set by the router."""
     store: LimitedStore
-    """The store, limited to the caller's rights. Set by the router, unless the route is open to everybody."""
+    """The store, restricted to the caller's permissions.
+
+    Set by the router, unless the route needs no authentication.
+    """
     fields: Mapping[bytes, bytes] = vars(falcon.asgi.Request)["_asgi_headers"]
     """Header fields by their lower-case names. This is Falcon's slot under another name, which is faster than a
     property."""
@@ -78,9 +81,9 @@ class Request(falcon.asgi.Request):
             raise await self._sequence_passed(error) from None
 
     async def _sequence_passed(self, error: OutcomeUnknown) -> Problem:
-        """Add to the error how long the store remembers clients.
+        """Build the error for an out-of-order sequence number, including the deduplication TTL.
 
-        From that, the client can tell whether an earlier attempt may have been applied.
+        From the TTL, the client can tell whether an earlier attempt may have been applied.
         """
         problem = from_error(error)
         with suppress(RequestError):  # without it, the client treats the outcome as unknown
@@ -126,7 +129,7 @@ class Query:
     """The parameters after `?`, as bytes. As in HTML forms, + is a space and %2B a plus."""
 
     def __init__(self, query: bytes, known: Limits | None) -> None:
-        """Raises Problem 400 for a duplicate name, or one that is not in `known` (None: any)."""
+        """Parse a query string. Raises Problem 400 for a repeated name, or one not in `known` (None allows any)."""
         self._limits = known or {}
         self._values: dict[str, bytes] = {}
         for part in query.split(b"&"):
@@ -154,7 +157,7 @@ class Query:
         return self._values.get(name, b"").decode("latin-1")
 
     def flag(self, name: str) -> bool:
-        """`?name`, `?name=true` or `=1` is true."""
+        """Parse a boolean parameter: `?name`, `?name=true` and `?name=1` are true."""
         if name not in self._values:
             return False
         value = self._values[name].lower()
@@ -165,7 +168,10 @@ class Query:
         raise self._wrong(name, "true or false")
 
     def number(self, name: str, *, maximum: int | None = None) -> int | None:
-        """An integer within the parameter's limits. `maximum`: another upper limit, from the configuration."""
+        """Parse an integer parameter within its declared range; None if absent.
+
+        `maximum` overrides the upper limit.
+        """
         value = self._values.get(name)
         if value is None:
             return None
@@ -176,7 +182,7 @@ class Query:
         return int(value)
 
     def seconds(self, name: str) -> float | None:
-        """A time above 0, within the parameter's limit."""
+        """Parse a positive duration in seconds, up to the declared limit; None if absent."""
         value = self._values.get(name)
         if value is None:
             return None

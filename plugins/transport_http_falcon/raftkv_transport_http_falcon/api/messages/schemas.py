@@ -1,7 +1,7 @@
-"""The documents of the API as types. `/openapi.json` takes its schemas from here.
+"""Types of the API's request and response bodies. `/openapi.json` takes its schemas from here.
 
-Answers are encoded without these types, which is faster; the tests check that both agree. In JSON, bytes that are not
-UTF-8 text are in the field of the same name with the suffix `_base64`.
+Responses are encoded without these types, which is faster; the tests check that both agree. In JSON, bytes that are
+not UTF-8 text are in the field of the same name with the suffix `_base64`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Base64 = Annotated[str, Meta(extra_json_schema={"contentEncoding": "base64"})]
 
 
 class Key(Struct, kw_only=True):
-    """A key, or a folder."""
+    """A key, or a common prefix (folder) in a listing."""
 
     key: str | UnsetType = UNSET
     key_base64: Base64 | UnsetType = UNSET
@@ -60,7 +60,7 @@ class Page(Struct, kw_only=True):
 
 
 class Found(Struct, kw_only=True):
-    """One step of a search: the keys that match, among the `searched` ones. `next` leads to the next step."""
+    """One page of search results: the matches among `searched` keys. `next` is the URL that continues the search."""
 
     rows: list[Row]
     searched: Number
@@ -154,7 +154,7 @@ class Changes(Struct, kw_only=True):
 
 
 class KeyVersion(Change, kw_only=True):
-    """The state in which one revision left a key."""
+    """One entry in a key's history: its state after a given revision."""
 
     time: Time | UnsetType = UNSET
 
@@ -168,7 +168,7 @@ class History(Struct, kw_only=True):
 
 
 class Revision(Struct, kw_only=True):
-    """The revision that the store had at a time, or before which it has dropped its history."""
+    """A store revision: the result of a lookup by time, of a compaction, or of skipping revisions."""
 
     revision: Number
 
@@ -181,14 +181,14 @@ class KeyDifference(Key, kw_only=True):
 
 
 class HistorySize(Struct, kw_only=True):
-    """An amount of history."""
+    """An amount of revision history, in revisions and in bytes."""
 
     revisions: Number
     bytes: Number
 
 
 class Difference(Struct, kw_only=True):
-    """What one transaction of a revert would change, and the keys that it would leave alone for their leases."""
+    """Preview of one revert transaction: the keys it would change, and the leased keys it would skip."""
 
     revision: Number
     changes: list[KeyDifference]
@@ -208,7 +208,7 @@ class Reverted(Struct, kw_only=True):
 
 
 class Folder(Struct, kw_only=True):
-    """The keys below a prefix, and the bytes of those keys and their values."""
+    """The number of keys under a prefix, and the total size of those keys and their values."""
 
     prefix: str | UnsetType = UNSET
     prefix_base64: Base64 | UnsetType = UNSET
@@ -217,14 +217,14 @@ class Folder(Struct, kw_only=True):
 
 
 class Usage(Struct, kw_only=True):
-    """A page of sums by folder. A folder may go on in the `next` page. Keys in no folder count under the prefix."""
+    """A page of usage totals by folder, which may continue on the `next` page. Other keys count under the prefix."""
 
     folders: list[Folder]
     next: str | UnsetType = UNSET
 
 
 class Quota(Folder, kw_only=True):
-    """A quota with its use; null is no limit. While it is `counting`, the use is too low and nothing is refused."""
+    """A quota and its usage; null means no limit. While `counting`, usage is understated and not enforced."""
 
     keys_max: Number | None
     bytes_max: Number | None
@@ -238,7 +238,7 @@ class Quotas(Struct, kw_only=True):
 
 
 class QuotaLimits(Struct, kw_only=True, forbid_unknown_fields=True):
-    """Changes to a quota. A limit that is left out stays, and null lifts it."""
+    """Changes to a quota. An omitted limit is unchanged, and null removes the limit."""
 
     keys_max: Number | UnsetType | None = UNSET
     bytes_max: Number | UnsetType | None = UNSET
@@ -288,7 +288,7 @@ class Claim(Struct, kw_only=True):
 
 
 class Won(Claim, kw_only=True):
-    """A claim that was granted."""
+    """A successful acquisition of a lock, election or semaphore."""
 
     name: str
     ttl_s: Seconds
@@ -303,7 +303,7 @@ class Claims(Struct, kw_only=True):
 
 
 class ClaimedName(Claims, kw_only=True):
-    """A lock, election or semaphore in a list. `problem` says why its claims cannot be read."""
+    """A lock, election or semaphore in a list. `problem` says why its queue cannot be read."""
 
     problem: str | UnsetType = UNSET
 
@@ -322,7 +322,7 @@ class Members(Struct, kw_only=True):
 
 
 class Copy(Struct, kw_only=True):
-    """A snapshot that a member receives. With `lacking_bytes`, its disk has no room for it."""
+    """Progress of a snapshot transfer to a member. `lacking_bytes` is the disk space that the member is short of."""
 
     node_id: str
     done_bytes: Number
@@ -333,7 +333,10 @@ class Copy(Struct, kw_only=True):
 
 
 class MemberHealth(Struct, kw_only=True):
-    """A member. Unless it has `answered`, the fields after that one are null. Totals restart with the node."""
+    """A member's health.
+
+    If `answered` is false, the fields after it are null. Totals reset when the node restarts.
+    """
 
     node_id: str
     address: str
@@ -359,7 +362,7 @@ class MemberHealth(Struct, kw_only=True):
 
 
 class Finding(Struct, kw_only=True):
-    """One result of a check, in plain text. `command` may be empty."""
+    """A problem or note from a health check, with its remedy, in plain text. `command` may be empty."""
 
     check: str
     severity: Literal["critical", "warning", "note"]
@@ -377,8 +380,10 @@ class Backups(Struct, kw_only=True):
 
 
 class Cluster(Struct, kw_only=True):
-    """The cluster's health, as the node `asked` sees it. The worst findings come first. Admins also get that
-    node's `management_url`, as it is bound, if it has one."""
+    """The cluster's health, as seen by the node named in `asked`.
+
+    The worst findings come first. Admins also get that node's `management_url`, as it is bound, if it has one.
+    """
 
     cluster_name: str | None
     cluster_id: str
@@ -402,8 +407,11 @@ class Settings(Struct, kw_only=True):
 
 
 class Rights(Struct, kw_only=True, forbid_unknown_fields=True):
-    """The rights of a user. A rule is a key, or a prefix followed by `*`. `subject` is the common name of the client
-    certificate that leads to the user."""
+    """A user's permissions.
+
+    `read` and `write` list keys, or prefixes followed by `*`. `subject` is the common name of the client certificate
+    that authenticates as the user.
+    """
 
     read: list[str] = []
     write: list[str] = []
@@ -432,7 +440,7 @@ class Token(Struct, kw_only=True):
 
 
 class TokensRevoked(Struct, kw_only=True):
-    """Members in `unconfirmed` may not refuse the tokens yet."""
+    """The result of revoking tokens. Members in `unconfirmed` may still accept them."""
 
     unconfirmed: list[str]
 
@@ -443,7 +451,7 @@ Count = Annotated[int, Meta(ge=0, le=1 << 40)]
 
 
 class LimitChanges(Struct, kw_only=True, forbid_unknown_fields=True):
-    """One or more limits of a user; `null` lifts one. The first three are for each second."""
+    """Changes to a user's limits; `null` removes one. `writes`, `write_bytes` and `reads` are per second."""
 
     writes: Rate | UnsetType | None = UNSET
     write_bytes: Rate | UnsetType | None = UNSET
@@ -462,7 +470,7 @@ class Limited(Struct, kw_only=True):
 
 
 class Traffic(Struct, kw_only=True):
-    """Rates for each second."""
+    """Write and read rates, per second."""
 
     writes: float
     write_bytes: float
@@ -470,7 +478,7 @@ class Traffic(Struct, kw_only=True):
 
 
 class CallerTraffic(Traffic, kw_only=True):
-    """A user, or an address without one. The row with neither sums the callers that did not fit."""
+    """Traffic of one user, or of one anonymous address. The row with neither sums all remaining callers."""
 
     name: str
     address: str
@@ -482,20 +490,20 @@ class CallerTraffic(Traffic, kw_only=True):
 
 
 class PrefixTraffic(Traffic, kw_only=True):
-    """The keys in up to two levels of folders, as estimated from samples; "" stands for all others."""
+    """Sampled traffic of one key prefix, up to two path segments deep; "" stands for all other keys."""
 
     prefix: str
 
 
 class Missing(Struct, kw_only=True):
-    """A member whose callers are not counted."""
+    """A member whose traffic is missing from the statistics, and why."""
 
     node_id: str
     reason: str
 
 
 class Top(Struct, kw_only=True):
-    """The use of the last `window_s` on all `members`, busiest first. Only an admin sees other callers."""
+    """Traffic in the last `window_s` seconds on all `members`, busiest first. Only an admin sees other callers."""
 
     window_s: Number
     members: list[str]
@@ -530,14 +538,17 @@ class NameChanged(Struct, kw_only=True):
 
 
 class RoleRules(Struct, kw_only=True, forbid_unknown_fields=True):
-    """The rules of a role. A rule is a key, or a prefix followed by `*`."""
+    """A role's permissions. `read` and `write` list keys, or prefixes followed by `*`."""
 
     read: list[str] = []
     write: list[str] = []
 
 
 class Role(RoleRules, kw_only=True):
-    """A role and its holders. `ranges` describes, for people, what etcd's clients granted and no rule can name."""
+    """A role and its users.
+
+    `ranges` describes key ranges granted through etcd's API that no key pattern can express.
+    """
 
     role: str
     admin: bool
@@ -552,14 +563,14 @@ class Roles(Struct, kw_only=True):
 
 
 class RoleChanged(Struct, kw_only=True):
-    """A role whose rules or holders have changed. Members in `unconfirmed` may not enforce that yet."""
+    """The result of changing a role's permissions or users. Members in `unconfirmed` may not enforce it yet."""
 
     role: str
     unconfirmed: list[str]
 
 
 class Exchanged(Struct, kw_only=True):
-    """A token of the caller's user. `expires`: its end, in seconds since 1970."""
+    """A token issued in exchange for an external credential. `expires` is in seconds since 1970."""
 
     name: str
     token: str
@@ -567,14 +578,17 @@ class Exchanged(Struct, kw_only=True):
 
 
 class Checked(Struct, kw_only=True):
-    """The write checks of this node, none of which refuses the transaction."""
+    """The result of a successful dry run: this node's write checks, none of which rejects the transaction."""
 
     checks: list[str]
 
 
 class Caller(Struct, kw_only=True):
-    """The caller's user and permissions. `name` is empty for a token file or an open listener. An admin may do
-    everything, whatever its rules. `expires`: the end of the token in use, in seconds since 1970."""
+    """The caller's user and permissions.
+
+    `name` is empty for a token file or an open listener. An admin may do everything, regardless of `read` and
+    `write`. `expires`: the expiry of the token in use, in seconds since 1970.
+    """
 
     name: str
     admin: bool
@@ -588,7 +602,7 @@ class Caller(Struct, kw_only=True):
 
 
 class Allowed(Struct, kw_only=True):
-    """Whether a user has a permission, and by which rule."""
+    """Whether a user has a permission, and which key pattern or role grants it."""
 
     allowed: bool
     rule: str
