@@ -1,6 +1,6 @@
-"""Executes commands: checks the sender, answers retries, calls the operation's function, and undoes a refusal.
+"""Executes commands: checks the sender, deduplicates retries, calls the handler, and rolls back on rejection.
 
-`operations/` has these functions. Only runs of plain puts skip them, by the fast path in `keys/puts.py`.
+`operations/` has the handlers. Only runs of plain puts skip them, by the fast path in `keys/puts.py`.
 
 A command either changes something and returns OK, returns OK without a change (a delete that finds no key, a
 transaction without writes), or is refused and has no effect.
@@ -30,7 +30,7 @@ __all__ = ["MOVING", "SEALED", "Applier"]
 SEALED: Final = (
     "the store is sealed: nothing changes any more until its nodes were stopped and migrated (raftkv migrate)"
 )
-"""The error for commands after the seal."""
+"""Error message for commands that arrive after the log was sealed."""
 
 MOVING: Final = "the store follows another one, and takes no writes until `raftkv etcd move` has cut over"
 
@@ -39,13 +39,16 @@ _USERS_FORMAT: Final = format_of(Op.BY)
 
 
 class Applier(ApplyContext):
-    """Executes commands on a write buffer and the state that belongs to it."""
+    """Applies commands to the state machine's write buffer and counters."""
 
     def execute_all(
         self, commands: Sequence[bytes], at: Position, form: int, outcomes: list[Outcome]
     ) -> Steps[Outcome] | None:
-        """Execute the encoded commands of the entry at `at` that have no outcome yet, by the rules of its format, and
-        append their outcomes. Stops at a command that may pause, and returns its steps, which the caller must run."""
+        """Execute the remaining commands of the log entry at `at`, appending their results to `outcomes`.
+
+        `form` is the entry's format. Stops at a long-running command and returns its generator, which the caller must
+        drive; otherwise returns None.
+        """
         self.entry_format = form
         idempotency = self.idempotency if form >= _SEQUENCES_FORMAT else None
         principals = self.users.principals if form >= _USERS_FORMAT else {}
@@ -73,8 +76,9 @@ class Applier(ApplyContext):
                 self.work += self.keys.touched + (self.keys.touched_bytes + self.keys.compared_bytes) // ROW_BYTES
         return None
 
-    def execute(self, data: bytes, at: Position) -> Outcome | Steps[Outcome]:  # noqa: PLR0911 - one for each ending
-        """Execute one encoded command of the entry at `at`."""
+    # one return per outcome
+    def execute(self, data: bytes, at: Position) -> Outcome | Steps[Outcome]:  # noqa: PLR0911
+        """Execute one encoded command of the log entry at `at`. A long-running command returns a generator."""
         state = self.state
         self.idempotency.write_sequences()
         self.keys.begin_command()
@@ -156,7 +160,7 @@ class Applier(ApplyContext):
         return outcome if isinstance(outcome, Outcome) else (yield from outcome)
 
     def _succeed(self, command: DecodedCommand, payload: Any) -> Outcome:
-        """Finish a command that was not refused."""
+        """Finish a successful command: advance the revision and format, and record the result for retries."""
         state, op, form = self.state, command.operation.op, command.form
         if self.keys.changes:
             state.revision = self.keys.revision
@@ -173,8 +177,10 @@ class Applier(ApplyContext):
         return outcome
 
     def _refuse_after_seal(self, command: DecodedCommand) -> Outcome:
-        """Refuse a command after the seal. A retry of a command that was applied before still gets the original
-        outcome."""
+        """Reject a command because the log is sealed.
+
+        A retry of a command that was applied before still gets the original outcome.
+        """
         if (key := command.idempotency_key) is not None and self.idempotency.knows(key, command.sequence):
             idempotency = self.idempotency.answer(key, command.data, self.settings, sequence=command.sequence)
             assert idempotency is not None

@@ -26,44 +26,50 @@ from raftkv_server.fsm.users import Users
 __all__ = ["ApplyContext", "Check", "FormatRaise", "MemberReport"]
 
 PAUSE_ROWS: Final = 2_500
-"""Rows after which apply pauses between two commands, or within the end of a lease. A pause wakes all watchers, so
-one transaction of the usual kind stays below it."""
+"""Rows after which the state machine yields to the event loop, between commands or while deleting a lease's keys.
+
+Yielding wakes all watchers, so one ordinary transaction stays below this number.
+"""
 
 
 class MemberReport(NamedTuple):
-    """A member's report about itself."""
+    """A member's replicated self-report: readable formats, low disk space and client URLs."""
 
     formats: tuple[int, ...]
-    """Followed by what its storage can hold: see `sizes.to_report`."""
+    """The formats that the member can read, followed by its storage's size limits: see `sizes.to_report`."""
     low_space: bool
     urls: Mapping[str, tuple[str, ...]] = MappingProxyType({})
-    """Where clients reach it, by transport."""
+    """The member's client URLs, by transport."""
 
 
 class Check(NamedTuple):
-    """A member's digests (`digest`, `digest_local`) right after the entry at `index`."""
+    """A member's state hashes (`digest`, `digest_local`) as of log entry `index`, for the consistency check."""
 
     node_id: str
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed
     digests: tuple[int, int]
 
 
 class FormatRaise(NamedTuple):
-    """The command that raised the store's format. `name` is its user; "" for others, and for a node itself."""
+    """Records an upgrade of the store format. `name` is the user who caused it; "" if there was no named user."""
 
     at: Position
     old: int
     new: int
     op: int | None
-    """None if the raise came with a snapshot, which tells neither command nor user. `at` is then its label."""
+    """The causing opcode.
+
+    None if the upgrade came with a snapshot, which records neither command nor user; `at` is then the snapshot's
+    position.
+    """
     name: str
 
 
 class ApplyContext:
-    """The parts of one store, on its write buffer, and the entry that is being applied."""
+    """The state that operation handlers work on: write buffer, keys, leases, users and the current log entry."""
 
     def __init__(self, buffer: WriteBuffer, meta: Meta, held_sizes: int) -> None:
-        """Load the store. Raises StorageTooSmall unless it fits into a storage that holds `held_sizes`."""
+        """Load the store's state. Raises StorageTooSmall if it allows larger keys or values than `held_sizes`."""
         check_held(meta.state.sizes, held_sizes)
         self.held_sizes = held_sizes
         self.buffer = buffer
@@ -79,12 +85,12 @@ class ApplyContext:
         self.others = 0
         """Number of executed commands that changed no key, and thus perhaps something else."""
         self.checks: list[Check] = []
-        """Checks from members since `take_checks` was last called. They do not change the store."""
+        """State hashes reported by members since `take_checks` was last called. They do not change the store."""
         self.tick_allowed_ms: int | None = None
         """How far the newest tick could advance the clock; None if it had no effect."""
         self.users = Users(buffer, self.state)
         self.users_seen: dict[str, int] = {}
-        """The newest change of users that each member has reported to enforce. It is not part of the store."""
+        """The latest version of the user list that each member has acknowledged. It is not part of the store."""
         self.aux = AuxRows(buffer, self.state)
         self.idempotency = IdempotencyTable(buffer, self.state, self.aux)
         self.leases = Leases(buffer, self.state, self.aux, self.users)
@@ -94,7 +100,7 @@ class ApplyContext:
         """If this process saw the cluster begin without data: the newest format that every member has read since.
         Otherwise 0. It is not part of the store."""
         self.format_raises: list[FormatRaise] = []
-        """The raises of the store's format that this process has applied, oldest first."""
+        """The store format upgrades that this process has applied, oldest first."""
         self.history_bound = HistoryBound(buffer.get, self.state)
         self.keys = KeyWriter(buffer, self.state, self.users, self.leases, self.quotas)
         self.wide = WideExecutor(buffer, self.state)
@@ -106,14 +112,14 @@ class ApplyContext:
         """Rows handled since the last pause, except within wide transactions, which count their own."""
 
     def refresh_epoch(self) -> None:
-        """Update the fields that follow from `identity` and the seal, which every command reads."""
+        """Recompute the cached flags that say whether the store is initialized, sealed or being migrated."""
         self.history_id = self.identity.history_id
         """16 bytes, or b"" before genesis."""
         self.is_sealed = self.state.sealed_index > 0
         self.accepts_commands = bool(self.history_id) and not self.is_sealed
         """Whether an epoch has begun and is not sealed. Otherwise, commands are refused."""
         self.is_moving = self.identity.move is not None and self.identity.move.phase != "ended"
-        """Whether only a move may change keys and leases."""
+        """Whether a migration from another store is in progress, so that only it may change keys and leases."""
         self.accepts_puts = self.accepts_commands and not self.is_moving
 
     @property
@@ -123,7 +129,7 @@ class ApplyContext:
         return self.entry_format == 1
 
     def set_identity(self, identity: EpochIdentity) -> None:
-        """Store the identity of the epoch. Nothing may refuse the command after this."""
+        """Store the cluster and epoch ids. The current command must not be rejected after this call."""
         self.identity = identity
         self.buffer.put("meta", IDENTITY_KEY, identity.encode())
         self.refresh_epoch()

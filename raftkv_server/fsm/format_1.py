@@ -17,8 +17,10 @@ __all__ = ["upgrade"]
 
 
 def upgrade(command: Sequence[Any], state: State, settings: Mapping[str, int]) -> Sequence[Any]:
-    """Convert the array of a command before it is applied. A command that was malformed in the first release stays
-    malformed."""
+    """Convert an unpacked command of the first release to the current layout.
+
+    A command that was malformed in the first release stays malformed.
+    """
     match command:
         case (int(Op.TICK), _key, _term):
             state.tick_max_ms = settings["tick_ms"]  # a tick of that release advanced the clock by this

@@ -1,12 +1,12 @@
-"""Stores the outcomes of commands by idempotency key, so that a retry gets the same answer and is not applied again.
+"""Stores the outcomes of commands by idempotency key, so that a retry gets the same result and is not applied again.
 
-A row of `dedupe` contains a hash of the command, its expiry and the answer. Commands with sequence numbers
+A row of `dedupe` contains a hash of the command, its expiry and the result. Commands with sequence numbers
 (`commands/sequence_numbers.py`) share one row, under the client id from their keys. It also contains the last
-sequence number, before the answer. Such a row is kept for one to two times the configured time, so that not every
+sequence number, before the result. Such a row is kept for one to two times the configured time, so that not every
 write has to move it in the expiry index.
 
 The keys of a user begin with its `Principal.scope`. A user may hold as many as are still free, so however many users
-fill their shares, there is room for another.
+fill their shares, there is capacity for another.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ EXPIRED_KEYS_MAX: Final = 256
 
 
 _LastWrite = tuple[int, int, bytes, bytes]
-"""Sequence number, revision of the answer, the command with its head, and expiry of the client's row."""
+"""A client's last write: sequence number, resulting revision, prefixed command, and expiry of the client's row."""
 
 
 class IdempotencyTable:
-    """The idempotency keys of one store. `settings` are the current ones."""
+    """Deduplicates retried commands by idempotency key. Methods take the current replicated `settings`."""
 
     def __init__(self, buffer: WriteBuffer, state: State, aux: AuxRows) -> None:
         self._buffer = buffer
@@ -55,12 +55,12 @@ class IdempotencyTable:
         """The last writes, by client id, that `write_sequences` has yet to write."""
         self._keys_of: Counter[bytes] = Counter()
         self._bytes_of: Counter[bytes] = Counter()
-        """Both by scope."""
+        """Number and size of the stored idempotency keys, per user scope."""
         for key, row in buffer.txn.scan("dedupe", b"\x00", b"\x01"):
             self._count(key, 1, ROW_OVERHEAD + len(key) + len(row))
 
     def _put(self, key: bytes, row: bytes | None) -> None:
-        """Set or remove a row, and count it."""
+        """Set or remove a row of the `dedupe` table, and update the usage counters."""
         state = self._state
         rows, size = state.aux_rows, state.aux_bytes
         self._aux.put("dedupe", key, row)
@@ -78,7 +78,7 @@ class IdempotencyTable:
             del self._keys_of[scope], self._bytes_of[scope]
 
     def _why_full(self, settings: Mapping[str, int], principal: Principal | None, *, is_format_1: bool) -> str:
-        """Return why no further key is admitted; "" if it is."""
+        """Return an error message if the table or the user's share of it is full; otherwise ""."""
         keys, size = self._state.dedupe_keys, self._state.dedupe_bytes
         free_keys, free_bytes = settings["dedupe_keys"] - keys, settings["dedupe_bytes"] - size
         if free_keys <= 0 or (free_bytes <= 0 and not is_format_1):
@@ -92,16 +92,20 @@ class IdempotencyTable:
         return f"{what}; no more are admitted (settings dedupe_keys, dedupe_bytes); retry when some have expired"
 
     def knows(self, key: bytes, sequence: int = 0) -> bool:
-        """Return whether the command with this key was applied, so that a retry would only be answered. `sequence` is
-        its sequence number, if it has one."""
+        """Return whether the command with this key was applied, so that a retry would only replay its result.
+
+        `sequence` is its sequence number, if it has one.
+        """
         row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if sequence else None
         if row is not None and (last := _last_sequence(row)):
             return last == sequence
         return self._buffer.get("dedupe", key) is not None
 
     def sequence_of(self, key: bytes) -> int:
-        """Return the sequence number in the key of a command without a sequence head, if other commands of this
-        client had one; otherwise 0."""
+        """Return the sequence number in an idempotency key whose command lacks `SEQUENCED_HEAD`.
+
+        Returns 0 unless the same client has sent sequenced commands before.
+        """
         client_id, sequence = split_sequence_number(key)
         row = self._buffer.get("dedupe", client_id) if sequence else None
         return sequence if row is not None and _last_sequence(row) else 0
@@ -116,8 +120,10 @@ class IdempotencyTable:
         is_format_1: bool = False,
         principal: Principal | None = None,
     ) -> Outcome | None:
-        """Return the answer for a command that must not be executed; None if it must be. Set `is_format_1` for
-        commands of the first release, which had no limit in bytes."""
+        """Return the stored result of a retry, or a rejection; None if the command is new and must be executed.
+
+        Set `is_format_1` for commands of the first release, which had no limit in bytes.
+        """
         state = self._state
         row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if sequence else None
         last = 0 if row is None else _last_sequence(row)
@@ -146,8 +152,11 @@ class IdempotencyTable:
     def next_put(
         self, data: bytes, revision: int, settings: Mapping[str, int], scope: bytes = b""
     ) -> tuple[bytes, bytes, bytes, _LastWrite] | None:
-        """Return key, value, client id and last write if the command is a plain put with a new sequence number, and
-        needs no other handling. A caller that executes it as `revision` must add the last two to `sequences`."""
+        """Fast path: decode a put without options that advances a known client's sequence number.
+
+        Returns key, value, client id and last-write record, or None if the command needs the general path. A caller
+        that executes the put at `revision` must add the last two to `sequences`.
+        """
         put = decode_sequenced_put(data)
         if put is None:
             return None
@@ -159,15 +168,18 @@ class IdempotencyTable:
         return key, value, client_id, (number, revision, data, before[3])
 
     def _previous_write(self, client_id: bytes, settings: Mapping[str, int]) -> _LastWrite | None:
-        """Return a client's last write, if its row will be kept long enough."""
+        """Return a client's last sequenced write; None if there is none or its row's expiry needs extending."""
         row = self._buffer.get("dedupe", client_id) if client_id else None
         if row is None or not (last := _last_sequence(row)) or _expiry(row) < self._expiry(settings):
             return None
         return last, 0, b"", row[10:18]
 
     def write_sequences(self) -> None:
-        """Write the rows for the puts seen by `next_put`. Call this before reading these rows or their counters. They
-        are written late because most would be replaced at once."""
+        """Flush the pending client sequence numbers from `next_put` to the `dedupe` table.
+
+        Call this before reading these rows or their counters. They are written late because most would be replaced at
+        once.
+        """
         if not self.sequences:
             return
         sequences, self.sequences = self.sequences, {}
@@ -176,7 +188,7 @@ class IdempotencyTable:
             self._put(client_id, _HEAD + _request_hash(data[INNER_OFFSET:]) + expiry + answer)
 
     def _expiry(self, settings: Mapping[str, int]) -> int:
-        """Return the earliest expiry for a key remembered now."""
+        """Return the earliest allowed expiry of an idempotency key that is stored now."""
         return expiry_ms(self._state, settings["dedupe_ttl_ms"], settings["tick_ms"])
 
     def remember(
@@ -203,14 +215,14 @@ class IdempotencyTable:
         self._put(key, _HEAD + _request_hash(data) + expiry.to_bytes(8, "big") + packed)
 
     def forget_expired(self) -> None:
-        """Remove expired keys, up to a limit."""
+        """Remove up to `EXPIRED_KEYS_MAX` expired idempotency keys."""
         for expiry, key in self._expiries.due(self._state.clock_ms, EXPIRED_KEYS_MAX):
             self._expiries.remove(expiry, key)
             self._put(key, None)
 
     @property
     def has_expired(self) -> bool:
-        """Whether expired keys are left for the next tick."""
+        """Whether expired idempotency keys remain for the next clock tick to remove."""
         return bool(self._state.dedupe_keys and self._expiries.due(self._state.clock_ms, 1))
 
 

@@ -6,20 +6,20 @@
 | lease_keys | id, key | - |
 | lease_expiry | expiry, id | - |
 
-A lease ends with its keys in one revision, up to the limits of a wide transaction; in a store below format 5, those
-of an ordinary one. A larger lease has expiry 0 while it ends: no client can use it any more, and further `expire`
-commands remove the rest.
+A lease is removed with its keys in one revision, up to the limits of a wide transaction; in a store below format 5,
+those of an ordinary one. A larger lease has expiry 0 while it is being removed: no client can use it any more, and
+further `expire` commands remove the rest.
 
-A lease belongs to the user that made it. Its row keeps that principal (`commands/principal.py`) with the rights
+A lease belongs to the user that made it. Its row keeps that principal (`commands/principal.py`) with the permissions
 version at which its keys were last found writable, so renewals check the keys again only after the user has lost a
-right. A revoke always does from format 5 on, because an admin may have attached any key.
+permission. A revoke always does from format 5 on, because an admin may have attached any key.
 
-A lease from a move belongs to `ANYONE`: to each user that may write all its keys, as in etcd.
+A lease from a migration belongs to `ANYONE`: to each user that may write all its keys, as in etcd.
 
 From format 10 on, a lease without an owner, or whose owner was deleted, passes to the first user that renews it or
-attaches a key, if it has keys and the user may write them all. Admins need no ownership, so they never take it.
-The program that granted it may still attach any key, so its row gets a label, which has no rights version, and
-every renewal checks the keys.
+attaches a key, if it has keys and the user may write them all. Admins need no ownership, so they never take it. The
+program that granted it may still attach any key, so its row gets a label, which has no permissions version, and every
+renewal checks the keys.
 """
 
 from __future__ import annotations
@@ -53,28 +53,26 @@ LEASE_RULES_FORM: Final = format_of(Op.FORMAT_5)
 _TAKEOVER_FORM: Final = format_of(Op.FORMAT_10)
 _PAGE_KEYS: Final = 256
 ANYONE: Final = "*"
-"""No user can have this name."""
+"""Owner of migrated leases, usable by any user who may write their keys. It is not a valid user name."""
 _ANYONE: Final = encode_principal(ANYONE, 0)
 
 
 class LeaseRow(NamedTuple):
     ttl_ms: int
     expiry_ms: int
-    """By the cluster's clock. 0 while the lease is ending."""
+    """Expiry time on the replicated clock; 0 while the lease's keys are being deleted."""
     own: bool
     principal_id: bytes = b""
 
     def due_ms(self, state: State, tick_ms: int) -> int:
-        """Return when the lease expires. After a new epoch began on existing data, it first gets its full time to
-        live again."""
+        """Return when the lease expires. After a restore or migration, it first gets its full TTL again."""
         if not state.lease_grace_ms:
             return self.expiry_ms
         return max(self.expiry_ms, state.lease_grace_ms + given_ms(self.ttl_ms) + tick_ms)
 
 
 def given_ms(ttl_ms: int) -> int:
-    """Return the time that a lease really gets: 1 % more, so that it does not end early even if the cluster's clock
-    runs that much too fast."""
+    """Return the effective TTL: 1 % longer, so that a clock that is 1 % fast does not expire a lease early."""
     return ttl_ms + -(-ttl_ms // 100)
 
 
@@ -89,7 +87,7 @@ def decode_lease(row: bytes) -> LeaseRow:
 
 
 class Leases:
-    """The leases of one store. `tick_ms` is the current value of the setting."""
+    """The state machine's lease table. `tick_ms` arguments are the current tick interval of the replicated clock."""
 
     def __init__(self, buffer: WriteBuffer, state: State, aux: AuxRows, users: Users) -> None:
         self._users = users
@@ -100,21 +98,23 @@ class Leases:
         self.principal: Principal | None = None
         """The user that sent the current command."""
         self.counts: Counter[str] = Counter()
-        """The number of leases of each user that has some."""
+        """The number of leases per user, for users with at least one."""
         self._added: dict[str, int] = {}
-        """How far the current command has changed those numbers."""
+        """The current command's changes to `counts`."""
         rows = buffer.txn.scan("lease", b"", None) if buffer.get("meta", USERS_KEY) else ()
         for principal_id, count in Counter(row[_ROW.size :] for _key, row in rows).items():
             self._count(principal_id, count)
 
     def begin(self, principal: Principal | None) -> None:
-        """Call this before each command, and afterwards `check_limit` or `forget`."""
+        """Start a command sent by `principal`. Afterwards call `check_limit`, or `forget` if it is rejected."""
         self.principal = principal
         self._added.clear()
 
     def check_limit(self) -> None:
-        """Raise CommandRefused if the command has left its user with more leases than before, and more than its
-        limit. So a key with a time to live can always be put again."""
+        """Raise CommandRefused if the command increased its user's lease count beyond the limit.
+
+        Only a net increase counts, so a key with a TTL can always be overwritten.
+        """
         user = self.principal
         if user is None or user.leases_max is None:
             return
@@ -126,7 +126,7 @@ class Leases:
             )
 
     def forget(self) -> None:
-        """Take back the counts of a refused command."""
+        """Roll back the per-user lease counts after a rejected command."""
         if self._added:
             self.counts.subtract(self._added)
             self.counts = +self.counts
@@ -150,7 +150,7 @@ class Leases:
         self._state.leases += 1
 
     def adopt(self, lease: int, ttl_ms: int, tick_ms: int) -> None:
-        """Create or replace a lease for a move."""
+        """Create or replace a lease that is migrated from another store."""
         self.drop(lease)
         self._set(lease, LeaseRow(ttl_ms, expiry_ms(self._state, given_ms(ttl_ms), tick_ms), False, _ANYONE))
         self._state.leases += 1
@@ -159,8 +159,8 @@ class Leases:
         """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises CommandRefused
         for another user's lease.
 
-        Clients renew all their leases together. So among several, one counts as gone if the user may no longer
-        write its keys, or cannot take it over within its limit. The others go on.
+        Clients renew all their leases together. So among several, one counts as gone if the user may no longer write
+        its keys, or cannot take it over within its limit. The other leases are still renewed.
         """
         if self.principal is None:
             return [self._keep_alive(lease, tick_ms) for lease in leases]
@@ -188,7 +188,7 @@ class Leases:
         return row.ttl_ms
 
     def check_revoke(self, lease: int) -> None:
-        """Raise CommandRefused if the current user may not end the lease."""
+        """Raise CommandRefused if the current user may not revoke the lease."""
         if self._may_take_over(self._row(lease), lease):
             return
         self._check_rights(lease)
@@ -200,8 +200,10 @@ class Leases:
             )
 
     def needs_format_5(self, lease: int, principal: Principal | None = None) -> bool:
-        """Return whether ending the lease now, as `principal`, has another result from format 5 on. It
-        may be called while an entry is paused."""
+        """Return whether store format 5 would change the result of removing this lease as `principal`.
+
+        May be called while an entry is partly applied.
+        """
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return False
@@ -271,8 +273,7 @@ class Leases:
             raise CommandRefused(Status.FORBIDDEN, f"lease {lease:x} does not belong to {self.principal.name}")
 
     def attach(self, lease: int, key: bytes) -> None:
-        """Make the key end with the lease. Raises CommandRefused if the lease does not exist or belongs to another
-        key."""
+        """Attach a key to a lease. Raises CommandRefused if the lease does not exist or belongs to another key."""
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
@@ -289,7 +290,7 @@ class Leases:
         self._aux.put("lease_keys", lease_key(lease) + key, _NOTHING)
 
     def own(self, lease: int, key: bytes, ttl_ms: int, tick_ms: int) -> None:
-        """Create a lease for this key alone."""
+        """Create a lease dedicated to one key, for a put with a TTL."""
         self.grant(lease, ttl_ms, tick_ms, own=True)
         self._aux.put("lease_keys", lease_key(lease) + key, _NOTHING)
 
@@ -320,7 +321,10 @@ class Leases:
             start = page[-1] + b"\0"
 
     def is_readable(self, lease: int) -> bool:
-        """Return whether apply would meet no bad or hidden row in the lease. Apply itself must not depend on this."""
+        """Return whether the lease and its keys can be read without hitting corruption.
+
+        The result is local to this node, so applying a command must not depend on it.
+        """
         try:
             self._row(lease)
             return all(self._buffer.get("kv", table_key(key)) for key in self.keys(lease))
@@ -328,8 +332,7 @@ class Leases:
             return False
 
     def weight(self, lease: int) -> int:
-        """Return the weight of a command that ends the lease, like `TypedOperation.weight`: one for each key, up to
-        the maximum.
+        """Return the memory cost (`TypedOperation.weight`) of removing the lease: one per key, up to the maximum.
 
         Keys attached before that command is applied were written by commands with a weight of their own.
         """
@@ -348,14 +351,16 @@ class Leases:
             self._state.leases -= 1
 
     def end(self, lease: int) -> None:
-        """End the lease now. Later commands remove its remaining keys."""
+        """Mark the lease as expired. Later commands remove its remaining keys."""
         row = self._row(lease)
         if row is not None:
             self._move(lease, row, 0)
 
     def is_over(self, lease: int, seen_expiry_ms: int, tick_ms: int) -> bool:
-        """Return whether the lease still has the expiry that the leader saw, and that time has passed. A new epoch
-        may have extended it."""
+        """Return whether the lease has expired, and was not renewed since the leader saw `seen_expiry_ms`.
+
+        A restore may have extended the lease.
+        """
         row = self._row(lease)
         if row is None or row.expiry_ms != seen_expiry_ms:
             return False
@@ -376,7 +381,7 @@ class Leases:
         return row.ttl_ms if row is not None and row.expiry_ms and user_of(row.principal_id) in (name, ANYONE) else 0
 
     def of_key(self, key: bytes, compares: Sequence[TypedCompare] = ()) -> int:
-        """Return the lease of a key; 0 if it has none, does not exist, or fails one of these compares of it."""
+        """Return a key's lease id; 0 if the key has no lease, does not exist, or fails one of `compares`."""
         record = self._buffer.get("kv", table_key(key))
         if record is None or not all(holds(record, compare) for compare in compares):
             return 0

@@ -1,4 +1,4 @@
-"""A command on its way through a worker's rights, rates and write checks."""
+"""A parsed command, as it passes a worker's permission checks, rate limits and write checks."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ __all__ = ["Command", "first_revision_command", "leaves_nothing"]
 
 
 class Command:
-    """A command that is parsed once for all of them. Its arguments may be anything until `check` has passed."""
+    """A command parsed once for permission, rate and write checks. Its arguments are unvalidated until `check`."""
 
     __slots__ = ("data", "head", "idempotency_key", "operation")
 
     def __init__(self, data: bytes, head: bytes = b"") -> None:
-        """`head` names the caller, and precedes `data` when that is sent. Raises InvalidRequest."""
+        """Parse `data`.
+
+        `head` is the prefix that identifies the caller when it is proposed. Raises InvalidRequest.
+        """
         self.data, self.head = data, head
         self.operation, self.idempotency_key = parse_command(data)
 
@@ -37,7 +40,7 @@ def first_revision_command(key: bytes, idempotency_key: bytes) -> bytes:
 
 
 def leaves_nothing(operation: TypedOperation) -> bool:
-    """Return whether the operation is that of a `first_revision_command`."""
+    """Return whether the operation only puts a key and deletes it again, as `first_revision_command` does."""
     match operation:
         case Txn(compares=[], then=[Put(key=key, value=b""), Delete(key=deleted, end=None)], otherwise=[]):
             return key == deleted

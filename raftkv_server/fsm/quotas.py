@@ -36,7 +36,7 @@ NO_LIMIT: Final = -1
 QUOTAS_MAX: Final = 10_000
 STEP_KEYS: Final = 2_000
 STEP_BYTES: Final = 4 << 20
-"""A step of a count ends after that many keys or bytes, which takes a few milliseconds."""
+"""Keys or bytes that one `quota_count` command scans, which takes a few milliseconds."""
 WARNING_PERCENT: Final = 80
 
 _HEAD: Final = bytes((FORMAT, 0))
@@ -53,7 +53,7 @@ class _Definition(NamedTuple):
 
 
 class Quotas:
-    """The quotas of one store. Each has two adjacent *places* in the lists of numbers: keys, then bytes."""
+    """Tracks and enforces prefix quotas. Each quota has two adjacent *slots* in the counter arrays: keys, bytes."""
 
     def __init__(self, buffer: WriteBuffer, aux: AuxRows) -> None:
         self._buffer = buffer
@@ -61,19 +61,19 @@ class Quotas:
         self._definitions, self._used = _read(buffer.txn)
         self._written = self._used[:]
         self._changes: dict[int, int] = {}
-        """What the current command adds, by place."""
+        """The current command's usage changes, by slot."""
         self._index()
 
     def _index(self) -> None:
-        """Derive the tables that find the quotas of a key in one search, however they nest."""
+        """Rebuild the index that finds all quotas covering a key in one search, however they nest."""
         self.prefixes = sorted(self._definitions)
         self.uncounted: dict[int, bytes] = {}
-        """The first key that each new quota has yet to count, by its first place."""
+        """The first key that each new quota has yet to count, by its first slot."""
         self._most = array("q", (_ENDLESS,)) * len(self._used)
         self._warning = self._most[:]
         self._bounds: list[bytes] = []
         self._places: list[tuple[int, ...]] = [()]
-        """The first places of the quotas between two bounds, outermost first."""
+        """The first slots of the quotas between two bounds, outermost first."""
         self._innermost: dict[bytes, tuple[int, ...]] = {}
         """The same for each prefix that has no other quota below it."""
         ends: list[bytes | None] = []
@@ -91,8 +91,10 @@ class Quotas:
                     self._innermost.pop(self.prefixes[self._places[-1][-2] // 2], None)
                 self._innermost[prefix] = self._places[-1]
         self._slash_min = min(map(len, self._innermost), default=1) - 1
-        """Most quotas are on folders of one depth. Then a key's first slash from here on ends the prefix of its
-        quota, and one lookup replaces the search."""
+        """Most quotas are on prefixes of the same path depth.
+
+        Then a key's first slash from here on ends the prefix of its quota, and one lookup replaces the search.
+        """
 
     def _enforce(self, first: int, definition: _Definition) -> None:
         if definition.uncounted is not None:
@@ -106,8 +108,11 @@ class Quotas:
     # ---------------------------------------------------------------- changes of keys
 
     def admit_put(self, key: bytes, old: bytes | None, value_bytes: int) -> bool:
-        """Count a put that is a whole command and has no lease. Returns False, and counts nothing, if it must be
-        refused. This runs for each plain put, so it repeats `note` and `settle` without their calls."""
+        """Fast path: charge a single put without a lease to its quotas.
+
+        Returns False, and counts nothing, if it must be refused. This runs for each plain put, so it repeats `note`
+        and `settle` without their calls.
+        """
         if old is None:
             keys, size = 1, len(key) + value_bytes
         else:
@@ -132,7 +137,7 @@ class Quotas:
         return True
 
     def note(self, key: bytes, old: bytes | None, value: bytes | None) -> None:
-        """Note that the current command replaces the record `old` by `value`; None stands for a missing key."""
+        """Record the pending usage change of replacing record `old` by `value`. None means a missing key."""
         keys = (value is not None) - (old is not None)
         size = keys * len(key) + len(value or b"") - (0 if old is None else len(old) - value_start(old))
         changes = self._changes
@@ -141,14 +146,14 @@ class Quotas:
             changes[place + 1] = changes.get(place + 1, 0) + size
 
     def _counting(self, key: bytes) -> Sequence[int]:
-        """Return the first places of the quotas that count the key by now."""
+        """Return the first counter slot of each quota that covers `key` and whose initial count has passed it."""
         places, uncounted = self._places[bisect_right(self._bounds, key)], self.uncounted
         return (
             [place for place in places if place not in uncounted or key < uncounted[place]] if uncounted else places
         )
 
     def settle(self) -> None:
-        """Count the changes of the current command. Raises CommandRefused if together they grow beyond a limit."""
+        """Commit the current command's usage changes. Raises CommandRefused if they exceed a quota."""
         if not self._changes:
             return
         for place, added in reversed(self._changes.items()):  # the message names the inner one of nested quotas
@@ -164,12 +169,15 @@ class Quotas:
         self.forget()
 
     def forget(self) -> None:
-        """Drop the changes of the current command."""
+        """Discard the current command's pending usage changes."""
         self._changes.clear()
 
     def write_usage(self) -> None:
-        """Write the row `usage`. Call this between entries, before a commit or a look at the second digest. It is
-        written late because nearly every put would replace it."""
+        """Flush the usage counters to the `usage` row.
+
+        Call this between entries, before a commit or before reading `digest_local`. The row is written lazily because
+        nearly every put would replace it.
+        """
         if self._used != self._written:
             self._aux.put("meta", USAGE_KEY, _HEAD + _big_endian(self._used).tobytes() if self._used else None)
             self._written = self._used[:]
@@ -177,8 +185,11 @@ class Quotas:
     # ---------------------------------------------------------------- commands
 
     def set(self, prefix: bytes, keys_max: int | None, bytes_max: int | None) -> int:
-        """Create a quota or change its limits; None keeps a limit. It takes a step of its count at once, so a small
-        one is in force when the command is answered. Returns the rows handled."""
+        """Create a quota or change its limits; None keeps a limit.
+
+        The first batch of existing keys is counted at once, so a quota on few keys is enforced when the command
+        returns. Returns the rows handled.
+        """
         old = self._definitions.get(prefix)
         if old is None:
             if len(self.prefixes) >= QUOTAS_MAX:
@@ -204,7 +215,10 @@ class Quotas:
         return len(self.prefixes)
 
     def count(self, prefix: bytes) -> int:
-        """Count the next keys of a new quota; do nothing for any other prefix. Returns the rows handled."""
+        """Add the next batch of existing keys to a new quota's usage; return the rows processed.
+
+        Does nothing for any other prefix.
+        """
         definition = self._definitions.get(prefix)
         if definition is None or definition.uncounted is None:
             return 0
@@ -241,7 +255,7 @@ class Quotas:
 
 
 def read_quotas(txn: ReadTransaction) -> list[Quota]:
-    """Return the quotas of a view, in the order of their prefixes."""
+    """Return all quotas with their usage, sorted by prefix."""
     definitions, used = _read(txn)
     found = []
     for (prefix, definition), keys, size in zip(definitions.items(), used[::2], used[1::2], strict=True):
@@ -278,7 +292,7 @@ def _read(txn: ReadTransaction) -> tuple[dict[bytes, _Definition], array[int]]:
 
 
 def _big_endian(numbers: array[int]) -> array[int]:
-    """Return a copy that is converted to the byte order of rows, or back from it."""
+    """Return a copy converted between native and big-endian byte order."""
     copy = numbers[:]
     if sys.byteorder == "little":
         copy.byteswap()

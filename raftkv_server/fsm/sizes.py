@@ -1,9 +1,9 @@
-"""Long keys and large values, which a store takes only after the command `raise_limits`.
+"""Optional higher size limits for keys and values, which the `raise_limits` command enables.
 
-Members of a released format refuse them as malformed, and a storage engine need not hold them. So `state.sizes` says
-which of the two the store takes, and apply refuses a command that needs more, as those members do. The commands keep
-their bytes, so a retry is recognised. `node/writes/size_gate.py` raises the limits once all members can hold the
-data. They are never lowered.
+Members of a released format reject long keys and large values as malformed, and a storage engine need not hold them.
+So `state.sizes` says which of the two the store takes, and apply refuses a command that needs more, as those members
+do. The commands keep their bytes, so a retry is recognised. `node/writes/size_gate.py` raises the limits once all
+members can hold the data. They are never lowered.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ __all__ = [
 LONG_KEYS: Final = 1
 LARGE_VALUES: Final = 2
 ALL_SIZES: Final = LONG_KEYS | LARGE_VALUES
-"""Sizes are a set of these two bits. The numbers are part of the format."""
+"""A `sizes` value is a bit mask of these two flags. The numbers are part of the format."""
 
 
 class _Limit(NamedTuple):
@@ -56,19 +56,22 @@ _LIMITS: Final = {
 
 
 class StorageTooSmall(PluginError):
-    """This node's storage engine cannot hold the keys or values that the store takes."""
+    """This node's storage engine cannot hold the keys or values that the cluster allows."""
 
 
 def held_by(storage: Storage) -> int:
-    """Return the sizes that a storage engine claims to hold. Only the exact numbers are a claim: an engine for an
-    earlier release may state any higher ones, although its contract made it refuse such rows."""
+    """Return the bit mask of raised size limits that a storage engine supports.
+
+    Only the exact limits count: an engine for an earlier release may state higher ones, although its contract made it
+    reject such rows.
+    """
     has_keys = storage.key_bytes_max == limits.LONG_TABLE_KEY_BYTES_MAX
     has_values = storage.value_bytes_max == limits.LARGE_ROW_BYTES_MAX
     return LONG_KEYS * has_keys | LARGE_VALUES * has_values
 
 
 def check_held(sizes: int, held: int) -> None:
-    """Raise StorageTooSmall unless a storage that holds `held` can hold a store that takes `sizes`."""
+    """Raise StorageTooSmall unless the engine's supported limits (`held`) include the enabled ones (`sizes`)."""
     if lacking := sizes & ~held:
         raise StorageTooSmall(
             f"the store takes {describe(lacking)}, which this node's storage cannot hold: upgrade its plugin, or "
@@ -82,7 +85,7 @@ def describe(sizes: int) -> str:
 
 
 def largest(sizes: int) -> dict[str, int]:
-    """Return `key_bytes` and `value_bytes`, as the status shows them."""
+    """Return the maximum `key_bytes` and `value_bytes` for the bit mask `sizes`, as shown in the status."""
     return {
         f"{limit.what}_bytes": limit.raised_bytes if size & sizes else limit.usual_bytes
         for size, limit in _LIMITS.items()
@@ -90,13 +93,15 @@ def largest(sizes: int) -> dict[str, int]:
 
 
 def to_report(sizes: int) -> tuple[int, ...]:
-    """Return the numbers that a member adds to the formats in its report: the raised limits that it can hold.
-    Released members store any numbers there, but would refuse a further field."""
+    """Encode the supported size limits as numbers to append to the format list in a member's report.
+
+    Released members store any numbers there, but would reject an extra field.
+    """
     return tuple(limit.raised_bytes for size, limit in _LIMITS.items() if size & sizes)
 
 
 def reported(numbers: Sequence[int]) -> int:
-    """Return the sizes that a member holds, given the numbers in its report."""
+    """Decode a member's supported size limits from its report. The inverse of `to_report`."""
     return sum(size for size, limit in _LIMITS.items() if limit.raised_bytes in numbers)
 
 
@@ -106,14 +111,13 @@ def cannot_exist(txn: ReadTransaction, key: bytes) -> bool:
 
 
 def check_taken(command: DecodedCommand, sizes: int) -> None:
-    """Raise BadCommand if a command needs more than `sizes`."""
+    """Raise BadCommand if a key or value of the command exceeds the limits that `sizes` enables."""
     if sizes != ALL_SIZES and (lacking := needed_by(command) & ~sizes):
         raise BadCommand(f"the store does not take {describe(lacking)}")
 
 
 def needed_by(command: DecodedCommand) -> int:
-    """Return the sizes that a command needs: 0 exactly if its keys, bounds and values are within the limits of the
-    released formats."""
+    """Return the bit mask of raised size limits that a command needs; 0 if it fits the base limits."""
     if len(command.data) <= KEY_BYTES_MAX:
         return 0
     operation = command.operation

@@ -10,11 +10,11 @@ It tracks three positions: *applied* (the outcome is known) >= *visible* (commit
 processes can read it) >= *durable* (survives a power loss in storage). Entries at or below *applied* are skipped, so
 each entry is applied exactly once however often the log is replayed.
 
-An entry may take long: it may hold a wide transaction, end a large lease, or have many large commands. With
-`may_pause`, `apply` returns in the middle of such an entry, and `resume` continues it. Nothing is committed until it
-is complete.
+An entry may take long: it may hold a wide transaction, remove a lease with many keys, or have many large commands.
+With `may_pause`, `apply` returns in the middle of such an entry, and `resume` continues it. Nothing is committed
+until it is complete.
 
-Use the machine only on the event loop's thread. Only `write_commit` runs in another thread, on the layer from
+Use the state machine only on the event loop's thread. Only `write_commit` runs in another thread, on the layer from
 `begin_commit`.
 """
 
@@ -70,14 +70,14 @@ pause, which saves a copy of the state."""
 
 
 class AppliedEntry(NamedTuple):
-    """The outcomes of one entry. `proposal` is None for entries without commands."""
+    """The command results of one applied log entry. `proposal` is None for entries without commands."""
 
     proposal: ProposalId | None
     outcomes: list[Outcome]
 
 
 class StateMachine(Applier):
-    """Applies entries and commits them to storage; see the module docstring.
+    """The Raft state machine: applies log entries and commits them to storage; see the module docstring.
 
     Set `storage_durable` to False if the storage's `sync` does not make data durable; then only `mark_durable` moves
     *durable*. Set `settled` to False to call `settle` later; nothing is written before that.
@@ -90,20 +90,23 @@ class StateMachine(Applier):
         self._digests: OrderedDict[int, tuple[int, int]] = OrderedDict()
         self._engine_pending: deque[tuple[bytes, Position]] = deque()
         self.trim_pending = False
-        """History may be left to remove after the last commit."""
+        """Whether compacted history may remain to be deleted after the last commit."""
         self.buffer_bytes_max = sys.maxsize
         """An entry that fills the write buffer beyond this pauses at its end, so that the next can await a commit."""
         self.trims_first = False
         """Space is so short that entries must wait until compacted history is trimmed."""
         self._is_aborted = False
-        """A fault interrupted an entry."""
+        """Whether an error left an entry partly applied."""
         self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], Steps[None]] | None = None
         """Called after the commands of an entry, with its index, their outcomes and the revision before them. Its
         steps are part of the entry."""
         self.is_reported: Callable[[Sequence[bytes]], bool] = lambda _commands: True
-        """Whether `on_executed` needs an entry with these commands. It gets each that raises the format."""
+        """Whether `on_executed` needs an entry with these commands.
+
+        Entries that upgrade the store format are always reported.
+        """
         self.on_format_raised: Callable[[FormatRaise, str], None] = lambda _raised, _via: None
-        """Called with each raise of the store's format, and the id of the node that proposed it, if that is known."""
+        """Called with each upgrade of the store format, and the id of the node that proposed it, if that is known."""
         self.buffer = WriteBuffer(storage)
         self._load()
         self.durable = Position(0, 0)
@@ -123,7 +126,7 @@ class StateMachine(Applier):
         super().__init__(self.buffer, meta, held_by(self._storage))
         self._engine_state = meta.engine_state
         self.steps: Steps[AppliedEntry] | None = None
-        """The rest of an entry that is paused, for `resume`; otherwise None."""
+        """The generator that finishes a partly applied entry, for `resume`; otherwise None."""
         self._whole: State = self.state
         """The state after the last complete entry."""
         self.visible_compacted = meta.state.compacted
@@ -153,7 +156,7 @@ class StateMachine(Applier):
         return not (self.steps or self._is_aborted)
 
     def remembers(self, idempotency_key: bytes, sequence: int) -> bool:
-        """Return whether the command with this key was applied, so that a retry would only be answered."""
+        """Return whether the command with this idempotency key was applied, so a retry only replays it."""
         self.idempotency.write_sequences()
         return self.idempotency.knows(idempotency_key, sequence)
 
@@ -177,7 +180,7 @@ class StateMachine(Applier):
 
     @property
     def commit_pending(self) -> bool:
-        """Whether something was applied that `begin_commit` has not taken yet."""
+        """Whether there are applied entries whose storage commit has not begun."""
         return self._taken != self.applied
 
     @property
@@ -197,7 +200,7 @@ class StateMachine(Applier):
 
     @property
     def history_bytes(self) -> int:
-        """Snapshot bytes of the changes above the compacted revision."""
+        """Size of the retained history (the changes above the compacted revision), as encoded in a snapshot."""
         state = self.state
         return state.history_total - total_before(self.buffer.get, state, state.compacted + 1)
 
@@ -230,23 +233,23 @@ class StateMachine(Applier):
             yield change.key, change.op == CHANGE_PUT
 
     def change(self, revision: int, sub: int) -> Change:
-        """Return one of the changes of `changed_since`, with its records."""
+        """Return the watch event at (`revision`, `sub`), with its new and previous records."""
         row = self.buffer.get("changes", change_key(revision, sub))
         assert row is not None
         return change_of(self.buffer.get, revision, sub, decode_change(row))
 
     def digests(self) -> Mapping[int, tuple[int, int]]:
-        """Return both digests after each of the last 64 multiples of 1,024 indexes that this process applied."""
+        """Return recent state hashes by log index: the last 64 that this process took, one every 1,024 entries."""
         return self._digests
 
     def digests_at(self, history_id: bytes, position: Position) -> tuple[int, int] | None:
-        """Return both digests if the store stands exactly there, with no part of a later entry; otherwise None."""
+        """Return the two state hashes if the store is exactly at this epoch and position; otherwise None."""
         if not self.is_between_entries or (history_id, position) != (self.history_id, self.applied):
             return None
         return (self.digest, self.digest_local) if history_id else None  # before genesis, some may await a restore
 
     def take_checks(self) -> Sequence[Check]:
-        """Return the members' digest reports in entries applied since the last call."""
+        """Return and clear the state hashes that members have reported in applied entries."""
         checks = self.checks
         if checks:
             self.checks = []
@@ -275,7 +278,7 @@ class StateMachine(Applier):
         """Apply entries in order. Returns the outcomes of those that were not applied before.
 
         `prev_index` is the index before the first entry. Raises MachineFault for a gap, and for an entry that is
-        damaged, belongs to another epoch or has a format that this release cannot read; nothing of that entry is
+        corrupt, belongs to another epoch or has a format that this release cannot read; nothing of that entry is
         applied. After a fault in the middle of an entry (a storage failure or a bug), nothing more is written to
         storage.
 
@@ -322,8 +325,10 @@ class StateMachine(Applier):
         return results
 
     def resume(self) -> AppliedEntry | None:
-        """Work on the paused entry for a few milliseconds. Returns its outcomes once it is complete. Raises like
-        `apply`."""
+        """Continue applying a long-running entry for a few milliseconds.
+
+        Returns its outcomes once it is complete. Raises like `apply`.
+        """
         assert self.steps is not None
         try:
             next(self.steps)
@@ -361,17 +366,22 @@ class StateMachine(Applier):
                 self.on_format_raised(raised, proposal.node_id)
 
     def _abort_entry(self, at: Position, error: Exception) -> NoReturn:
-        """End all commits. The write buffer holds half of the entry, while the position is still before it. If that
-        reached storage, a replay would apply it twice."""
+        """Block all further storage commits after an entry failed midway, and raise.
+
+        The write buffer holds half of the entry, while the position is still before it. If that reached storage, a
+        replay would apply it twice.
+        """
         self._is_aborted = True
         if isinstance(error, RaftkvError):
             raise error
         raise MachineFault(f"entry {at.index} could not be applied, which is a bug: {error!r}") from error
 
     def _check_epoch(self, history_id: bytes, commands: Sequence[bytes]) -> None:
-        """Raise MachineFault for an entry of another epoch, unless it is a genesis. On a store with an epoch, a
-        genesis alone in its entry is refused as a command: a leader that missed the outcome of its first genesis
-        proposes another, with a new epoch id."""
+        """Raise MachineFault for an entry from a different Raft log (epoch), unless it is a genesis command.
+
+        On a store with an epoch, a genesis alone in its entry is refused as a command: a leader that missed the
+        outcome of its first genesis proposes another, with a new epoch id.
+        """
         mine = self.history_id
         if commands[0][1:2] == _GENESIS and (not mine or len(commands) == 1):
             return
@@ -381,7 +391,7 @@ class StateMachine(Applier):
         )
 
     def advance(self, index: int, term: int) -> None:
-        """Advance the position over entries without effect. Does nothing at or below *applied*."""
+        """Advance the applied position past no-op entries. Does nothing if `index` is already applied."""
         if index > self.applied.index:
             self._move(Position(index, term))
 
@@ -416,8 +426,11 @@ class StateMachine(Applier):
     # ---------------------------------------------------------------- storage commits
 
     def begin_commit(self) -> Layer | None:
-        """Take everything applied since the last commit. Returns None if there is nothing to commit, a commit is
-        running, or an entry is paused or was interrupted by a fault."""
+        """Freeze the buffered writes as a layer for `write_commit`.
+
+        Returns None if there is nothing to commit, a commit is running, or an entry is paused or was interrupted by a
+        fault.
+        """
         if self.buffer.committing or not self.is_between_entries or not (self.commit_pending or self.trim_pending):
             return None
         self.idempotency.write_sequences()
@@ -431,7 +444,7 @@ class StateMachine(Applier):
         """Write the layer, trim a limited amount of history, commit, and sync if requested. Runs in the writer
         thread.
 
-        Raises StorageError. The machine must not be used after that: stop, and replay the log.
+        Raises StorageError. The state machine must not be used after that: stop, and replay the log.
         """
         state = layer.state
         assert state is not None
@@ -451,7 +464,7 @@ class StateMachine(Applier):
             self._storage.sync()
 
     def end_commit(self, layer: Layer, *, synced: bool) -> None:
-        """Mark a written layer as visible, and as durable as far as the storage guarantees it."""
+        """Finish a storage commit: advance the visible position, and the durable one as far as storage guarantees."""
         assert layer.state is not None
         self.buffer.end_commit()
         self.visible = layer.state.position
@@ -472,7 +485,7 @@ class StateMachine(Applier):
                 self.durable = max(self.durable, commits.popleft())
 
     def mark_durable(self, position: Position) -> None:
-        """Note that a snapshot file outside of storage keeps everything up to `position`."""
+        """Advance the durable position, because a snapshot file outside of storage covers `position`."""
         self.durable = max(self.durable, position)
 
     # ---------------------------------------------------------------- reloading and closing
@@ -492,7 +505,7 @@ class StateMachine(Applier):
             self.on_format_raised(FormatRaise(self.applied, old, self.state.form, None, ""), "")
 
     def close(self) -> None:
-        """Close apply's read transaction. The caller closes the storage."""
+        """Close the state machine's read transaction. The caller closes the storage."""
         self.buffer.close()
 
 
@@ -507,7 +520,7 @@ def _write_rows(txn: WriteTransaction, table: str, rows: Mapping[bytes, bytes | 
 
 
 def _finish(steps: Steps[Outcome]) -> Outcome:
-    """Run steps without pausing."""
+    """Run a command's generator to completion, and return its result."""
     while True:
         try:
             next(steps)

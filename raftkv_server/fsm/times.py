@@ -1,4 +1,4 @@
-"""The times of changes. They are for people: nothing expires by them, and nothing is ordered by them.
+"""Wall-clock timestamps of revisions. They are informational: nothing expires or is ordered by them.
 
 A change carries no time itself. Soon after it, the leader proposes a `time` command for all revisions since the last
 one (`node/writes/timekeeper.py`), and apply stores that as one row of `meta`:
@@ -37,7 +37,7 @@ _ROW: Final = Struct(">BBQQ")
 
 
 class Times:
-    """Writes and removes the rows with times."""
+    """Stores and trims the rows that map revisions to wall-clock times."""
 
     def __init__(self, buffer: WriteBuffer, state: State, aux: AuxRows) -> None:
         self._buffer = buffer
@@ -48,7 +48,10 @@ class Times:
         """The revision of the newest row. Apply must not depend on it, because it outlives a trimmed row."""
 
     def add(self, after: int, revision: int, time_ms: int) -> None:
-        """Store a time, unless this revision or a later one has one. Leaders may repeat each other's commands."""
+        """Timestamp the revisions in (`after`, `revision`], unless `revision` or a later one already has a timestamp.
+
+        Successive leaders may repeat each other's commands.
+        """
         if revision > self._state.revision:
             raise CommandRefused(Status.FUTURE_REVISION, f"the store is at revision {self._state.revision}")
         if not any(self._buffer.scan("meta", _key(revision), TIMES_END)):
@@ -56,13 +59,16 @@ class Times:
             self.revision = revision
 
     def oldest_ms(self) -> int | None:
-        """Return the earliest time at which the keys can still be read; None if no kept revision has a time."""
+        """Return the timestamp of the oldest retained revision that has one, or None."""
         rows = self._buffer.scan("meta", _key(self._state.compacted), TIMES_END)
         return next((_decode(row)[1] for _key_of_row, row in rows), None)
 
     def trim(self, base_revision: int) -> None:
-        """Remove rows below the compacted revision. Those from a backup stay until the new epoch, which began at
-        `base_revision`, compacts its own history, so that restored keys keep their times for as long."""
+        """Remove timestamps below the compacted revision.
+
+        Those from a backup stay until the new epoch, which began at `base_revision`, compacts its own history, so
+        that restored keys keep their times for as long.
+        """
         state = self._state
         if state.form >= TIMES_FORM and state.compacted > base_revision:
             rows = self._buffer.scan("meta", TIMES_START, _key(state.compacted))

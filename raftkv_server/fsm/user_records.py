@@ -1,7 +1,7 @@
 """Users, tokens and roles as they are stored.
 
 All of them are one row of `meta`, which the node also sends to its workers. Ordinary keys would let clients of older
-members write them, and a new table would break released storage engines. The row is part of the second digest.
+members write them, and a new table would break released storage engines. The row is part of `digest_local`.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from raftkv_core.limits import FORMAT
 __all__ = ["LOGIN", "Role", "Token", "User", "UserTable", "decode_users", "encode_users"]
 
 LOGIN: Final = "password login"
-"""The person of a token that was exchanged for a password."""
+"""The `person` value that marks a token issued by a password login."""
 _RELEASED_FIELDS: Final = 7
-"""The fields of a `User` that format 5 has."""
+"""The number of `User` fields in format 5."""
 
 
 class Token(NamedTuple):
     digest: bytes
     created_s: int
     expires_s: int = 0
-    """0: never. Apply does not look at it: see `node/writes/token_expiry.py`."""
+    """Expiry in Unix time; 0 for never. The state machine does not check it: see `node/writes/token_expiry.py`."""
     issuer: str = ""
-    """Only a token that was exchanged in format 8 or later has this, and a person."""
+    """Issuer of the external credential that this token was exchanged for. Like `person`, set from format 8 on."""
     person: str = ""
     password_hash: str | None = None
-    """If it is set, this is no token but the user's password, which is listed and removed like one."""
+    """If set, this entry is the user's password, which is listed and removed like a token."""
 
     @property
     def is_login(self) -> bool:
@@ -46,7 +46,7 @@ class Token(NamedTuple):
 
 class User(NamedTuple):
     rights_version: int
-    """The number of the change that created the user, or last took something from it: see `commands/principal.py`."""
+    """Version of the user list that created the user or last revoked something: see `commands/principal.py`."""
     read: tuple[str, ...] = ()
     write: tuple[str, ...] = ()
     admin: bool = False
@@ -58,23 +58,23 @@ class User(NamedTuple):
     """The kind and number of each limit, in the order of `LIMITS`."""
     backup: bool = False
     roles: tuple[str, ...] = ()
-    """In order. The role `root` is never among them, as `admin` stands for it."""
+    """The user's roles, sorted. `root` is never listed, because `admin` represents it."""
     is_made_here: bool = False
-    """Set when a user that no move brought gets a password. Before format 9, only moved users had one."""
+    """Set when a locally created user gets a password. Before format 9, only migrated users had one."""
 
     @property
     def is_moved(self) -> bool:
-        """Whether a move brought it, and may thus replace it."""
+        """Whether a migration imported this user, and may therefore replace it."""
         return self.password_hash is not None and not self.is_made_here
 
     @property
     def all_roles(self) -> list[str]:
-        """Its roles in order, with `root` for an admin."""
+        """The user's roles, sorted, including `root` for an admin."""
         return sorted([*self.roles, ROOT_ROLE] if self.admin else self.roles)
 
     @property
     def limits(self) -> dict[str, int]:
-        """The limits that are enforced: an admin has none."""
+        """The rate and resource limits enforced on the user; none for an admin."""
         return {} if self.admin else dict(self.limit_rows)
 
     @property
@@ -83,21 +83,21 @@ class User(NamedTuple):
 
     @property
     def password_hash(self) -> str | None:
-        """None if it has no password; "" if it must never have one."""
+        """The user's bcrypt hash; None if there is no password, "" if the user may never have one."""
         return next((each.password_hash for each in self.tokens if each.password_hash is not None), None)
 
     @property
     def can_log_in(self) -> bool:
-        """Whether it has a password, a token or a certificate's subject."""
+        """Whether the user has a credential: a password, a token or a certificate subject."""
         return bool(self.subject) or any(each.password_hash != "" for each in self.tokens)
 
     @property
     def lacks_login(self) -> bool:
-        """Whether it has a password, but no token from a login."""
+        """Whether the user has a password, but no session token from a password login yet."""
         return bool(self.password_hash) and not any(each.is_login for each in self.tokens)
 
     def with_password(self, name: str, password_hash: str | None, created_s: int) -> User:
-        """Return the user with another password, and without the logins of the old one."""
+        """Return the user with a new password, dropping the session tokens of the old one."""
         if password_hash == self.password_hash:
             return self
         rows = [row for row in self.token_rows if Token(*row).password_hash is None and not Token(*row).is_login]
@@ -107,7 +107,7 @@ class User(NamedTuple):
         return self._replace(token_rows=tuple(rows))
 
     def without_stale_logins(self) -> User:
-        """The tokens from a password end with it."""
+        """Return the user without password session tokens if the password has been removed."""
         if self.password_hash:
             return self
         return self._replace(token_rows=tuple(row for row in self.token_rows if not Token(*row).is_login))
@@ -115,25 +115,25 @@ class User(NamedTuple):
 
 class Role(NamedTuple):
     permissions: tuple[Permission, ...] = ()
-    """In the order of their keys. A range can have one for reading and one for writing, like a user's rules."""
+    """Sorted by key. A range can have one permission for reading and one for writing, as for a user."""
     is_moved: bool = False
-    """Whether a move brought it, and may thus replace it."""
+    """Whether a migration imported this role, and may therefore replace it."""
 
     def includes(self, other: Role) -> bool:
-        """Return whether it has each range of the other role, with at least the same right."""
+        """Return whether this role has every range of `other`, with at least the same access."""
         own = {*self.permissions}
         return all(each in own or each._replace(writes=True) in own for each in other.permissions)
 
 
 class UserTable(NamedTuple):
     number: int
-    """The number of changes so far."""
+    """The version of the user list: the number of changes so far."""
     users: dict[str, User]
     roles: dict[str, Role]
 
 
 def decode_users(row: bytes) -> UserTable:
-    """Decode the row. b"" stands for a store that never had a user."""
+    """Decode the stored row of all users and roles. b"" stands for a store that never had a user."""
     if not row:
         return UserTable(0, {}, {})
     check_head("list of names", row)
@@ -145,7 +145,7 @@ def decode_users(row: bytes) -> UserTable:
 
 
 def encode_users(number: int, users: Mapping[str, User], roles: Mapping[str, Role]) -> bytes:
-    """Encode the row. Without roles it has only the two parts that formats before 9 know."""
+    """Encode all users and roles as one row. Without roles it has only the two parts that formats before 9 know."""
     parts = [number, [(name, _fields_of(users[name])) for name in sorted(users)]]
     if roles:
         parts.append(sorted(roles.items()))
@@ -154,7 +154,7 @@ def encode_users(number: int, users: Mapping[str, User], roles: Mapping[str, Rol
 
 
 def _fields_of(user: User) -> tuple[Any, ...]:
-    """Leave out later fields that are not set, so that the row stays that of format 5."""
+    """Return a user's fields for encoding, omitting unset trailing ones to stay compatible with format 5."""
     count = len(user)
     while count > _RELEASED_FIELDS and not user[count - 1]:
         count -= 1

@@ -20,16 +20,16 @@ from raftkv_server.fsm.user_records import Role, Token, User, decode_users, enco
 __all__ = ["Principal", "Users"]
 
 USERS_BYTES_MAX: Final = VALUE_BYTES_MAX
-"""Room for about 8,000 users with a token and three rules each."""
+"""Maximum size of the user list: enough for about 8,000 users with a token and three permissions each."""
 LOGIN_BYTES: Final = 72
-"""Upper bound on the room that the token of a login takes."""
+"""Upper bound on the encoded size of a password session token."""
 _RESERVE_FORMAT: Final = 9
 SCOPE_BYTES_MAX: Final = 66
 """Length of the longest `Principal.scope`."""
 
 
 class Principal:
-    """The details that apply needs about the user that sent a command."""
+    """The user who sent a command, with the details that the state machine needs."""
 
     __slots__ = ("_roles", "_rules", "_writable", "encoded", "is_admin", "leases_max", "name", "scope", "tag")
 
@@ -42,13 +42,13 @@ class Principal:
         self._roles = [roles[role] for role in known.roles]
         self._writable: Rules | None = None
         self.scope = b"\x00%s\x00" % name.encode()
-        """Precedes its idempotency keys."""
+        """Prefix of the user's idempotency keys."""
         self.tag = encode_attributes({WRITER: name})
-        """Precedes the value in the record of a plain put."""
+        """The encoded writer attribute, which precedes the value in the record of a plain put."""
 
     @property
     def writable(self) -> Rules:
-        """The keys that it may write. Computed at the first use, as a role can have thousands of holders."""
+        """The keys that the user may write. Computed lazily, because a role can have thousands of users."""
         if self._writable is None:
             permissions = [each for role in self._roles for each in role.permissions if each.writes]
             self._writable = Rules(self._rules, permissions)
@@ -56,7 +56,7 @@ class Principal:
 
 
 def _first_expiries(users: dict[str, User]) -> dict[str, Token]:
-    """Return the token with the earliest end, for each user that has a token with an end."""
+    """Return each user's earliest-expiring token, for users who have an expiring token."""
     ending = [(name, token) for name, known in users.items() for token in known.tokens if token.expires_s]
     return dict(sorted(ending, key=lambda each: -each[1].expires_s))
 
@@ -71,7 +71,7 @@ def _check_rule_count(name: str, user: User, roles: Mapping[str, Role]) -> None:
 
 
 def _has_room_for_logins(users: Mapping[str, User], free_bytes: int) -> bool:
-    """Return whether all users with a password and no login yet can store one."""
+    """Return whether `free_bytes` fits one session token for each password user who has none yet."""
     if free_bytes >= LOGIN_BYTES * len(users):  # spares most stores the count
         return True
     return free_bytes >= LOGIN_BYTES * sum(user.lacks_login for user in users.values())
@@ -93,12 +93,14 @@ class Users:
         """The limits of each user that has some."""
 
     def first_to_expire(self) -> tuple[str, Token] | None:
-        """Return the token with the earliest end, and its user; None if no token has an end."""
+        """Return the (user, token) that expires first; None if no token expires."""
         return min(self._expiring.items(), key=lambda each: each[1].expires_s, default=None)
 
     def admins_end_s(self) -> int | None:
-        """Return when the last token of any admin ends; None if an admin has a credential without an end, or if none
-        has a token."""
+        """Return when the last admin token expires.
+
+        Returns None if an admin has a credential that never expires, or if no admin has a token.
+        """
         if not self._expiring:
             return None
         admins = [known for known in self.by_name.values() if known.admin]
@@ -106,7 +108,10 @@ class Users:
         return max(ends) if ends and all(ends) and not any(known.subject for known in admins) else None
 
     def add(self, change: NameAdd) -> int:
-        """Create a user, or add to it. A subject replaces the one that it had. Returns the number of the change."""
+        """Create a user, or add permissions or credentials.
+
+        A certificate subject replaces the previous one. Returns the new version of the user list.
+        """
         name, subject = change.name, change.subject
         old = self.by_name.get(name) or User(self.number + 1)
         for other, known in self.by_name.items():
@@ -128,10 +133,12 @@ class Users:
         return self.save({name: new}, grows=True, is_login=Token(*change.token_row()).is_login)
 
     def remove(self, change: NameRemove) -> int:
-        """Take something from a user, or remove the user if nothing is given. Returns the number of the change.
+        """Remove permissions or credentials from a user, or delete the user if none are given.
 
-        Removing something that the user does not have is refused, so that a typing error cannot pass for a withdrawn
-        right.
+        Returns the new version of the user list.
+
+        Removing something that the user does not have is refused, so that a typing error cannot pass for a revoked
+        permission.
         """
         name, read, write, subject, token_id = change.name, change.read, change.write, change.subject, change.token_id
         old = self.existing(name)
@@ -162,7 +169,10 @@ class Users:
         return self.save({name: new.without_stale_logins()})
 
     def revoke(self, issuer: str, person: str) -> int:
-        """Remove the tokens with this issuer and person, where "" fits any. Returns the number of the change."""
+        """Revoke the tokens with this issuer and person, where "" matches any.
+
+        Returns the new version of the user list.
+        """
         changes = {}
         for name, old in self.by_name.items():
             kept = tuple(
@@ -177,7 +187,7 @@ class Users:
         return self.save(changes)
 
     def limit(self, name: str, changes: Mapping[str, int | None]) -> int:
-        """Set or lift some limits of a user. Returns the number of the change."""
+        """Set or remove some of a user's limits. Returns the new version of the user list."""
         old = self.existing(name)
         limits = {**dict(old.limit_rows), **changes}
         rows = tuple((kind, most) for kind in LIMITS if (most := limits.get(kind)) is not None)
@@ -210,7 +220,10 @@ class Users:
     def _update_holders(
         self, changes: Mapping[str, User | None], role_changes: Mapping[str, Role | None]
     ) -> dict[str, User]:
-        """Return the holders of the changed roles. They lose deleted roles, and a loss raises their version."""
+        """Return updated records of the users who have a changed role.
+
+        Deleted roles are removed, and losing any access increments the user's permissions version.
+        """
         changed = {name for name, role in role_changes.items() if role != self.roles.get(name)}
         deleted = {name for name, role in role_changes.items() if role is None}
         narrowed = {
@@ -238,10 +251,11 @@ class Users:
         grows: bool = False,
         is_login: bool = False,
     ) -> int:
-        """Store changed users and roles, where None removes one. Returns the number of the change.
+        """Store changed users and roles, where None removes one. Returns the new version of the user list.
 
-        Nothing may refuse the command after this. A change that `grows` is refused if there is no room for it. From
-        format 9 on, only a login may take the room that logins need, so that new users lock nobody out.
+        Nothing may refuse the command after this. A change that `grows` is refused if there is no space for it. From
+        format 9 on, only a login may take the space that logins need, so that new users cannot lock existing users
+        out.
         """
         if role_changes:
             changes = {**changes, **self._update_holders(changes, role_changes)}

@@ -39,7 +39,7 @@ from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
 __all__ = ["bulk_put"]
 
 _PLACES: Final = [place.to_bytes(4, "big") for place in range(COMMAND_KEYS_MAX)]
-"""The last bytes of record heads and change keys."""
+"""Pre-encoded sub-revisions: the last four bytes of record headers and change keys."""
 
 
 def bulk_put(  # noqa: PLR0917 - a single call for many keys
@@ -51,8 +51,11 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     quotas: Quotas,
     tag: bytes,
 ) -> bool:
-    """Execute the puts of a transaction. The caller advances the revision. Returns False without doing anything if a
-    put may have to be refused, and raises CommandRefused for a quota. `tag` is that of their principal, or b""."""
+    """Execute the puts of a transaction.
+
+    The caller advances the revision. Returns False without doing anything if a put may have to be refused, and raises
+    CommandRefused for a quota. `tag` is the encoded writer attribute of the sending user, or b"".
+    """
     count = len(keys)
     if count > COMMAND_KEYS_MAX or len(set(keys)) < count:
         return False

@@ -1,4 +1,4 @@
-"""Adds to numbers stored as ordinary values, in decimal digits."""
+"""Counter arithmetic on values that are stored as decimal strings."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ _MAX: Final = (1 << 63) - 1
 
 
 def add_decimal(key: bytes, value: bytes, delta: int) -> int:
-    """Return the sum. Raises CommandRefused, which names the key, if the value is not a decimal number or if a number
-    needs more than 64 bits."""
+    """Return the decimal `value` plus `delta`.
+
+    Raises CommandRefused, which names the key, if the value is not a decimal number or if a number needs more than 64
+    bits.
+    """
     total = int(value) + delta if _NUMBER.fullmatch(value) else None
     if total is not None and _MIN <= total <= _MAX:
         return total

@@ -1,4 +1,4 @@
-"""Applies runs of plain puts. Nearly all commands are plain puts: they set a key and do nothing else.
+"""Fast path for consecutive plain puts. Nearly all commands are plain puts: they set a key and do nothing else.
 
 `apply_put_run` gives exactly the same bytes as calling `Applier.execute` for each command, but skips steps that a
 plain put never needs. Only a quota can refuse it, before anything is written, so no undo information is kept. Every
@@ -71,9 +71,11 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     principals: Mapping[bytes, Principal],
     quotas: Quotas,
 ) -> list[Outcome]:
-    """Execute the encoded commands from position `start` up to the first that is not a plain put, or that a quota
-    refuses. Returns their outcomes. `idempotency` is None if the format has no sequence numbers, and `principals`
-    empty if it has no users."""
+    """Fast path: apply consecutive puts without options, starting at `commands[start]`.
+
+    Stops at the first other command, or at a put that a quota rejects. Returns their outcomes. `idempotency` is None
+    if the format has no sequence numbers, and `principals` empty if it has no users.
+    """
     conditional: list[int] = []
     puts = _plain_puts(commands, start, buffer, state, settings, idempotency, principals, conditional)
     if (put := next(puts, None)) is None:
@@ -96,8 +98,11 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
     principals: Mapping[bytes, Principal],
     conditional: list[int],
 ) -> Iterator[tuple[bytes, bytes, bytes]]:
-    """Yield key, value and the principal's tag of each put. A put counts as executed once the next is asked for.
-    The revision of each compare-and-set is then appended to `conditional`."""
+    """Decode consecutive simple puts, yielding key, value and the encoded writer attribute of each.
+
+    A put counts as executed once the caller requests the next. The revision of each compare-and-swap is then appended
+    to `conditional`.
+    """
     for place in range(start, len(commands)):
         data = commands[place]
         scope = tag = b""

@@ -1,4 +1,4 @@
-"""Answers a transaction without writes from a view, so that it needs no log entry and delays no write.
+"""Executes a read-only transaction on a storage snapshot, so that it needs no log entry and delays no write.
 
     if only_reads(command):
         outcome = Query(command).answer(txn)
@@ -34,7 +34,7 @@ _READS: Final = frozenset(op for op, kind in TYPES.items() if issubclass(kind, K
 
 
 def only_reads(command: bytes) -> bool:
-    """Return whether `commands.txn` made a command that `Store.query` can answer: it has no write in any branch.
+    """Return whether an encoded transaction has no write in any branch, so that `Store.query` can execute it.
 
     An empty transaction with an idempotency key counts as a write. Clients send it to use up the key of a write that
     they gave up.
@@ -60,7 +60,7 @@ def _are_reads(encoded: Sequence[Any]) -> bool:
 
 
 class Query:
-    """A checked transaction without writes. Its idempotency key is ignored."""
+    """A validated read-only transaction. Its idempotency key is ignored."""
 
     def __init__(self, command: bytes) -> None:
         """Decode a transaction without writes. Raises InvalidRequest for any other command."""
@@ -70,21 +70,21 @@ class Query:
         self._txn = txn
 
     def ranges(self) -> list[Bounds]:
-        """Return the keys that it may read, if it reads only their newest records; otherwise none."""
+        """Return the key ranges that the transaction may read; [] if it reads a past revision."""
         if any(isinstance(each, GetRange) and each.revision for each in self._txn.key_operations()):
             return []
         return self._txn.ranges()
 
     def answer(self, txn: ReadTransaction) -> Outcome:
-        """Return the outcome at the view's revision."""
+        """Execute the transaction against the snapshot `txn`, and return its result."""
         return next(filter(None, self._steps(txn, STEP_ROWS)))
 
     def answer_if_quick(self, txn: ReadTransaction, rows_max: int) -> Outcome | None:
-        """Like `answer`, but give up and return None after about `rows_max` rows."""
+        """Execute the transaction, but give up and return None after about `rows_max` rows."""
         return next(self._steps(txn, rows_max))
 
     def _steps(self, txn: ReadTransaction, first_rows: int) -> Iterator[Outcome | None]:
-        """Yield None at each pause, the first of which comes after `first_rows`; then the outcome."""
+        """Execute incrementally: yield None between batches of rows (first after `first_rows`), then the result."""
         state = read_state(txn)
         wide = WideExecutor(WriteBuffer(_FixedView(txn)), state)
         wide.work = STEP_ROWS - first_rows
@@ -99,7 +99,7 @@ class Query:
 
 
 class _FixedView:
-    """Storage that shows one open transaction."""
+    """A stand-in for storage whose `read()` always returns the same open transaction."""
 
     def __init__(self, txn: ReadTransaction) -> None:
         self._txn = txn

@@ -1,10 +1,10 @@
 """Executes wide transactions: nested ones, with compares, reads and deletes of large ranges.
 
-Such a command may take a second, in which the node must go on sending heartbeats. So these methods are generators
-that pause after every few hundred rows. Storage may commit earlier entries during a pause, so no scan is kept open
-across one. Pauses never affect the result.
+Such a command may take a second, in which the node must keep sending heartbeats. So these methods are generators that
+pause after every few hundred rows. Storage may commit earlier entries during a pause, so no scan is kept open across
+one. Pauses never affect the result.
 
-All compares, including nested ones, are decided before the first operation runs, as in etcd.
+All compares, including nested ones, are evaluated before the first operation runs, as in etcd.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from raftkv_server.fsm.storage.meta import State
 __all__ = ["ROW_BYTES", "Steps", "WideExecutor", "holds"]
 
 STEP_ROWS: Final = 500
-"""Rows handled between two pauses, which takes a few milliseconds."""
+"""Rows to process before yielding to the event loop, which takes a few milliseconds."""
 ROW_BYTES: Final = 8 << 10
-"""This many bytes take about as long as one more row."""
+"""Bytes that cost about as much processing time as one more row."""
 
 ResultT = TypeVar("ResultT")
 Steps = Generator[None, None, ResultT]
-"""Work that yields whenever it may pause, and returns its result."""
+"""A generator that yields wherever the event loop may run other work, and returns its result."""
 
 _Row = tuple[bytes, bytes]
 _OPERATORS: Final[dict[int, Any]] = {
@@ -53,7 +53,7 @@ _OPERATORS: Final[dict[int, Any]] = {
     Operator.GREATER: gt,
 }
 _FIELDS: Final[dict[int, int]] = {Target.CREATE: 2, Target.MOD: 3, Target.VERSION: 4, Target.LEASE: 5}
-"""Places in a record's head."""
+"""Index of each compare target in an unpacked record header."""
 
 
 class _Plan(NamedTuple):
@@ -64,7 +64,10 @@ class _Plan(NamedTuple):
 
 
 def holds(row: bytes | None, compare: TypedCompare) -> bool:
-    """Compare an encoded record. For a missing key all numbers are 0, and its value differs from every operand."""
+    """Evaluate a transaction compare against an encoded record.
+
+    For a missing key, revisions, version and lease are 0, and the value differs from every operand.
+    """
     if compare.target != Target.VALUE:
         number = 0 if row is None else RECORD_HEAD.unpack_from(row)[_FIELDS[compare.target]]
         return bool(_OPERATORS[compare.operator](number, compare.operand))
@@ -90,17 +93,17 @@ class Keys(Protocol):
         """Count a key and `size` bytes against the limits of the command."""
 
     def remove(self, tkey: bytes, old: bytes) -> None:
-        """Delete a key that has been counted."""
+        """Delete a key, which the caller has already counted with `touch`."""
 
 
 class WideExecutor:
-    """Executes the wide transactions of one store, one at a time."""
+    """Executes nested and large-range transactions one at a time, yielding regularly to the event loop."""
 
     def __init__(self, buffer: WriteBuffer, state: State) -> None:
         self._buffer = buffer
         self._state = state
         self.work = 0
-        """Rows handled since the last pause."""
+        """Rows processed since the last yield."""
         self._examined_rows = self._examined_bytes = 0
         self._is_strict = False
 
@@ -112,12 +115,12 @@ class WideExecutor:
         return (yield from self._follow(keys, plan, execute_write))
 
     def roll_back(self) -> Steps[None]:
-        """Undo the command's rows."""
+        """Undo the current command's buffered writes, yielding between batches."""
         while self._buffer.roll_back(4 * STEP_ROWS):
             yield
 
     def _is_due(self, size: int = 0) -> bool:
-        """Count the work for a row of `size` bytes, and return whether to pause now."""
+        """Account for processing a row of `size` bytes, and return whether it is time to yield."""
         self.work += 1 + size // ROW_BYTES
         if self.work < STEP_ROWS:
             return False
@@ -162,8 +165,10 @@ class WideExecutor:
         return result
 
     def _deletions_hold(self, compare: TypedCompare) -> Steps[bool]:
-        """Compare the revisions at which the keys of a range were deleted. Older tombstones are gone on some members,
-        so the compacted revision stands for all of them."""
+        """Evaluate a mod-revision compare against the tombstones in its range.
+
+        Older tombstones are gone on some members, so the compacted revision stands for all of them.
+        """
         fits, operand, compacted = _OPERATORS[compare.operator], compare.operand, self._state.compacted
         if not fits(compacted, operand):
             return False
@@ -269,7 +274,10 @@ class WideExecutor:
                 yield
 
     def _row_at(self, newest: bytes, revision: int, *, is_live: bool) -> Steps[tuple[bytes | None, bool]]:
-        """Step back from a key's record or tombstone to its row at `revision`. Also returns whether it paused."""
+        """Walk a key's history back from its record or tombstone to `revision`.
+
+        Returns the row at that revision, and whether the generator yielded on the way.
+        """
         row: bytes | None = None
         if is_live:
             head = RECORD_HEAD.unpack_from(newest)

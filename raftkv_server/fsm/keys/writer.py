@@ -1,7 +1,7 @@
-"""Sets and deletes keys with all that belongs to them: history, lease, quota, digest and counters.
+"""Sets and deletes keys and keeps history, leases, quotas, the state hash and counters in step.
 
 Operations change keys only through `KeyWriter`. Plain puts have fast paths that write the same bytes (`puts.py` and
-`bulk_put.py`), and the first copy of a move writes records without a history.
+`bulk_put.py`), and the initial copy of a migration writes records without a history.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ __all__ = ["KeyWriter"]
 
 
 class KeyWriter:
-    """Changes keys for one command after another. Its methods may raise CommandRefused."""
+    """Applies the key writes and deletes of the current command. Its methods may raise CommandRefused."""
 
     def __init__(self, buffer: WriteBuffer, state: State, users: Users, leases: Leases, quotas: Quotas) -> None:
         self._buffer = buffer
@@ -58,13 +58,13 @@ class KeyWriter:
         self.revision = self._state.revision + 1
         """The revision of the command's changes."""
         self.changes = 0
-        """The number of its changes so far."""
+        """The number of key changes that the command has made so far."""
         self.touched = self.touched_bytes = self.compared_bytes = 0
-        """The keys and bytes that count against its limits."""
+        """The keys and bytes that count against the command's limits."""
         self._touched_max, self._touched_bytes_max = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
 
     def use_wide_limits(self) -> None:
-        """Give the current command the higher limits of a wide transaction."""
+        """Give the current command the higher key and byte limits of a `WideTxn`."""
         self._touched_max, self._touched_bytes_max = WIDE_KEYS_MAX, WIDE_BYTES_MAX
 
     def get(self, key: bytes) -> bytes | None:
@@ -79,9 +79,9 @@ class KeyWriter:
         attributes: Mapping[str, str] | None,
         lifetime: tuple[int, int] | None = None,
     ) -> bytes | None:
-        """Write the key's next record, and return the one that it replaces.
+        """Write a new version of the key, and return the encoded record that it replaces.
 
-        The key then ends with `lease`, which the sender must be allowed to use. 0 means no lease, and None keeps the
+        The key is attached to `lease`, which the sender must be allowed to use. 0 means no lease, and None keeps the
         key's present one. A `lifetime` (time to live and tick, in ms) creates that lease for this key alone.
         """
         buffer, state = self._buffer, self._state
@@ -122,7 +122,7 @@ class KeyWriter:
         return old
 
     def remove(self, tkey: bytes, old: bytes) -> None:
-        """Delete the record `old`, by its key in the table. Count it with `touch` first."""
+        """Delete the key with table key `tkey` and current record `old`. Call `touch` first."""
         buffer, state = self._buffer, self._state
         key = user_key(tkey)
         _form, _flags, _create, mod, _version, lease, old_sub = RECORD_HEAD.unpack_from(old)

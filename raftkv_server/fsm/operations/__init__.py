@@ -1,4 +1,4 @@
-"""Applies each family of operations in a file of its own, as `raftkv_core/commands/typed/` describes them.
+"""The state machine's operation handlers, in modules that mirror `raftkv_core/commands/typed/`.
 
 A result depends only on the state, the operation and the entry's term: never on a clock, random numbers or
 configuration. CONTRIBUTING.md says how to add an operation.

@@ -1,4 +1,4 @@
-"""Applies what concerns the store itself: its format, history, limits, settings, clock, and its members' reports."""
+"""Handlers for cluster-level operations: format, compaction, limits, settings, clock and member reports."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["change_settings"]
 
 @applies(cluster.Format5, cluster.Format6, cluster.Format7, cluster.Format8, cluster.Format9, cluster.Format10)
 def _raise_format(_context: ApplyContext, _raise: cluster.RaiseFormat) -> None:
-    """Accept a raise of the format. `Applier` does the work, as after any command that needs a newer format."""
+    """Do nothing: `Applier` upgrades the store format after any command that needs a newer one."""
 
 
 @applies(cluster.Compact)
@@ -34,7 +34,7 @@ def _compact(context: ApplyContext, compact: cluster.Compact) -> None:
 
 @applies(cluster.RaiseLimits)
 def _raise_limits(context: ApplyContext, limits: cluster.RaiseLimits) -> None:
-    """Allow longer keys or larger values. A member that cannot hold them, as it was added meanwhile, stops here."""
+    """Allow longer keys or larger values. A newly added member whose storage cannot hold them stops here."""
     check_held(limits.sizes, context.held_sizes)
     context.state.sizes |= limits.sizes
 
@@ -103,8 +103,9 @@ def _note_check(context: ApplyContext, report: cluster.DigestReport) -> None:
 
 @applies(cluster.Tick)
 def _tick(context: ApplyContext, tick: cluster.Tick) -> None:
-    """Advance the clock if the proposer still led when its entry was appended, and remove expired idempotency
-    keys.
+    """Advance the replicated clock and remove expired idempotency keys.
+
+    Does nothing unless the proposer was still the leader when its entry was appended.
 
     The clock advances by the time that the proposer waited, even if the setting has changed since. It never
     advances further than the allowance in any expiry set since the last tick.

@@ -1,4 +1,4 @@
-"""Applies the beginning and the end of an epoch, and a jump of its revisions."""
+"""Handlers that start a Raft log (genesis), close it (seal), and skip revisions."""
 
 from __future__ import annotations
 
@@ -38,8 +38,10 @@ def _genesis(context: ApplyContext, genesis: cluster.Genesis) -> None:
 
 
 def _check_base(context: ApplyContext, stated: Base) -> None:
-    """Raise unless this store holds the data that the epoch begins with. A difference would otherwise show only
-    much later."""
+    """Raise unless this store's data matches the fingerprint in the genesis command.
+
+    Otherwise a divergence would show only much later.
+    """
     mine = context.state.base
     if stated == mine:
         return
@@ -69,8 +71,11 @@ def _skip_revisions(context: ApplyContext, skip: cluster.SkipRevisions) -> None:
 
 @applies(cluster.Seal)
 def _seal(context: ApplyContext, seal: cluster.Seal) -> None:
-    """End this epoch. Another engine may continue from this position, under the new id. Every member then holds
-    exactly the entries up to here, so no later command may change anything."""
+    """Seal the Raft log, so that all later commands are rejected.
+
+    Another consensus engine may continue from this position, under the new id. Every member then holds exactly the
+    entries up to here, so no later command may change anything.
+    """
     if seal.next_history_id == context.history_id:
         raise CommandRefused(Status.INVALID, "a history is not sealed for itself; draw a new id")
     context.state.sealed_index, context.state.sealed_term = context.at

@@ -1,4 +1,4 @@
-"""The table of the functions that apply operations."""
+"""Registry of the handler function for each state machine operation."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ __all__ = ["HANDLERS", "PAUSING", "applies"]
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
 HANDLERS: Final[dict[int, Callable[..., Any]]] = {}
-"""The function for each operation, by its number."""
+"""The handler of each operation, by opcode."""
 PAUSING: Final[set[int]] = set()
-"""The operations whose function is a generator."""
+"""Opcodes whose handler is a generator."""
 
 
 def applies(*kinds: type[TypedOperation]) -> Callable[[HandlerT], HandlerT]:
-    """Mark the function that executes these operations. It takes an `ApplyContext` and an operation, and returns the
-    outcome's payload.
+    """Return a decorator that registers a handler for these operations.
 
-    It may raise CommandRefused at any point, which undoes its rows. If it is a generator, apply may pause wherever it
-    yields.
+    The handler takes an `ApplyContext` and an operation, and returns the outcome's payload.
+
+    It may raise CommandRefused at any point, which undoes its writes. If it is a generator, apply may pause wherever
+    it yields.
     """
 
     def register(handler: HandlerT) -> HandlerT:

@@ -1,4 +1,4 @@
-"""Applies the grant, the renewal and the end of leases. `fsm/leases.py` keeps their rows."""
+"""Handlers that grant, renew, revoke and expire leases. `fsm/leases.py` stores the leases."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ from raftkv_server.fsm.sizes import LONG_KEYS
 from raftkv_server.fsm.storage.buffer import CommandRefused
 
 LEASED_KEY_ROWS: Final = 20
-"""The work of removing a key with its lease. Its steps must stay at a few milliseconds: a heartbeat and its answer
-wait for several of them, and on a busy machine each takes many times as long."""
+"""Cost of deleting one leased key, in rows of work.
+
+Each step between yields must stay at a few milliseconds: a heartbeat and its response wait for several steps, and on
+a busy host each takes many times as long.
+"""
 
 
 @applies(leases.LeaseGrant)
@@ -46,7 +49,10 @@ def _expire(context: ApplyContext, expire: leases.Expire) -> Steps[int]:
 
 
 def _end(context: ApplyContext, lease: int, part_keys: int | None = None) -> Steps[int]:
-    """Remove the lease and its keys, up to `part_keys` and the limits of a command. Returns their number."""
+    """Remove the lease and its keys, up to `part_keys` and the limits of a command.
+
+    Returns the number of keys deleted.
+    """
     keys_max, bytes_left = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
     if context.state.form >= LEASE_RULES_FORM:
         keys_max, bytes_left = WIDE_KEYS_MAX, WIDE_BYTES_MAX

@@ -1,4 +1,4 @@
-"""Replaces the users and roles that a move has brought, and never those that were made here."""
+"""Handler that replaces the users and roles imported by a migration, leaving locally created ones alone."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def _plan_roles(users: Users, move: moves.MoveNames) -> dict[str, Role | None]:
 
 
 def _plan_users(users: Users, move: moves.MoveNames) -> dict[str, User | None]:
-    """Return the changes of users. They keep the tokens and limits that an admin has given them here."""
+    """Return the user changes that a migration command implies. Tokens and limits granted locally are kept."""
     moved = {name: known for name, known in users.by_name.items() if known.is_moved}
     subjects = {known.subject: name for name, known in users.by_name.items() if name not in moved}
     roles_of = _roles_by_holder(move)

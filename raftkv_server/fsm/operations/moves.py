@@ -1,4 +1,4 @@
-"""Applies a move from another store: its keys with that store's revisions, its leases, and its end."""
+"""Handlers for a migration from another store: copy keys with their revisions, replay changes, set leases, finish."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from raftkv_server.fsm.storage.meta import DIGEST_MASK, MoveState
 __all__ = ["current_move", "disturbs_move"]
 
 UNKNOWN_TTL_MS: Final = 60_000
-"""For a lease that a move names before it tells its time to live."""
+"""Provisional TTL of a migrated lease whose real TTL has not been sent yet."""
 
 
 def current_move(context: ApplyContext, command: moves.Move) -> MoveState:
-    """Return the state of the move, or refuse a command that does not belong to it."""
+    """Return the state of the running migration. Raises CommandRefused if `command` does not belong to it."""
     move = context.identity.move
     if move is None or move.source != command.source:
         raise CommandRefused(Status.INVALID, f"the store does not follow {command.source}; use a new cluster")
@@ -54,7 +54,7 @@ def _copy(context: ApplyContext, copy: moves.MoveCopy) -> None:
 
 
 def _copy_key(context: ApplyContext, moved: moves.MovedKey) -> None:
-    """Replace a record without a change in the history, as a restore would."""
+    """Write or delete a migrated key without adding to the history, as a restore would."""
     state, key, tkey = context.state, moved.key, table_key(moved.key)
     old, new = context.buffer.get("kv", tkey), None
     context.keys.touch(0 if old is None else len(old))
@@ -119,7 +119,7 @@ def _end_move(context: ApplyContext, end: moves.MoveEnd) -> None:
 
 
 def disturbs_move(operation: TypedOperation) -> bool:
-    """Return whether an operation that is not the move's own could change keys, leases or the revision."""
+    """Return whether an operation conflicts with a running migration by changing keys, leases or the revision."""
     return not isinstance(operation, moves.Move) and (
         isinstance(operation, leases.LeaseOperation | cluster.SkipRevisions)
         or any(each.writes for each in operation.key_operations())
@@ -127,7 +127,7 @@ def disturbs_move(operation: TypedOperation) -> bool:
 
 
 def _numbers_after(old: bytes | None, revision: int) -> tuple[int, int, int]:
-    """Return a key's revisions of creation and change, and its version, after a put."""
+    """Return the (create revision, mod revision, version) that a key has after a put at `revision`."""
     if old is None:
         return revision, revision, 1
     _form, _flags, create, _mod, version, _lease, _sub = RECORD_HEAD.unpack_from(old)

@@ -1,4 +1,4 @@
-"""Applies changes of roles and of their holders. Each returns the number of the change."""
+"""Handlers that change roles and grant them to users. Each returns the new version of the user list."""
 
 from __future__ import annotations
 
@@ -86,7 +86,10 @@ def _remove_permissions(context: ApplyContext, change: roles.PermissionsRemove) 
 
 
 def _with_permissions(role: Role, permissions: Iterable[Permission]) -> Role:
-    """Return the role with these permissions, each once. As in etcd, those with the same key keep their order."""
+    """Return the role with these permissions, without duplicates.
+
+    As in etcd, those with the same key keep their order.
+    """
     unique = dict.fromkeys(permissions)
     if len(unique) > RULES_MAX:
         raise CommandRefused(Status.TOO_LARGE, f"a role has at most {RULES_MAX} rules; use prefixes, such as 'app/*'")

@@ -1,4 +1,4 @@
-"""Applies changes of users, their tokens and their passwords. Each returns the number of the change."""
+"""Handlers that change users, tokens and passwords. Each returns the new version of the user list."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Snapshots of the whole state, and new epochs on their data."""
+"""Snapshots and incremental backups of the state, and starting a new Raft log (an epoch) on restored data."""

@@ -1,4 +1,4 @@
-"""Begins a new epoch on existing data.
+"""Prepares existing data for a new Raft log (an epoch), after a restore, a recovery or a change of engine.
 
 `begin_new_epoch` is for restores and for recovery from a lost majority. It keeps everything that clients stored:
 keys, leases, settings, idempotency keys (the data contains their writes, so a retry must still find them), and the
@@ -40,18 +40,21 @@ __all__ = [
 ]
 
 REVISIONS_PER_S: Final = 1 << 20
-"""A new epoch on existing data begins at this revision times the seconds since 1970."""
+"""A restored store starts at the revision given by this factor times the Unix time."""
 REVISIONS_SKIPPED: Final = 1 << 32
-"""Distance of the new revisions from those of the data, if the clock is wrong."""
+"""How far revisions jump ahead after a restore if the clock is wrong."""
 SHORT_REVISIONS_PER_S: Final = 1 << 14
-"""The rate for clients that keep only 14 digits of a number. It reaches `SHORT_BASE_MAX` in the year 2144."""
+"""`REVISIONS_PER_S` for clients that keep only 14 digits of a number.
+
+It reaches `SHORT_BASE_MAX` in the year 2144.
+"""
 SHORT_BASE_MAX: Final = 9 * 10**13
-"""Short revisions begin here at the latest, which leaves 10^13 writes with 14 digits."""
+"""The highest starting revision for such clients, which leaves 10^13 writes within 14 digits."""
 _SUCCESSION_FORMAT: Final = 8
 
 
 def base_revision(revision: int, identity: EpochIdentity, now_s: float) -> int:
-    """Return the base for the `genesis` of a store at `revision`: above all revisions that were ever used.
+    """Return the starting revision for a cluster bootstrapped on data at `revision`: above all ever used.
 
     A store with data but no epoch was restored, or its cluster was abandoned. The same data may have been restored
     before, so the new revisions begin by the clock, with more revisions per second than a cluster can write. Short
@@ -69,7 +72,7 @@ def base_revision(revision: int, identity: EpochIdentity, now_s: float) -> int:
 def begin_new_epoch(
     txn: WriteTransaction, min_revision: int = 0, *, short: bool = False, succeeds: bool = False
 ) -> None:
-    """Rewrite `meta` and drop `members` in `txn`, which the caller commits.
+    """Detach the store from its old Raft log: reset position, ids and members in `txn`, which the caller commits.
 
     The new epoch begins above `min_revision`, which must be the same on every member. With `short`, it begins at
     `SHORT_BASE_MAX` at the latest, if this member proposes its `genesis`. With `succeeds`, it names the old epoch as
@@ -98,8 +101,10 @@ def begin_new_epoch(
 
 
 def continue_after_seal(txn: WriteTransaction) -> None:
-    """Continue the sealed store in `txn`, which the caller commits, in the epoch that its seal names. It continues
-    at the seal's position, because later entries changed nothing."""
+    """Unseal the store for a new consensus engine, under the epoch id in its seal. The caller commits `txn`.
+
+    The store continues at the seal's position, because later entries changed nothing.
+    """
     meta = read_meta(txn)
     state, identity = meta.state, meta.identity
     assert state.sealed_index, "only a sealed store goes on"

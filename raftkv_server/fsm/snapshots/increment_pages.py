@@ -1,8 +1,8 @@
-"""Reads the next page of an increment from a view of the store. It keeps no state: each request brings its own.
+"""Reads the pages of an incremental backup from the store. Stateless: each request carries its cursor.
 
 The history only says which keys changed; their rows are the newest ones. Pages come from different views, but a key
 that changes again is in a later page. So once a page reaches the end of the history, all pages together are exactly
-the state of its view, and the increment may be cut there.
+the state of its view, and the increment may be finished (*cut*) there.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ PAGE_BYTES: Final = 4 << 20
 """Size of the rows after which a page ends."""
 PAGE_CHANGES: Final = 4_096
 ROWS_AT_ONCE: Final = 16
-"""Few, as each may have megabytes."""
+"""Rows to fetch per storage call; few, because each may have megabytes."""
 TIMES_MAX: Final = 100_000
-"""An increment that covers more busy seconds lacks the times of the oldest."""
+"""Maximum timestamp rows in an incremental backup. Beyond that, the oldest timestamps are dropped."""
 
 LEASE_OF_RECORD: Final = slice(26, 34)
-"""The place of the lease in `RECORD_HEAD`. These bytes are its key in the table `lease`."""
+"""Offset of the lease id in `RECORD_HEAD`. These bytes are its key in the table `lease`."""
 NO_LEASE: Final = bytes(8)
 _CHANGES_END: Final = b"\xff" * CHANGE_KEY.size
 
@@ -56,23 +56,23 @@ _CHANGES_END: Final = b"\xff" * CHANGE_KEY.size
 class PageRequest(msgspec.Struct, array_like=True):
     epoch: str
     cursor: bytes | None
-    """The first change that the follower lacks. None asks only for the `end`."""
+    """The first change that the backup lacks. None requests only the `end`."""
     cut: bool = False
     """Whether to end the increment if this page can complete it. The read is then linearizable."""
     known: set[bytes] = set()
-    """For a cut: the ids of the unversioned rows that the follower has."""
+    """With `cut`: the ids of the unversioned rows that the backup already has."""
     idle_digest: str = ""
-    """For a cut: if no key changed and this is the `rows_digest`, no rows are wanted."""
+    """With `cut`: return no rows if no key changed and `rows_digest` still has this value."""
     times_from: int = 0
-    """For a cut: the revision from which on the times are wanted."""
+    """With `cut`: the first revision whose timestamp is needed."""
     digest_at: int | None = None
-    """Asks only for the `keys_digest` of this revision."""
+    """If set, return only the `keys_digest` at this revision."""
     members: list[bytes] | None = None
-    """For a cut: the members' ids in the follower's last increment. With other members, the store is not idle."""
+    """With `cut`: the member ids in the last increment. If they differ, the store does not count as idle."""
 
 
 class Page(msgspec.Struct, array_like=True):
-    """Has no rows if the epoch is another one, or the cursor is compacted."""
+    """One page of an incremental backup. It has no rows if the epoch has changed or the cursor is compacted."""
 
     epoch: str
     compacted: int
@@ -86,22 +86,22 @@ class Page(msgspec.Struct, array_like=True):
     has_more: bool = False
     end: End | None = None
     keys_digest: str = ""
-    """Empty if the revision is compacted, or still to come."""
+    """Hash of the keys at `digest_at`; empty if that revision is compacted or in the future."""
     is_moving: bool = False
-    """Whether the store follows another one, whose copy drops the history."""
+    """Whether a migration from another store is running. Its initial copy drops the history."""
 
 
 decode_request: Final = msgspec.msgpack.Decoder(PageRequest).decode
 
 
 def contents_of(meta: Meta) -> list[int]:
-    """Return numbers that are equal in two views of an epoch only if their keys and unversioned rows are."""
+    """Return a fingerprint that, within one epoch, changes whenever keys or unversioned rows change."""
     state = meta.state
     return [meta.digest, state.local_digest, state.form, state.sizes, state.sealed_index]
 
 
 def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
-    """Return the encoded `Page`. It may take long, so run it in a thread."""
+    """Read and encode the next `Page` of an incremental backup. May be slow, so run it in a thread."""
     meta = read_meta(txn)
     if not meta.identity.history_id:
         raise Unavailable("this node has none of the cluster's data yet; retry later", code="no_data")
@@ -126,7 +126,7 @@ def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
 
 
 def _keys_digest_at(txn: ReadTransaction, meta: Meta, revision: int) -> str:
-    """The digest is a sum, so later changes can be taken out of it."""
+    """Return the hash of all keys at a past revision. The hash is a sum, so later changes can be subtracted."""
     digest = meta.state.kv_digest
     for _revision, _sub, change in scan_changes(txn, meta.state, revision + 1):
         if change.prev[0] <= revision:  # the key's first change since then
@@ -163,8 +163,10 @@ def _add_keys(txn: ReadTransaction, state: State, cursor: bytes, rows: Rows) -> 
 
 
 def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, rows: Rows) -> End | None:
-    """Add the unversioned rows that the follower lacks, and name those that are gone. Returns None if some did not
-    fit."""
+    """Add the changed users, leases, settings and quotas to `rows`, and list the removed ones.
+
+    Returns the increment's final frame, or None if some rows did not fit.
+    """
     ids: set[bytes] = set()
     added: dict[bytes, TableRow] = {}
     size = 0
@@ -188,5 +190,5 @@ def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, row
 
 
 def _is_copying(meta: Meta) -> bool:
-    """The parts of a move's copy change keys without a revision or history, so no increment could have them."""
+    """Return whether a migration is in its initial copy, whose writes leave no history for a backup to read."""
     return meta.identity.move is not None and meta.identity.move.phase == "copying"

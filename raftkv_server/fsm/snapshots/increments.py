@@ -1,4 +1,4 @@
-"""The format of increments: what changed in a store between two cuts. `raftkv_server/backups/DESIGN.md` explains it.
+"""The file format of incremental backups (increments). `raftkv_server/backups/DESIGN.md` explains it.
 
 An increment is the magic `RAFTKVIN`, its format (u16), and frames: a `Begin`, any number of `Rows`, and an `End`. A
 frame is its length (u32), the xxh3-64 of its content (u64), and the content as msgpack.
@@ -29,20 +29,22 @@ TableRow = tuple[str, bytes, bytes]
 
 
 class BackupPosition(msgspec.Struct, frozen=True):
-    """The state that a full backup or an increment ends with. It means the same on every member, and holds no key
-    names or values. Ids and digests are hexadecimal."""
+    """Identifies the store state that a full or incremental backup captures.
+
+    It means the same on every member, and holds no key names or values. Ids and digests are hexadecimal.
+    """
 
     cluster_id: str
     epoch: str
     index: int
-    """The last log entry that it includes. It orders the positions of one epoch."""
+    """The last log entry that the backup includes. It orders the positions of one epoch."""
     revision: int
     keys: int
     keys_digest: str
     rows_digest: str
-    """The digest of names, granted leases, settings and quotas; "" if a full backup could not tell it."""
+    """Hash of the users, granted leases, settings and quotas; "" if unknown for a full backup."""
     complete_s: float
-    """It has every write that was acknowledged before this time, in seconds since 1970; 0 if that is unknown."""
+    """The backup has every write acknowledged before this Unix time; 0 if unknown."""
 
 
 class Begin(msgspec.Struct, tag=1, array_like=True):
@@ -50,7 +52,7 @@ class Begin(msgspec.Struct, tag=1, array_like=True):
 
 
 class Rows(msgspec.Struct, tag=2, array_like=True):
-    """Rows as they were at some time up to the cut. A row that changed afterwards comes again in a later frame."""
+    """A frame of changed rows in an incremental backup. A row that changes again reappears in a later frame."""
 
     records: dict[bytes, bytes] = {}
     """Rows of `kv`."""
@@ -67,14 +69,14 @@ class Rows(msgspec.Struct, tag=2, array_like=True):
 class End(msgspec.Struct, tag=3, array_like=True):
     position: BackupPosition
     rows: list[TableRow]
-    """The rows that change without being a reason for an increment: state, members, and the newest times."""
+    """Rows whose changes alone do not trigger an incremental backup: state, members, and the newest timestamps."""
 
 
 _DECODER: Final[msgspec.msgpack.Decoder[Begin | Rows | End]] = msgspec.msgpack.Decoder(Begin | Rows | End)
 
 
 def begin_increment(after: BackupPosition) -> bytes:
-    """Return the first bytes of an increment."""
+    """Return the header of an incremental backup that continues from `after`."""
     return _HEAD.pack(_MAGIC, INCREMENT_FORMAT) + encode_frame(Begin(after))
 
 
@@ -84,7 +86,7 @@ def encode_frame(frame: Begin | Rows | End) -> bytes:
 
 
 def read_frames(chunks: Iterable[bytes]) -> Iterator[Begin | Rows | End]:
-    """Yield the frames of one increment, from chunks of any length. Raises StreamInvalid."""
+    """Yield the frames of an incremental backup, from chunks of any length. Raises StreamInvalid."""
     source = _Source(chunks)
     magic, form = _HEAD.unpack(source.take(_HEAD.size))
     if magic != _MAGIC:
@@ -119,7 +121,7 @@ class _Source:
         self._buffer = bytearray()
 
     def fill(self, size: int) -> bool:
-        """Return whether there are `size` more bytes."""
+        """Buffer at least `size` bytes; return False if the input ends first."""
         while len(self._buffer) < size and (chunk := next(self._chunks, None)) is not None:
             self._buffer += chunk
         return len(self._buffer) >= size

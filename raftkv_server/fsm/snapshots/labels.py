@@ -34,7 +34,7 @@ _META: Final = 0
 
 
 class Label(NamedTuple):
-    """The times of a backup, in seconds since 1970 by the clock of the node's machine."""
+    """A backup's timestamps, in Unix time by the node's clock."""
 
     made_s: int
     complete_s: int | None
@@ -42,7 +42,7 @@ class Label(NamedTuple):
 
 
 class LabelWriter:
-    """Inserts a label into a snapshot that passes through."""
+    """Inserts the backup's timestamps (its label) into a snapshot stream."""
 
     def __init__(self, label: Label) -> None:
         self._label = label
@@ -62,7 +62,7 @@ class LabelWriter:
         return self._pass(data[: -END.size])
 
     def finish(self) -> bytes:
-        """Return the last bytes to write. Raises StreamInvalid if the snapshot was damaged on its way."""
+        """Return the last bytes to write. Raises StreamInvalid if the snapshot was corrupted in transit."""
         if len(self._rest) < END.size:
             raise StreamInvalid("the stream is cut short")
         last = self._pass(self._rest[: -END.size])

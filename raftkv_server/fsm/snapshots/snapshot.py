@@ -207,7 +207,7 @@ def install(
     with_changes: bool = True,
     held_sizes: int = ALL_SIZES,
 ) -> Meta:
-    """Fill an empty store from a complete snapshot. `SnapshotInstaller` takes one in chunks."""
+    """Fill an empty store from a complete snapshot. `SnapshotInstaller` is the incremental interface."""
     installer = SnapshotInstaller(restore, progress, with_changes=with_changes, held_sizes=held_sizes)
     try:
         for chunk in chunks:
@@ -226,8 +226,8 @@ class SnapshotInstaller:
 
     Use it in a single thread, because the store's write transaction requires that. It never waits for data: the
     caller feeds each chunk as it arrives. Raises StorageError, and StreamInvalid for any mismatch. Without changes
-    the store is incomplete, and only usable for `begin_new_epoch`. If it takes more than the storage's
-    `held_sizes`, StorageTooSmall is raised before the first key is written.
+    the store is incomplete, and only usable for `begin_new_epoch`. If the snapshot allows larger keys or values than
+    the storage supports (`held_sizes`), StorageTooSmall is raised before the first key is written.
     """
 
     def __init__(
@@ -287,7 +287,7 @@ class SnapshotReader:
         self._checksum = xxhash.xxh3_64()
 
     def rows(self, chunk: bytes) -> Iterator[tuple[str, _Rows]]:
-        """Yield the rows that are complete now, table by table."""
+        """Feed the next chunk, and yield the rows that it completes, grouped by table."""
         if self._ended and chunk:
             raise self._wrong_length()
         self.fed_bytes += len(chunk)
@@ -345,8 +345,11 @@ class SnapshotReader:
 
 
 def _split_rows(data: bytes, at: int, last_key: bytes) -> tuple[_Rows, int]:
-    """Return the rows from `at` on, and their end. Stops before one that is incomplete, invalid, out of order or of
-    another table. This loop runs for each row of a store, so it has only local names."""
+    """Parse rows from offset `at`, and return them with the offset after the last.
+
+    Stops before one that is incomplete, invalid, out of order or of another table. This loop runs for each row of a
+    store, so it uses only local variables.
+    """
     rows: _Rows = []
     unpack, head_bytes, size, table = ROW.unpack_from, ROW.size, len(data), data[at]
     last_at, key_max, row_max = size - head_bytes, LONG_TABLE_KEY_BYTES_MAX, LARGE_ROW_BYTES_MAX
@@ -364,7 +367,7 @@ def _split_rows(data: bytes, at: int, last_key: bytes) -> tuple[_Rows, int]:
 
 
 class _RowWriter:
-    """Writes and counts rows, and rebuilds those that follow from them."""
+    """Writes a snapshot's rows to the new store, recomputes the counters, and rebuilds the derived index tables."""
 
     def __init__(self, restore: Restore, *, with_changes: bool, held_sizes: int) -> None:
         self._restore = restore
@@ -377,7 +380,7 @@ class _RowWriter:
         self._has_tombstones = False
 
     def add(self, table: str, rows: _Rows, size_bytes: int) -> None:
-        """Write the next rows of a table, which have about that size."""
+        """Write the next batch of a table's rows. `size_bytes` is their approximate size."""
         if table != "meta" and self._meta is None:
             self._meta = self._read_meta()
         if table != "changes":

@@ -1,7 +1,7 @@
-"""The replicated rows that have no history: names, granted leases, settings, quotas, and any other row of `meta`.
+"""The replicated rows that have no history: users, granted leases, settings, quotas, and any other row of `meta`.
 
-Increments find their changes by comparing ids, which are hashes of their contents. So that one change is one small
-row, the list of names is split by name, and leases lose their expiry, which every keep-alive moves. A lease that
+Incremental backups find their changes by comparing ids, which are hashes of their contents. So that one change is one
+small row, the user list is split by user, and leases lose their expiry, which every keep-alive moves. A lease that
 belongs to one key is not among them: it changes only with its key.
 """
 
@@ -40,22 +40,22 @@ __all__ = [
 ]
 
 NAMES: Final = "names"
-"""Takes the place of a table in the rows of single names."""
+"""Pseudo table name for the rows of individual users."""
 
 _LEFT_OUT: Final = (LABEL_KEY, ENGINE_KEY, STATE_KEY)
 _EXPIRY: Final = slice(10, 18)
 _OWN: Final = 18
-"""Places in the row of a lease."""
+"""Offsets in a lease row."""
 
 
 def read_unversioned(txn: ReadTransaction) -> Iterator[TableRow]:
-    """Yield all unversioned rows of a store."""
+    """Yield the rows that have no revision history: users, granted leases, settings, quotas and other metadata."""
     yield from unversioned_in("meta", chain(txn.scan("meta", b"", TIMES_START), txn.scan("meta", TIMES_END)))
     yield from unversioned_in("lease", txn.scan("lease"))
 
 
 def unversioned_in(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[TableRow]:
-    """Yield the unversioned rows that these rows of a table contain."""
+    """Extract the rows without revision history (users, leases, settings, quotas) from one table's rows."""
     if table == "lease":
         yield from ((table, key, with_expiry(row, 1)) for key, row in rows if not row[_OWN])
     elif table == "meta":
@@ -76,7 +76,7 @@ def add_ids(ids: Iterable[bytes]) -> int:
 
 
 def position_of(meta: Meta, ids_sum: int | None, complete_s: float = 0.0) -> BackupPosition:
-    """Return the position of a store, given `add_ids` of its unversioned rows if that is known."""
+    """Build a store's `BackupPosition`. `ids_sum` is the sum of its unversioned row hashes, or None if unknown."""
     state, identity = meta.state, meta.identity
     return BackupPosition(
         identity.cluster_id.hex(),
@@ -91,19 +91,19 @@ def position_of(meta: Meta, ids_sum: int | None, complete_s: float = 0.0) -> Bac
 
 
 def is_own(lease: bytes) -> bool:
-    """Return whether the row is that of a lease which a put made for its key."""
+    """Return whether a lease row is dedicated to one key, having been created by a put with a TTL."""
     return bool(lease[_OWN])
 
 
 def with_expiry(lease: bytes, expiry_ms: int) -> bytes:
-    """Return the row of a lease with another expiry, unless the lease is ending."""
+    """Return a lease row with its expiry replaced, unless the lease is already being removed."""
     if not any(lease[_EXPIRY]):
         return lease
     return lease[: _EXPIRY.start] + expiry_ms.to_bytes(8, "big") + lease[_EXPIRY.stop :]
 
 
 def join_names(frame: bytes, names: Iterable[bytes]) -> bytes:
-    """Return the list of names, given its row without names and the rows of the names in order."""
+    """Reassemble the user list row from its empty `frame` and the encoded users, in order."""
     return _with_names(frame, [msgspec.Raw(name) for name in names])
 
 

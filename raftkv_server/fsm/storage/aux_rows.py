@@ -1,8 +1,8 @@
 """Writes the rows for members' reports, times, quotas, idempotency keys and leases; indexes the last two by expiry.
 
-All these rows are counted, and are part of snapshots and of the second digest. Expiry follows the cluster's clock,
-which only `tick` commands advance. Each expiry allows for one extra interval, because that much time may have passed
-since the last tick. So nothing expires early.
+All these rows are counted, and are part of snapshots and of `digest_local`. Expiry follows the cluster's clock, which
+only `tick` commands advance. Each expiry allows for one extra interval, because that much time may have passed since
+the last tick. So nothing expires early.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _STAMP_BYTES: Final = 8
 
 
 class AuxRows:
-    """Writes these rows and keeps their counters and digest up to date. No other code may write them."""
+    """The only writer of lease, idempotency, member, time and quota rows; keeps their counters and hash current."""
 
     def __init__(self, buffer: WriteBuffer, state: State) -> None:
         self._buffer = buffer
@@ -45,7 +45,7 @@ class AuxRows:
 
 
 def expiry_ms(state: State, ttl_ms: int, tick_ms: int) -> int:
-    """Return the expiry for something that begins now and must live for `ttl_ms`."""
+    """Return the expiry time on the replicated clock for a TTL that starts now, with one tick of margin."""
     return state.clock_ms + ttl_ms + tick_ms
 
 

@@ -1,4 +1,4 @@
-"""Finds out how far a damaged store can be trusted. The scrub stops at the first damage; this pass goes on.
+"""Assesses the extent of corruption in a store. The scrub stops at the first corrupt row; this scan continues.
 
 A *bad* row fails each read that meets it. A *hidden* row is not met at all, so a reader would take it for missing.
 Use a `Census` like a `Scrub`, but on the engine's own views, in which rows still have their checksums.
@@ -18,18 +18,18 @@ from raftkv_server.fsm.storage.scrub import read_step
 __all__ = ["Census"]
 
 _TABLES: Final = ("kv", "tombstones", "lease", "lease_keys")
-"""Those that clients list. The history shows its own gaps (`change_scan.py`)."""
+"""The tables that clients can list. Gaps in the history are detected on read (`change_scan.py`)."""
 BAD_KEYS_MAX: Final = 256
 HASHED_BYTES_MAX: Final = 64 << 20
 """Limit on the search for a flipped bit in one key."""
 
 
 class Census:
-    """One pass over one store."""
+    """An incremental scan of a corrupt store that finds the unreadable keys and the tables with lost rows."""
 
     def __init__(self) -> None:
         self.hiding: set[str] = set()
-        """The tables that hide rows, or that cannot be read to their end."""
+        """The tables in which corruption hides rows, or that cannot be read to their end."""
         self.bad_keys: list[bytes] = []
         """The table keys of the first bad records and tombstones."""
         self._tables = [*_TABLES]
@@ -40,7 +40,7 @@ class Census:
         return not self._tables
 
     def step(self, txn: ReadTransaction) -> None:
-        """Check the next few rows."""
+        """Verify the checksums of the next few rows."""
         table = self._tables[0]
         try:
             if not (rows := read_step(txn, table, self._cursor)):
@@ -56,7 +56,7 @@ class Census:
                 return  # that may have taken a step's time
 
     def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
-        """Correct the count for rows that are about to replace those of the newest view."""
+        """Adjust the running row count for a commit that is about to change rows already scanned."""
         if self.is_done:
             return
         table = self._tables[0]
@@ -67,7 +67,10 @@ class Census:
             self._end_table(is_hiding=True)
 
     def _note_bad_row(self, table: str, key: bytes, stored: bytes) -> None:
-        """A key with a flipped bit may still be in order. The checksum then fits the key that the row should have."""
+        """Record a row with a bad checksum, and test whether the cause is a flipped bit in its key.
+
+        Such a key may still sort in order. The checksum then matches the key that the row should have.
+        """
         size, number = len(key), int.from_bytes(key, "big")
         if 8 * size * (size + len(stored)) <= HASHED_BYTES_MAX:
             similar = ((number ^ 1 << bit).to_bytes(size, "big") for bit in range(8 * size))

@@ -1,7 +1,9 @@
-"""Scans the history and proves that no change is missing. A checksum cannot: damage may lead a scan past whole rows.
+"""Scans the history and proves that no change is missing.
+
+A checksum cannot: corruption may lead a scan past whole rows.
 
 Above the compacted revision, each revision has changes, and each change states the bytes of all before it. A restore
-or an import that skips revisions also compacts them, so a whole store has no gap there.
+or an import that skips revisions also compacts them, so an intact store has no gap there.
 """
 
 from __future__ import annotations
@@ -19,8 +21,11 @@ __all__ = ["history_gap", "scan_changes"]
 def scan_changes(
     txn: ReadTransaction, state: State, revision: int, sub: int = 0
 ) -> Iterator[tuple[int, int, ChangeRow]]:
-    """Yield revision, number and row of this change and all later ones. `revision` must be above the compacted one.
-    Raises StorageDamaged at a gap, so a revision is known to be complete only at the next one, or at the end."""
+    """Yield (revision, sub-revision, change) from the given position to the end of the history.
+
+    `revision` must be above the compacted one. Raises StorageDamaged at a gap, so a revision is known to be complete
+    only at the next one, or at the end.
+    """
     if revision > state.revision:
         return
     total = None

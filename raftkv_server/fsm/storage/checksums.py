@@ -29,7 +29,7 @@ _MARK: Final = bytes((CHECKSUM_MARK,))
 _FORMATS: Final = range(1, 0x70)
 """The first bytes of rows without a checksum. No single flipped bit turns the mark into one of them."""
 _PROBE: Final = table_key(b"\0etcd")
-"""The etcd transport reads this key only to learn the revision, or whether the node answers."""
+"""The etcd transport reads this key only to learn the revision, or whether the node responds."""
 
 _Rows = Iterator[tuple[bytes, bytes]]
 OnDamage = Callable[[StorageDamaged], None]
@@ -53,12 +53,15 @@ def has_checksum(stored: bytes) -> bool:
 
 
 def _ignore(_error: StorageDamaged) -> None:
-    """Do nothing: the caller of the read gets the error too."""
+    """Default corruption callback. Does nothing, because the reader gets the exception too."""
 
 
 class CheckedRead(ReadTransaction):
-    """A view whose reads raise StorageDamaged for a bad row. `on_damage` gets each such error, in the reading thread;
-    also those of the engine, and one that ends the view's `with` block."""
+    """A read transaction that verifies row checksums, and raises StorageDamaged on a mismatch.
+
+    `on_damage` is called in the reading thread with each such error, including those from the engine and one that
+    exits the `with` block.
+    """
 
     __slots__ = ("_on_damage", "_txn")
 
@@ -85,7 +88,7 @@ class CheckedRead(ReadTransaction):
         return self._verify(table, self._txn.scan(table, start, end, **options))
 
     def scan_heads(self, table: str, start: bytes, end: bytes, head_bytes: int, *, reverse: bool = False) -> _Rows:
-        """Verifies nothing, as that would need the whole values."""
+        """Scan truncated rows. Checksums are stripped but not verified, which would need the whole values."""
         try:
             for key, stored in self._txn.scan_heads(table, start, end, CHECKSUM_BYTES + head_bytes, reverse=reverse):
                 yield key, stored[CHECKSUM_BYTES:] if stored >= _MARK else verify_row(table, key, stored)
@@ -109,7 +112,7 @@ class CheckedRead(ReadTransaction):
             raise
 
     def _verify(self, table: str, rows: _Rows) -> _Rows:
-        """This loop runs for each row of a list, so it repeats the usual case of `verify_row` without the call."""
+        """Verify and strip the checksum of each row. Inlines the common case of `verify_row` for speed."""
         digest, content, checksum = xxh3_64_digest, slice(CHECKSUM_BYTES, None), slice(1, CHECKSUM_BYTES)
         try:
             for key, stored in rows:
@@ -133,8 +136,10 @@ class CheckedRead(ReadTransaction):
 
 
 class _PartialRead(ReadTransaction):
-    """A view of a store in which some tables hide rows. It raises StorageDamaged where it would have to say that
-    such a table lacks a row: for a missing key, and for any range."""
+    """A read transaction on a store in which corruption has hidden rows of some tables.
+
+    In those tables, a missing key or any range scan raises StorageDamaged instead of returning an incomplete result.
+    """
 
     def __init__(self, txn: ReadTransaction, hiding: Collection[str]) -> None:
         self._txn = txn
@@ -158,7 +163,7 @@ class _PartialRead(ReadTransaction):
 
 
 class _CheckedWrite(CheckedRead, WriteTransaction):
-    """Adds checksums once the store's state row has format 7. So write that row first."""
+    """A write transaction that adds row checksums once the state row has format 7. Write that row first."""
 
     _txn: WriteTransaction
 
@@ -196,13 +201,16 @@ def _wants_checksums(state: bytes | None) -> bool:
 
 
 class CheckedReader(StorageReader):
-    """An engine's reader, whose views are `CheckedRead`."""
+    """Wraps a storage reader so that its read transactions verify row checksums."""
 
     def __init__(self, engine: StorageReader, on_damage: OnDamage = _ignore, hiding: Collection[str] = ()) -> None:
         self.engine = engine
         self.on_damage = on_damage
         self.hiding = hiding
-        """The tables that are known to hide rows (`census.py`). Views do not report their rows as missing."""
+        """The tables in which corruption hides rows (`census.py`).
+
+        Reads raise instead of reporting such rows missing.
+        """
 
     def read(self) -> ReadTransaction:
         if self.hiding:
@@ -214,7 +222,7 @@ class CheckedReader(StorageReader):
 
 
 class CheckedStorage(CheckedReader, Storage):
-    """A storage engine with checksums. The format's largest row leaves room for one."""
+    """Wraps a storage engine to add and verify row checksums. The row size limit leaves space for the checksum."""
 
     engine: Storage
 

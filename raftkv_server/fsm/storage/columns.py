@@ -1,4 +1,4 @@
-"""A page of a range as one list for each field. Long lists spend most of their time on an object for each row."""
+"""Columnar results of range reads. Creating an object per row would dominate the cost of large reads."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _Row = tuple[bytes, Record]
 
 
 class Columns(Sequence[_Row]):
-    """Reads like a list of rows whose records have no attributes."""
+    """Range results stored as one array per field. Behaves like a list of (key, record) without attributes."""
 
     def __init__(self, keys: list[bytes], numbers: Sequence[array[int]], values: list[bytes]) -> None:
         self.keys = keys
@@ -34,7 +34,7 @@ class Columns(Sequence[_Row]):
 
     @classmethod
     def from_rows(cls, rows: Sequence[_Row]) -> Columns:
-        """Return any rows as columns."""
+        """Convert (key, record) rows to columns, unless they already are."""
         if isinstance(rows, Columns):
             return rows
         records = [record for _key, record in rows]

@@ -40,18 +40,20 @@ TRIM_ROWS_MIN: Final = 2_500
 twice as many as it wrote, so that trimming keeps up with writing."""
 
 _HEAD_BYTES: Final = 2 * LONG_KEY_BYTES_MAX
-"""More than a change takes before the record that it replaced."""
+"""Upper bound on the size of a change row without its previous record."""
 
 _OP_PLACE: Final = 2
-"""Where `CHANGE_HEAD` has the operation."""
+"""Offset of the operation in `CHANGE_HEAD`."""
 
 _STUB: Final = (1 << 64) - 1
-"""Takes the place of `total_before` in a stub."""
+"""Sentinel value of `total_before` that marks a stub."""
 
 
 def total_before(get: Get, state: State, revision: int) -> int:
-    """Return the history bytes of all changes before `revision`, which must be above C and at most one above the
-    newest revision."""
+    """Return the cumulative size of all changes before `revision`.
+
+    `revision` must be above the compacted revision, and at most one above the newest revision.
+    """
     if revision > state.revision:
         return state.history_total
     row = get("changes", change_key(revision, 0))
@@ -61,7 +63,7 @@ def total_before(get: Get, state: State, revision: int) -> int:
 
 
 class HistoryBound:
-    """Finds the compacted revision that the settings require.
+    """Computes how far to compact so that the history stays within its revision and size limits.
 
     `floor` caches the total before some revision at or below C + 1. It gives an upper limit on the bytes kept, so
     most commands need not read any row. The result never depends on it.
@@ -72,8 +74,7 @@ class HistoryBound:
         self.floor = total_before(get, state, state.compacted + 1)
 
     def compacted(self, state: State, settings: dict[str, int]) -> int:
-        """Return C after a command that left `state`: at least `state.compacted`, and at most the current
-        revision."""
+        """Return the new compacted revision after a command: between `state.compacted` and the current revision."""
         lowest = max(state.compacted, state.revision - settings["history_revisions"])
         bytes_max = settings["history_bytes"]
         if state.history_total - self.floor <= bytes_max:
@@ -101,8 +102,11 @@ class HistoryBound:
 
 
 def without_forgotten_preimages(rows: dict[bytes, bytes | None], compacted: int) -> dict[bytes, bytes | None]:
-    """Remove the replaced records from pending changes at or below `compacted`. They can no longer be read, and a
-    full store may have no room for them, even until it is trimmed. `rows` must be ordered by revision."""
+    """Remove the replaced records from pending changes at or below `compacted`.
+
+    They can no longer be read, and a full store may have no space for them, even until it is trimmed. `rows` must be
+    ordered by revision.
+    """
     end = change_key(compacted + 1, 0)
     if next(iter(rows)) >= end:
         return rows
@@ -115,11 +119,13 @@ def _without_preimage(row: bytes) -> bytes:
 
 
 def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
-    """Remove changes below `compacted` and turn its own into stubs. Remove the rows that belong to both. Returns
-    whether more may be left.
+    """Delete up to `rows_max` compacted changes with their index rows; return whether more may be left.
+
+    The changes of revision `compacted` itself are reduced to stubs without values.
 
     If an older release removed the first change of `compacted`, the others are of no use and are removed too. So are
-    all of them if one is damaged."""
+    all of them if one is corrupt.
+    """
     kept = change_key(compacted, 0)
     rows = _heads_below(txn, kept, rows_max)
     if len(rows) < rows_max:
@@ -150,12 +156,15 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
 
 
 def _heads_below(txn: WriteTransaction, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
-    """Verifies no checksums: a bad row that is dropped anyway must not stop the commit."""
+    """Return truncated change rows below `end`, unverified: a corrupt row being deleted must not stop a commit."""
     return _heads(islice(txn.scan_heads("changes", b"", end, _HEAD_BYTES), limit))
 
 
 def _heads_for_stubs(txn: WriteTransaction, revision: int, limit: int) -> list[tuple[bytes, bytes]] | None:
-    """Return the changes of `revision` that are not stubs yet; None if its first is missing, or one is damaged."""
+    """Return the changes of `revision` not yet reduced to key-only stubs.
+
+    Returns None if the first change is missing or any is corrupt.
+    """
     try:
         if txn.get("changes", change_key(revision, 0)) is None:
             return None
@@ -166,12 +175,12 @@ def _heads_for_stubs(txn: WriteTransaction, revision: int, limit: int) -> list[t
 
 
 def _heads(rows: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """Collect changes without most of their replaced records, of which thousands could take gigabytes."""
+    """Collect change rows, truncating their previous records, thousands of which could take gigabytes."""
     return [(key, row[:_HEAD_BYTES]) for key, row in rows]
 
 
 def _count_stubs(txn: WriteTransaction, revision: int) -> int:
-    """Return how many changes of `revision` are stubs. These are its first ones."""
+    """Return how many leading changes of `revision` have been reduced to key-only stubs."""
 
     def is_no_stub(sub: int) -> bool:
         row = txn.get("changes", change_key(revision, sub))

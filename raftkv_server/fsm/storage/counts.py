@@ -1,12 +1,12 @@
-"""Counts the keys of ranges, and remembers large counts so that the next one costs little.
+"""Counts the keys of ranges, and caches large counts so that the next one costs little.
 
     counter = RangeCounter()
     counter.count(txn, b"k/pods/", b"k/pods0")      # scans the keys
     counter.count(txn, b"k/pods/m", b"k/pods0")     # scans up to "m", and the changes since the first count
 
-A remembered count is a fact about one revision, so no write invalidates it: the history says which keys were created
-and deleted since. Counts are found by the end of their range, which the pages of a list have in common. All bounds
-here are table keys.
+A cached count is a fact about one revision, so no write invalidates it: the history says which keys were created and
+deleted since. Counts are found by the end of their range, which the pages of a list have in common. All bounds here
+are table keys.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ class _Count(NamedTuple):
 
 
 class RangeCounter:
-    """Counts in the views of one store. Threads may share it, and their views may be of any age."""
+    """Counts keys in ranges, caching large counts. Threads may share it, with snapshots of any age."""
 
     def __init__(self) -> None:
         self._by_end: dict[bytes, _Count] = {}
 
     def count(self, txn: ReadTransaction, start: bytes, end: bytes) -> int:
-        """Return the number of keys with start <= key < end at the view's revision."""
+        """Return the number of keys with start <= key < end at the revision of `txn`."""
         state = read_state(txn)
         if (start, end) == (KEY_PREFIX, KEYS_END):
             return state.keys
@@ -61,7 +61,7 @@ class RangeCounter:
         return keys
 
     def _derive(self, txn: ReadTransaction, state: State, start: bytes, end: bytes) -> int | None:
-        """Compute the count from a remembered one. Returns None if there is none, or if a scan is likely quicker."""
+        """Compute the count from a cached one. Returns None if there is none, or if a scan is likely quicker."""
         known = self._by_end.get(end)
         if known is None or not state.compacted <= known.revision <= state.revision:
             return None

@@ -13,8 +13,7 @@ __all__ = ["EmptyRangeCache"]
 
 
 class EmptyRangeCache:
-    """Gaps [start, end) in one table that contain no row; disjoint and ascending. This is a cache, so missing gaps do
-    no harm."""
+    """Caches key ranges [start, end) that are known to be empty (gaps), disjoint and sorted. It may be incomplete."""
 
     __slots__ = ("ends", "starts")
 

@@ -32,7 +32,7 @@ _SEARCHED_MAX: Final = 256
 
 
 def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: int) -> History:
-    """Implement `Store.history`."""
+    """Return up to `limit` versions of a key below revision `before`, newest first. See `Store.history`."""
     compacted = read_state(txn).compacted
     if cannot_exist(txn, key):
         return History([], False, compacted)
@@ -54,8 +54,11 @@ def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: in
 def _first_step(
     txn: ReadTransaction, key: bytes, before: int | None, compacted: int
 ) -> tuple[bytes | None, tuple[int, int]]:
-    """Return a row of the key (None: deleted) and the change that left it: the newest one, unless the key changed at
-    `before` or soon after. So a page of a busy key does not step over all later versions."""
+    """Find where to start walking a key's history: a record (None if deleted) and the change that wrote it.
+
+    That is the newest version, unless the key changed at `before` or soon after. So paging through a busy key does
+    not step over all later versions.
+    """
     if before is not None and (first := max(before, compacted + 1)) <= (state := read_state(txn)).revision:
         for searched, (revision, _sub, change) in enumerate(scan_changes(txn, state, first)):
             if searched >= _SEARCHED_MAX and revision > first:
@@ -87,7 +90,7 @@ def _walk_back(
 
 
 def history_room(txn: ReadTransaction, revision: int) -> tuple[int, int]:
-    """Implement `Store.history_room`."""
+    """Return how many more revisions and bytes can be written before `revision` is compacted."""
     meta = read_meta(txn)
     state, settings = meta.state, meta.settings
     if revision < state.compacted:
@@ -97,7 +100,7 @@ def history_room(txn: ReadTransaction, revision: int) -> tuple[int, int]:
 
 
 def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int) -> int:
-    """Implement `Store.revision_at`."""
+    """Return the revision that the store had at `time_ms`. See `Store.revision_at`."""
     state = read_state(txn)
     if state.form < TIMES_FORM:
         raise Refused(

@@ -31,9 +31,9 @@ SETTINGS_KEY: Final = b"settings"
 ENGINE_KEY: Final = b"engine"
 SEAL_KEY: Final = b"seal"
 USERS_KEY: Final = b"names"
-"""Exists once a user was made: see `fsm/user_records.py`."""
+"""Key of the user list, present once a user has been created: see `fsm/user_records.py`."""
 LABEL_KEY: Final = b"backup"
-"""Exists only in backups: see `labels`."""
+"""Key of a backup's timestamps, present only in backups: see `labels`."""
 TIMES_START: Final = b"time"
 TIMES_END: Final = b"timf"
 """The range of the rows with the times of changes: see `fsm/times.py`. `AuxRows` writes and counts all rows
@@ -50,7 +50,10 @@ _SIZES_MAX: Final = 3
 
 @dataclass(slots=True)
 class State:
-    """Numbers that change with every entry. Bytes are counted as in a snapshot unless stated otherwise."""
+    """The state machine's position, revision, hashes and counters.
+
+    Bytes are counted as in a snapshot unless stated otherwise.
+    """
 
     index: int = 0
     term: int = 0
@@ -65,13 +68,13 @@ class State:
     """The same sum over idempotency keys, leases, members, times and quotas."""
     keys: int = 0
     live_bytes: int = 0
-    """Table keys and rows of `kv`."""
+    """Total size of the keys and rows in `kv`."""
     history_total: int = 0
     """History bytes of all changes in this epoch. The bytes kept are this total minus the total before the oldest
     change kept."""
     aux_rows: int = 0
     aux_bytes: int = 0
-    """Rows of idempotency keys, leases, members, times and quotas, as in a snapshot."""
+    """Number and size of the rows of idempotency keys, leases, members, times and quotas, as in a snapshot."""
     dedupe_keys: int = 0
     dedupe_bytes: int = 0
     """The part of `aux_bytes` that idempotency keys take."""
@@ -80,14 +83,13 @@ class State:
     """Index of the `seal` that ended this epoch; 0 if it is not sealed."""
     sealed_term: int = 0
     lease_grace_ms: int = 0
-    """The clock when this epoch began with leases of another one. Each of them gets its full time to live from then
-    on."""
+    """Clock time of the last restore or migration. Each lease that existed then gets its full TTL from that time."""
     form: int = 2
     """The highest format of any executed command, at least 2. A release that does not know this format refuses to
     open the store, because it could not execute later commands. From 5 on, it also selects the rules of some older
     operations."""
     sizes: int = 0
-    """Whether the store takes long keys and large values (`fsm/sizes.py`). These are the flags of the row."""
+    """Bit mask of the raised key and value size limits (`fsm/sizes.py`), stored as the row's flags."""
 
     @property
     def position(self) -> Position:
@@ -95,19 +97,19 @@ class State:
 
     @property
     def sealed(self) -> Position:
-        """The position at which this epoch ended; (0, 0) if it is not sealed."""
+        """The position at which the Raft log was sealed; (0, 0) if it is not sealed."""
         return Position(self.sealed_index, self.sealed_term)
 
     @property
     def base(self) -> Base:
-        """The data that an epoch starting from this state begins with."""
+        """The fingerprint of this state, for the genesis command of a new Raft log."""
         return Base(self.revision, self.clock_ms, self.kv_digest, self.local_digest)
 
     def copy(self) -> State:
         return State(*_values(self))
 
     def become(self, other: State) -> None:
-        """Take over the numbers of `other`, so that all users of this object see them."""
+        """Copy the counters from `other` in place, so that existing references see the new values."""
         for name, value in zip(_NAMES, _values(other), strict=True):
             setattr(self, name, value)
 
@@ -133,24 +135,30 @@ _FORMAT_1_STATE, _FORMAT_1_FIELDS = _row({"form", "lease_grace_ms", "tick_max_ms
 
 
 class MoveState(NamedTuple):
-    """How far a move from another store has come (`commands/typed/moves.py`)."""
+    """Progress of a migration from another store (`commands/typed/moves.py`)."""
 
     source: str
     phase: Literal["copying", "following", "ended"]
     revision: int
-    """That of the last copy, or of the end."""
+    """The source revision of the last copy, or the revision at which the migration finished."""
 
 
 @dataclass(frozen=True, slots=True)
 class EpochIdentity:
-    """Identifies the cluster and its unbroken sequence of commands. Ids have 16 bytes, or are b"" before genesis."""
+    """Identifies the cluster and its current Raft log (the epoch). Ids have 16 bytes, or are b"" before genesis."""
 
     cluster_id: bytes = b""
     history_id: bytes = b""
     base_revision: int = 0
-    """Before genesis: the highest base that it may choose, or 0 for any (see `snapshots/epochs.py`)."""
+    """The epoch's starting revision.
+
+    Before genesis: the highest allowed one, or 0 for any (see `snapshots/epochs.py`).
+    """
     move: MoveState | None = None
-    """Only from format 8 on. A new epoch drops it, as its revisions are no longer those of the other store."""
+    """The state of a migration, from format 8 on.
+
+    A new epoch drops it, as its revisions are no longer those of the other store.
+    """
     succeeds: bytes = b""
     """The epoch from which this one was recovered. Only from format 8 on."""
 
@@ -193,7 +201,7 @@ def decode_settings(row: bytes) -> dict[str, int]:
 
 @dataclass(slots=True)
 class Meta:
-    """The contents of the `meta` table in one view."""
+    """The decoded contents of the `meta` table."""
 
     state: State
     identity: EpochIdentity
@@ -214,8 +222,10 @@ class Meta:
 
 
 def stored_digest(state: State, settings: Mapping[str, int]) -> int:
-    """Return the digest that is equal under every engine: the sum over `kv`, combined with settings, revision and
-    compacted revision, modulo 2^64."""
+    """Return the engine-independent state hash.
+
+    It is the sum over `kv`, combined with settings, revision and compacted revision, modulo 2^64.
+    """
     tail = encode_settings(settings) + state.revision.to_bytes(8, "big") + state.compacted.to_bytes(8, "big")
     return (state.kv_digest + xxhash.xxh3_64_intdigest(tail)) & DIGEST_MASK
 

@@ -1,8 +1,7 @@
-"""Reads records, ranges and changes from a view, at the newest or an older revision. Pure functions on a read
-transaction.
+"""Reads records, ranges and changes at the newest or an older revision. Pure functions on a read transaction.
 
 A read at an older revision Q starts at the key's newest record or tombstone, and steps back through the changes above
-Q. The answer is the record that the last of these changes replaced. This is exact for every Q at or above the
+Q. The result is the record that the last of these changes replaced. This is exact for every Q at or above the
 compacted revision, because all changes above that are kept. The cost grows with the number of later changes to the
 key, so callers on an event loop should run such reads in a thread.
 """
@@ -61,9 +60,9 @@ _PAGE_BYTES: Final = 4 << 20
 """Size of the records after which a page ends."""
 _QUICK_HISTORY_BYTES: Final = 256 << 10
 _HEAD_BYTES: Final = 512
-"""What a list of keys needs of a record, with the usual attributes."""
+"""Bytes of a record that a keys-only read needs, with typical attributes."""
 _MOD_REVISION: Final = slice(10, 18)
-"""Its place in `RECORD_HEAD`."""
+"""Offset of the mod revision in `RECORD_HEAD`."""
 
 
 def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record | None:
@@ -88,7 +87,7 @@ def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool, owner: s
     found = []
     stored = txn.scan("lease", lease_key(first), lease_key(first + 1) if keys else None)
     rows = ((key, decode_lease(packed)) for key, packed in stored)
-    owners = (owner, ANYONE) if keys else (owner,)  # whoever knows the id of a moved lease may ask for it
+    owners = (owner, ANYONE) if keys else (owner,)  # any user who knows the id of a migrated lease may look it up
     for key, row in islice(
         (each for each in rows if owner is None or user_of(each[1].principal_id) in owners), limit
     ):
@@ -177,7 +176,7 @@ def _decode_page(
 
 
 def _without_value(txn: ReadTransaction, tkey: bytes, head: bytes) -> bytes:
-    """Return a record that has attributes, without its value. `scan_heads` may have cut long ones."""
+    """Return a record's header and attributes, re-reading the row if `scan_heads` truncated the attributes."""
     size = RECORD_HEAD.size + KEY_LENGTH.size + int.from_bytes(head[RECORD_HEAD.size :][: KEY_LENGTH.size], "big")
     return (head if len(head) >= size else txn.get("kv", tkey) or head)[:size]
 
@@ -219,8 +218,11 @@ def changes(
 
 
 def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> bool:
-    """Return whether the page after `after` is quick to read: few revisions follow, none of them is wide, and they
-    have replaced no large values. The page reads those whole, whatever their keys, to verify their checksums."""
+    """Return whether the changes after revision `after` are cheap to read.
+
+    That requires few revisions, none with many changes, and no large replaced values. The page reads those whole,
+    whatever their keys, to verify their checksums.
+    """
     state = read_state(txn)
     newest = state.revision
     if newest - after > revisions_max:
@@ -261,7 +263,7 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
 
 
 def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Change:
-    """Return the change with its records, given its row in the history."""
+    """Build a watch event, with the new and previous records, from a history row."""
     previous = None if change.preimage is None else decode_record(change.preimage)
     made = None if change.op == CHANGE_DELETE else _record_made(get_row, change.key, revision, sub)
     return Change(revision, sub, change.key, made, previous)
@@ -294,13 +296,13 @@ def _replaced_later(get_row: Get, key: bytes, revision: int, sub: int) -> bytes 
 
 
 def change_that_made(row: bytes) -> tuple[int, int]:
-    """Return the revision of an encoded record, and its number within that revision."""
+    """Return the (mod revision, sub-revision) of the change that wrote an encoded record."""
     head = RECORD_HEAD.unpack_from(row)
     return head[3], head[6]
 
 
 def _check_revision(txn: ReadTransaction, revision: int) -> State:
-    """Return the view's state, after checking that `revision` can be read."""
+    """Return the store's state; raise if `revision` is compacted or in the future."""
     state = read_state(txn)
     if revision > state.revision:
         raise InvalidRequest(
@@ -355,7 +357,7 @@ def _rows_at(
 def _merge(
     live: Iterator[tuple[bytes, bytes]], dead: Iterator[tuple[bytes, bytes]], reverse: bool
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """Merge two ordered sequences without common keys. Deleted keys have no newest row."""
+    """Merge sorted live rows and tombstones by key, yielding None as the row of a deleted key."""
     one = next(live, None)
     for tkey, _pointer in dead:
         while one is not None and (one[0] < tkey) is not reverse:

@@ -30,14 +30,14 @@ _NUMBERS: Final = (
 
 
 class Recount:
-    """Counts and hashes rows, table by table."""
+    """Recomputes the store's counters and hashes from its rows, to verify the stored ones."""
 
     def __init__(self) -> None:
         self.counted = State()
-        """The numbers so far. Its digests are not yet taken modulo 2^64."""
+        """The counters so far. Its digests are not yet taken modulo 2^64."""
 
     def add(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, sign: int = 1) -> None:
-        """Add rows of one of the `COUNTED_TABLES`; with a `sign` of -1, take them away."""
+        """Add rows of one of the `COUNTED_TABLES`; with a `sign` of -1, subtract them."""
         counted = self.counted
         if table == "meta":
             counted.local_digest += sign * sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
@@ -68,7 +68,7 @@ class Recount:
                 yield f"the state says {name} is {stated}, the rows say {found}"
 
     def offsets(self, state: State) -> str:
-        """Say by how much each number in `state` is wrong, as a text to compare."""
+        """Return the error of each counter and hash in `state`, as a string that members can compare."""
         return ",".join(
             f"{(getattr(state, name) - getattr(self.counted, name)) & DIGEST_MASK:x}" for name in _NUMBERS
         )

@@ -4,7 +4,7 @@
     while not scrub.is_done:
         with storage.read() as txn:
             scrub.step(txn)         # between two commits; before each commit, call `follow_commit`
-    scrub.damage                    # "" if the store is whole
+    scrub.damage                    # "" if the store is intact
 
 Each step may use a newer view, so a scrub pins no pages. The sums cover the rows behind the cursor, and
 `follow_commit` corrects them for those that a commit replaces. At the end they are the sums of the newest view.
@@ -40,15 +40,15 @@ __all__ = ["UNREADABLE", "Scrub", "find_damage", "read_step"]
 STEP_ROWS: Final = 64
 STEP_BYTES: Final = 256 << 10
 UNREADABLE: Final = (struct.error, ValueError, LookupError, TypeError, OverflowError)
-"""What the decoders raise for a damaged row that has no checksum."""
+"""What the decoders raise for a corrupt row that has no checksum."""
 _EXPIRY: Final = slice(10, 18)
-"""Its place in the rows of leases and of idempotency keys."""
+"""Offset of the expiry time in the rows of leases and idempotency keys."""
 _ORDER: Final = (*(table for table in TABLES if table not in COUNTED_TABLES), *COUNTED_TABLES)
 """The counted tables come last, because commits cost more while the cursor is past their rows."""
 
 
 def find_damage(txn: ReadTransaction) -> str:
-    """Scrub one view without a pause. Returns the first damage, in one sentence, or ""."""
+    """Check the integrity of the whole store in one go. Returns a description of the first corruption, or ""."""
     scrub = Scrub()
     while not scrub.is_done:
         scrub.step(txn)
@@ -71,7 +71,10 @@ def read_step(txn: ReadTransaction, table: str, start: bytes, end: bytes | None 
 
 
 class Scrub:
-    """One pass over one store. It ends at the first damage. Other errors of storage are raised."""
+    """An incremental integrity scan of a store, which stops at the first corruption.
+
+    Other storage errors propagate.
+    """
 
     def __init__(self) -> None:
         self.is_done = False
@@ -86,7 +89,7 @@ class Scrub:
         """Newer changes are left to the next pass, or quick writers would keep this one from ending."""
 
     def step(self, txn: ReadTransaction) -> None:
-        """Check the next few rows."""
+        """Verify the next few rows, and advance the scan."""
         table = _ORDER[self._place]
         with self._noting_damage(table):
             state = read_state(txn)
@@ -101,7 +104,7 @@ class Scrub:
                 self._place, self._cursor = self._place + 1, b""
 
     def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
-        """Correct the sums for rows that are about to replace those of the newest view."""
+        """Adjust the running totals for a commit that is about to change rows already scanned."""
         for table in COUNTED_TABLES:
             if self.is_done or (place := _ORDER.index(table)) > self._place:
                 return
@@ -136,7 +139,7 @@ class Scrub:
 
 
 def _change_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
-    """A change must lead to the following one, and link the previous and the next state of its key."""
+    """Return whether a history row agrees with the next row, and with its key's previous and next versions."""
     at, change = CHANGE_KEY.unpack(key), decode_change(row)
     if at[0] <= state.compacted:
         return True

@@ -1,4 +1,4 @@
-"""Adds up the keys below a prefix by folder, for `raftkv du`. It counts bytes as quotas do."""
+"""Sums key counts and sizes under a prefix by path segment, for `raftkv du`. It counts bytes as quotas do."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PAGE_S: Final = 0.2
 def read_usage(
     txn: ReadTransaction, prefix: bytes, after: bytes | None
 ) -> tuple[list[tuple[bytes, int, int]], bytes | None]:
-    """Implement `Store.usage`."""
+    """Return one page of key counts and sizes under `prefix`, grouped by the next path segment. See `Store.usage`."""
     start, end = range_of(prefix)
     depth, deadline = len(start), time.monotonic() + PAGE_S
     if after is not None:
