@@ -1,11 +1,11 @@
-"""Gives each caller a store that is limited to its rights. All transports share this one place of enforcement.
+"""Authentication and authorization for all transports: each caller gets a store restricted to its permissions.
 
     access = Access(store); await access.start()                # one in each process
     authenticator = access.door(token_file="", names=True)      # one for each listener
     limited = authenticator.enter(token)                        # for each request; raises Unauthorized
     await limited.get(b"app/a")                                 # raises Forbidden
 
-A user has a name, rights and credentials. Routes, settings and released methods call users "names".
+A user has a name, permissions and credentials. Routes, settings and released methods call users "names".
 """
 
 from raftkv_server.auth.access import Access, Authenticator, subject_of

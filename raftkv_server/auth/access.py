@@ -1,4 +1,4 @@
-"""Turns the credentials of a request into a store that is limited to its caller."""
+"""Authenticates a request, and returns a store restricted to the caller's permissions."""
 
 from __future__ import annotations
 
@@ -32,11 +32,13 @@ from raftkv_server.rates.meter import Meter
 __all__ = ["Access", "Authenticator", "subject_of"]
 
 START_TIMEOUT_S: Final = 1.0
-"""How long `start` waits for the node's users."""
+"""How long `start` waits for the user list from the node."""
 SWEEP_INTERVAL_S: Final = 10.0
 CACHED_CALLERS_MAX: Final = 20_000
-"""Limit on the callers that an authenticator caches. Only valid credentials are cached, so strangers cannot fill
-it."""
+"""Limit on the callers that an authenticator caches.
+
+Only valid credentials are cached, so unauthenticated clients cannot fill it.
+"""
 
 
 def subject_of(certificate: Mapping[str, Any] | None) -> str:
@@ -55,10 +57,10 @@ def _token_files_of_node() -> list[TokenFile]:
 
 
 class Access:
-    """The users and rights of one process. Use it only on the event loop's thread."""
+    """The authentication and authorization state of one process. Use it only on the event loop's thread."""
 
     def __init__(self, store: Store, sign_ins: Mapping[str, SignIn] | None = None) -> None:
-        """`sign_ins`, by name, default to those of the node's configuration. Raises ConfigError."""
+        """`sign_ins` are the authentication plugins by name; by default the configured ones. Raises ConfigError."""
         self._store = store
         sign_ins = selected_sign_ins() if sign_ins is None else sign_ins
         self._sign_ins = SignIns(store, sign_ins)
@@ -71,14 +73,14 @@ class Access:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Start following the node's users. Until they are known, users get Unavailable."""
+        """Start syncing the user list from the node. Until it has arrived, users get Unavailable."""
         work = (self._users.follow(), self._users.review(), *self._sign_ins.background_work())
         self._tasks = [*map(asyncio.ensure_future, work)]
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._users.has_asked.wait(), START_TIMEOUT_S)
 
     async def close(self) -> None:
-        """Stop following. Call this before the store is closed."""
+        """Stop the background tasks. Call this before the store is closed."""
         tasks, self._tasks = [*self._tasks, *self._sign_ins.questions(), *self._new_tokens.asking.values()], []
         for task in tasks:
             task.cancel()
@@ -90,8 +92,11 @@ class Access:
         await self._users.reported()
 
     def door(self, *, token_file: str = "", names: bool = False) -> Authenticator:
-        """Make the authenticator of one listener. It is open to everybody unless it has a `token_file`, or `names` is
-        set. Raises ConfigError for an unusable file."""
+        """Create the authenticator of one listener.
+
+        It admits anonymous clients unless there is a `token_file`, or `names` requires users. Raises ConfigError for
+        an unusable file.
+        """
         kind = LimitedStore if token_file or names else OpenStore
         limit = partial(kind, self._store, self._users, self._claims, meter=self._meter)
         file = TokenFile(Path(token_file), may_be_empty=names) if token_file else None
@@ -110,8 +115,11 @@ class Access:
         )
 
     def _find(self, token: bytes, subject: str) -> Caller:
-        """Look up a credential that is not in its listener's file. No sign-in sees a token of ours, also if it is
-        wrong or belongs to another listener."""
+        """Authenticate a credential that is not in the listener's token file.
+
+        RaftKV's own tokens never reach an authentication plugin, even if they are invalid or belong to another
+        listener.
+        """
         if not token or token.startswith(TOKEN_PREFIX):
             return self._users.caller(token, subject)
         if any(file.allows(token) for file in self._files):
@@ -126,7 +134,7 @@ class Access:
 
 
 class Authenticator:
-    """Admits the callers of one listener."""
+    """Authenticates the clients of one listener."""
 
     @renamed_arguments(follower="users")
     def __init__(
@@ -153,15 +161,17 @@ class Authenticator:
         self._limit = limit
         self._file = file
         self.is_open = file is None and not names
-        """Whether everybody is an admin. Credentials are then ignored."""
+        """Whether authentication is off: every client is an admin, and credentials are ignored."""
         self._everybody = limit(partial(Caller, Validity(inf))) if self.is_open else None
         self._callers: dict[bytes | str, LimitedStore] = {}
 
     def enter(self, token: bytes = b"", subject: str = "", address: str = "") -> LimitedStore:
-        """Return the caller's store. A token takes precedence over the certificate's `subject`. The audit log records
-        the client's `address`, and `raftkv top` shows it for callers without a name.
+        """Authenticate a caller, and return a store restricted to its permissions.
 
-        Raises Unauthorized, or Unavailable while this node cannot confirm its users. While a sign-in asks its
+        A token takes precedence over the certificate's `subject`. The audit log records the client's `address`, and
+        `raftkv top` shows it for anonymous callers.
+
+        Raises Unauthorized, or Unavailable while this node cannot confirm its users. While a sign-in queries its
         issuer, or this process looks for a newly exchanged token, it raises SignInPending.
         """
         if self._everybody is not None:
@@ -190,8 +200,10 @@ class Authenticator:
         return store if store.name else store.at(address)
 
     async def exchange(self, credential: bytes, address: str = "") -> Exchanged | None:
-        """Return a token that outlives a sign-in's credential; None if that is not allowed for this credential.
-        Raises like `enter`, and like a write."""
+        """Exchange an external credential for a longer-lived token; return None if that is not allowed.
+
+        Raises like `enter`, and like a write.
+        """
         try:
             return await self._exchange(credential) if self._exchange and not self.is_open else None
         except Unauthorized as error:
@@ -199,7 +211,7 @@ class Authenticator:
             raise
 
     async def log_in(self, name: str, password: bytes, address: str = "") -> bytes | None:
-        """Return a token for a user's password; None if it is not that user's. Raises like a write."""
+        """Verify a user's password and return a session token; None if the password is wrong. Raises like a write."""
         if self._passwords is None or self.is_open or password.startswith(TOKEN_PREFIX):
             return None
         if self._file is not None and self._file.allows(password):  # it must work without a leader
@@ -208,11 +220,11 @@ class Authenticator:
 
     @property
     def user_changes(self) -> int:
-        """How many changes of users and roles this process knows."""
+        """The version of the user list that this process has cached."""
         return self._users.number
 
     async def refresh_users(self) -> None:
-        """Learn of every change that was acknowledged before this call. It needs a quorum. Raises RequestError."""
+        """Update the cached users with all changes acknowledged so far. Needs a quorum. Raises RequestError."""
         await self._users.catch_up()
 
     async def hash_password(self, name: str, password: bytes) -> str:

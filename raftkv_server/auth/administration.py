@@ -32,7 +32,7 @@ TTL_MAX_S: Final = 100 * 365 * 86_400
 class Administration:
     """Manages users. Results are ready for JSON; `unconfirmed` lists the members that may not enforce a change yet.
 
-    All methods raise RequestError. On a `LimitedStore` they need the right `admin`.
+    All methods raise RequestError. On a `LimitedStore` they need the `admin` permission.
     """
 
     def __init__(self, store: Store) -> None:
@@ -51,8 +51,11 @@ class Administration:
         token: bool = True,
         ttl_s: int | None = None,
     ) -> dict[str, Any]:
-        """Create a user, or add to it. With `token`, it gets a new token, which only this result shows. With
-        `ttl_s`, that token expires, and the result says when."""
+        """Create a user, or add permissions or credentials to an existing user.
+
+        With `token`, a new token is issued, which appears only in this result. With `ttl_s`, that token expires, and
+        the result says when.
+        """
         if ttl_s is not None and not token:
             raise InvalidRequest("only a new token can expire, not rights or a certificate", code="bad_ttl")
         if ttl_s is not None and not 1 <= ttl_s <= TTL_MAX_S:
@@ -79,8 +82,10 @@ class Administration:
         backup: bool = False,
         subject: bool = False,
     ) -> dict[str, Any]:
-        """Remove a user, or only the given token, rules, rights or subject. Returns when every member enforces that,
-        or after 30 s."""
+        """Remove a user, or only the given token, permissions or certificate subject.
+
+        Returns when every member enforces that, or after 30 s.
+        """
         command = commands.name_remove(
             name,
             read,
@@ -94,12 +99,15 @@ class Administration:
         return {"name": name, "unconfirmed": await self.change(command, withdraws=True)}
 
     async def revoke(self, *, issuer: str = "", person: str = "") -> dict[str, Any]:
-        """Remove all exchanged tokens of an issuer, of a person, or of that issuer's person. Waits like `remove`."""
+        """Revoke the tokens exchanged for external credentials of `issuer`, `person` or both. Waits like `remove`."""
         return {"unconfirmed": await self.change(commands.tokens_revoke(issuer, person), withdraws=True)}
 
     async def limit(self, name: str, limits: Mapping[str, int | None]) -> dict[str, Any]:
-        """Set some limits of a user, or lift them with None: `writes`, `write_bytes` and `reads` for each second,
-        `watches` and `leases`. The result has all its limits, and whether it is an admin, to whom none applies."""
+        """Set some of a user's limits, or remove them with None.
+
+        The limits are `writes`, `write_bytes` and `reads` per second, `watches` and `leases`. The result has all the
+        user's limits, and whether the user is an admin, to whom none applies.
+        """
         command = commands.name_limit(name, limits)
         known = (await self._read_table()).users.get(name) or User(0)  # first, as nothing may fail after the change
         unconfirmed = await self.change(command)
@@ -107,26 +115,26 @@ class Administration:
         return {"name": name, "limits": stored, "admin": known.admin, "unconfirmed": unconfirmed}
 
     async def add_role(self, role: str, *, read: Sequence[str] = (), write: Sequence[str] = ()) -> dict[str, Any]:
-        """Create a role, or add rules to it."""
+        """Create a role, or add key permissions to it."""
         command = commands.role_add(role, _permissions_of(role, read, write))
         return {"role": role, "unconfirmed": await self.change(command)}
 
     async def remove_role(self, role: str, *, read: Sequence[str] = (), write: Sequence[str] = ()) -> dict[str, Any]:
-        """Remove a role, or only the given rules. Waits like `remove`."""
+        """Remove a role, or only the given key permissions. Waits like `remove`."""
         permissions = _permissions_of(role, read, write)
         command = commands.permissions_remove(role, permissions) if permissions else commands.role_delete(role)
         return {"role": role, "unconfirmed": await self.change(command, withdraws=True)}
 
     async def grant_role(self, role: str, name: str) -> dict[str, Any]:
-        """Give a role to a user."""
+        """Grant a role to a user."""
         return {"role": role, "unconfirmed": await self.change(commands.role_grant(role, name))}
 
     async def revoke_role(self, role: str, name: str) -> dict[str, Any]:
-        """Take a role from a user. Waits like `remove`."""
+        """Revoke a role from a user. Waits like `remove`."""
         return {"role": role, "unconfirmed": await self.change(commands.role_revoke(role, name), withdraws=True)}
 
     async def list_roles(self) -> dict[str, Any]:
-        """Return all roles in order, with their rules and their holders."""
+        """Return all roles in order, with their permissions and users."""
         table = await self._read_table()
         rows = {name: _describe_role(name, role) for name, role in table.roles.items()}
         for name, known in table.users.items():
@@ -135,16 +143,17 @@ class Administration:
         return {"roles": [*rows.values()]}
 
     async def moved(self) -> tuple[Set[str], Set[str]]:
-        """Return the names of the users and of the roles that a move has brought."""
+        """Return the names of the users and of the roles that were imported by a migration."""
         table = await self._read_table()
         users = {name for name, known in table.users.items() if known.is_moved}
         return users, {name for name, role in table.roles.items() if role.is_moved}
 
     async def change(self, command: bytes, *, withdraws: bool = False) -> list[str]:
-        """Propose a change of users or roles, and wait up to 2 s for the members in reach to enforce it. Returns the
-        members that have not confirmed it.
+        """Propose a change of users or roles, and wait up to 2 s for the reachable members to enforce it.
 
-        With `withdraws`, wait up to 30 s, also for members out of reach, because they may still serve reads.
+        Returns the members that have not confirmed it.
+
+        With `withdraws`, wait up to 30 s, also for unreachable members, because they may still serve reads.
         """
         number = raise_for_status(await self._propose(command)).payload
         try:
@@ -166,7 +175,10 @@ class Administration:
         return await self._store.propose(command)
 
     async def can(self, name: str, right: str, key: bytes = b"") -> dict[str, Any]:
-        """Say whether a user has a permission, and by which rule and role. `read` and `write` need a key."""
+        """Return whether a user has a permission, and which key pattern and role grant it.
+
+        `read` and `write` need a key.
+        """
         if right not in get_args(Right):
             raise InvalidRequest(
                 f"the right must be read, write, admin, metrics or backup, not {safe_repr(right)}", code="bad_right"
@@ -190,7 +202,7 @@ class Administration:
         return decode_users((await self._store.names()).row)
 
     async def list(self) -> dict[str, Any]:
-        """Return all users in order, with their rights and the ids of their tokens."""
+        """Return all users in order, with their permissions and the ids of their tokens."""
         rows = [
             {
                 "name": name,
@@ -210,7 +222,7 @@ class Administration:
 
 
 async def await_reachable(store: Store, number: int, timeout_s: float) -> list[str]:
-    """Wait until the members in reach enforce a change of users. Returns all that have not confirmed it."""
+    """Wait until reachable members enforce version `number` of the user list; return all unconfirmed members."""
     deadline = boottime() + timeout_s
     while True:
         try:

@@ -1,4 +1,4 @@
-"""The rights of one caller, and the errors for refused requests."""
+"""An authenticated caller's permissions, and the authentication and authorization errors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Unauthorized(InvalidRequest):
 
 
 class SignInPending(Unavailable):
-    """A sign-in is asking its issuer. A transport can `wait`, and then admit the request again."""
+    """An authentication plugin is still verifying the credential. A transport can `wait`, then try again."""
 
     answered: asyncio.Future[None]
 
@@ -38,26 +38,26 @@ class SignInPending(Unavailable):
 
 
 class Forbidden(InvalidRequest):
-    """The caller lacks a right."""
+    """The caller lacks a required permission."""
 
     code = "forbidden"
     name = ""
     right = ""
-    """A `Right`, or "lease" for the lease of another user."""
+    """The missing permission (a `Right`), or "lease" for another user's lease."""
     rule = ""
-    """The narrowest rule that would allow the request; "" if there is none."""
+    """The narrowest key pattern that would allow the request; "" if there is none."""
 
 
 @dataclass(slots=True)
 class Validity:
-    """The time on the boot clock until which a group of callers need not be looked up again."""
+    """The `boottime` until which a group of cached callers stays valid without a new lookup."""
 
     until: float
 
 
 @dataclass(slots=True)
 class _DatedValidity:
-    """The validity of a group, which for one token also ends at a time of day."""
+    """A cache `Validity` that also ends when the caller's token expires."""
 
     group: Validity
     expires_s: float
@@ -68,7 +68,7 @@ class _DatedValidity:
 
 
 class Caller:
-    """A user's rights at one moment. Token files and open listeners give an admin without a name."""
+    """A snapshot of an authenticated user's permissions. Token files and open listeners yield an anonymous admin."""
 
     __slots__ = (
         "_expires_s",
@@ -101,8 +101,11 @@ class Caller:
         shown_rules: Sequence[str] = (),
         roles: Mapping[str, Role] = MappingProxyType({}),
     ) -> None:
-        """A caller whose credential expires is looked up again after `keep_s` at the latest. `label` stands
-        in the audit log for an admin without a name. `shown_rules` are the folders of `WriteCheck.shows_rules`."""
+        """Compute the permissions of the user record `known` and its roles.
+
+        A caller whose credential expires is looked up again after `keep_s` at the latest. `label` names an anonymous
+        admin in the audit log. `shown_rules` are the rule prefixes of checks with `WriteCheck.shows_rules`.
+        """
         self.person = person
         self._known = known = known or User(0, admin=True)
         self._expires_s = int(expires_s)
@@ -121,7 +124,7 @@ class Caller:
         self.readable = Rules([*self._rules["read"], *shown], self._permissions("read"))
         self.writable = Rules(write, self._permissions("write"))
         self.head = principal_head(encode_principal(sender, known.rights_version), person) if sender else b""
-        """The bytes that precede each of this caller's commands."""
+        """The prefix that attributes a command to this caller."""
 
     @property
     def tokens(self) -> list[Token]:
@@ -136,11 +139,11 @@ class Caller:
         return {"name": self.audit_name, **({"person": self.person} if self.person else {})}
 
     def flags(self) -> dict[str, bool]:
-        """Return the rights that concern no keys."""
+        """Return the caller's `admin`, `metrics` and `backup` permissions."""
         return {"admin": self.is_admin, "metrics": self.sees_metrics, "backup": self.may_back_up}
 
     def describe(self) -> dict[str, Any]:
-        """Implement `LimitedStore.whoami`."""
+        """Return the caller's name, permissions, limits and roles, for `LimitedStore.whoami`."""
         write_by_role = self._rules_of_roles("write")
         read = sorted({*self._known.read, *(self._rules_of_roles("read") - write_by_role)})
         write = sorted({*self._known.write, *write_by_role})
@@ -153,7 +156,7 @@ class Caller:
         return facts
 
     def _permissions(self, right: Right) -> dict[Permission, str]:
-        """Return the permissions of its roles that allow reading, or writing, each with a role that has it."""
+        """Map each read or write permission that the caller has through a role to the name of such a role."""
         found = {}
         for name, role in self._roles.items():
             for permission in role.permissions:
@@ -162,11 +165,11 @@ class Caller:
         return found
 
     def _rules_of_roles(self, right: Right) -> set[str]:
-        """Return those permissions as rules. Ranges that no rule can name are left out."""
+        """Return the caller's role permissions as key patterns, omitting ranges that no pattern can express."""
         return {each.as_rule() for each in self._permissions(right)} - {""}
 
     def rule_that_allows(self, right: Right, key: bytes) -> tuple[str, str]:
-        """Return a rule that lets the caller read or write the key, and the role that has it; "" for none."""
+        """Return the (key pattern, role) that lets the caller read or write `key`; "" for each that is absent."""
         for rule in self._rules[right]:
             if key in Rules([rule]):
                 return rule, ""
@@ -181,7 +184,7 @@ class Caller:
         return error
 
     def lacks_keys(self, right: Right, start: bytes, end: bytes | None, place: str = "") -> Forbidden:
-        """Make the error for a range or a key. `place` names a part of a transaction."""
+        """Build the Forbidden error for a key or range. `place` identifies the part of a transaction."""
         rule = rule_for(start, end)
         message = f"{self.name} may not {right} "
         if end == start + b"\x00":
@@ -195,7 +198,7 @@ class Caller:
 
 
 def _governing(rule: str) -> Iterator[str]:
-    """Yield a rule, and each folder above its keys."""
+    """Yield a key pattern and each of its parent prefixes: `a/b/*` gives `a/b/*`, "", `a/` and `a/b/`."""
     yield rule
     yield from (rule[:end] for end in range(len(rule)) if not end or rule[end - 1] == "/")
 

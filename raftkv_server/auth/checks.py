@@ -1,7 +1,7 @@
-"""The last link in the chain of a write: the store's write checks, which send on what they accept.
+"""The interface to the write-check plugins, the last step before a command is sent to the node.
 
-A store makes its checks in its constructor, and takes their `propose` as its own. `LimitedStore` puts rights and
-rates in front of them.
+A store creates its checks in its constructor, and uses their `propose` as its own. `LimitedStore` enforces
+permissions and rate limits before them.
 """
 
 from __future__ import annotations
@@ -18,37 +18,37 @@ __all__ = ["Checks", "MakeChecks", "NoChecks", "Propose", "checks_of"]
 
 class Propose(Protocol):
     def __call__(self, command: bytes, *, timeout_s: float | None = None) -> Coroutine[Any, Any, Outcome]:
-        """Like `Store.propose`."""
+        """Propose an encoded command and return its result, like `Store.propose`."""
 
 
 @runtime_checkable
 class Checks(Protocol):
-    """`frontend/write_checks.py` implements this."""
+    """Runs the write-check plugins on commands before proposing them. Implemented in `frontend/write_checks.py`."""
 
     @property
     def shown_rules(self) -> Sequence[str]:
-        """The folders of `WriteCheck.shows_rules`."""
+        """The rule prefixes of the checks that set `WriteCheck.shows_rules`."""
 
     @property
     def propose(self) -> Propose:
-        """Checks an encoded command, and sends it."""
+        """The function that runs the write checks on an encoded command, and then proposes it."""
 
     def submit(self, command: Command, timeout_s: float | None) -> Awaitable[Outcome]:
-        """Check a parsed command, and send it."""
+        """Run the write checks on a parsed command, and then propose it."""
 
     async def preview(self, command: Command, timeout_s: float | None) -> list[str]:
-        """Only check it. Returns the names of the selected checks."""
+        """Run the write checks on a command without proposing it. Returns the names of the enabled checks."""
 
     async def close(self) -> None:
-        """End the tasks of all checks."""
+        """Stop the background tasks of all write checks."""
 
 
 MakeChecks = Callable[[Any, Propose], Checks]
-"""Takes the store, which can already be read, and the function that sends an unchecked command to its node."""
+"""Factory of `Checks`. Takes the (already readable) store and the function that proposes a command unchecked."""
 
 
 class NoChecks:
-    """Passes every command on."""
+    """The `Checks` implementation when no write check is enabled: proposes every command unchanged."""
 
     shown_rules: Sequence[str] = ()
 
@@ -66,7 +66,7 @@ class NoChecks:
 
 
 def checks_of(store: Store) -> Checks:
-    """Without write checks, every command goes through the store's `propose`, which a plugin may have wrapped."""
+    """Return the store's write checks, or else a pass-through to its `propose`, which a plugin may have wrapped."""
     checks = getattr(store, "checks", None)
     if checks is not None and not isinstance(checks, NoChecks) and isinstance(checks, Checks):
         return checks

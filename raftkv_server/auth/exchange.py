@@ -1,4 +1,7 @@
-"""Exchanges a sign-in's credential for a token of the same name that outlives it. DESIGN.md has the reasons."""
+"""Exchanges an external credential, such as a JWT, for a longer-lived token of the same user.
+
+DESIGN.md has the reasons.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +26,17 @@ from raftkv_server.fsm.user_records import Token
 __all__ = ["Exchanged", "exchange"]
 
 TOKENS_MAX: Final = 256
-"""A name with this many tokens gets no more by exchange: all names' tokens must fit into one row."""
+"""A user with this many tokens gets no more by exchange, because all users' tokens must fit into one row."""
 OLDER_MEMBERS_TIMEOUT_S: Final = 1.0
-"""Members of 0.1.5 refuse a token until they have heard of it. etcdctl gives a login two seconds."""
+"""How long to wait for 0.1.5 members, which reject a token until they have applied it.
+
+etcdctl allows two seconds for a login.
+"""
 SALTS: Final = 64
-"""Tell apart the tokens that one credential gets within a second. A salt is not stored, so a login tries all."""
+"""Number of salts that distinguish the tokens that one credential gets within a second.
+
+A salt is not stored, so a login tries all.
+"""
 _FORMAT: Final = 8
 """From this format on, tokens record issuer and person, and no member runs 0.1.5."""
 
@@ -39,8 +48,10 @@ class Exchanged(NamedTuple):
 
 
 async def exchange(store: Store, users: UserCache, credential: bytes, identity: SignedIn) -> Exchanged | None:
-    """Return the stored token of this credential, or store a new one. Returns None if its issuer allows no new one.
-    Raises RequestError."""
+    """Return the RaftKV token for an external credential, creating it if necessary.
+
+    Returns None if its issuer allows no new one. Raises RequestError.
+    """
     expires_s = int(min(identity.expires_s + identity.exchange_s, EXPIRES_MAX_S))
     has_expired = identity.expires_s <= time()
     if not (identity.exchange_s or has_expired):
@@ -67,7 +78,7 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
     with_origin = partial(commands.name_add_exchanged, issuer=identity.issuer, person=identity.person)
     add = with_origin if status["format"] >= _FORMAT else commands.name_add
     command = add(caller.name, digest=digest_of(token), now_s=now_s, expires_s=expires_s)
-    # It is sent as the name itself, so apply refuses it rather than bring a removed name or token back.
+    # Sent as the user itself, so the state machine rejects it rather than recreate a removed user or token.
     outcome = await store.propose(caller.head + command)
     if outcome.status == Status.RIGHTS_CHANGED:  # also when another job's token has just expired
         await await_new_rights(caller, lambda: users.signed_in(identity))
@@ -81,7 +92,7 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
 
 
 def _derive_again(credential: bytes, person: str, stored: Token) -> bytes | None:
-    """Return the text of a stored token, if it was exchanged for this credential."""
+    """Recompute the secret of a stored token from `credential`; None if the token came from another credential."""
     salted = derive_tokens(credential, stored.created_s, stored.expires_s, person, range(SALTS))
     candidates = chain([derive_token(credential, stored.expires_s, person)], salted)
     return next((each for each in candidates if digest_of(each) == stored.digest), None)

@@ -1,4 +1,7 @@
-"""The store of one caller. It checks each request itself, so a route that forgets a check cannot leak anything."""
+"""A per-caller view of the store that enforces permissions.
+
+It checks each request itself, so a route that forgets a check cannot leak anything.
+"""
 
 from __future__ import annotations
 
@@ -49,11 +52,14 @@ from raftkv_server.reads.status import Audience, visible_to
 __all__ = ["LimitedStore", "OpenStore", "await_new_rights"]
 
 NEW_RIGHTS_TIMEOUT_S: Final = 1.0
-"""How long to wait for the new rights to reach this process, after apply refused a command under the old ones."""
+"""How long to wait for updated permissions after a command was rejected for using outdated ones."""
 POLL_INTERVAL_S: Final = 0.005
 ADDRESSES_MAX: Final = 1_000
 ADDRESSES_KEEP_S: Final = 60.0
-"""Callers without a name are told apart by so many addresses. Further ones count together, until room is made."""
+"""Anonymous callers are tracked by up to `ADDRESSES_MAX` addresses.
+
+Further ones count together until the table is cleared, at most this often.
+"""
 
 ResultT = TypeVar("ResultT")
 
@@ -62,7 +68,7 @@ _PUT_HEADS: Final = (bytes((0x97, Op.PUT)), SEQUENCED_HEAD + bytes((0x97, Op.PUT
 
 
 class _CheckedSnapshot:
-    """A snapshot that ends when its reader loses the right."""
+    """A backup stream that aborts when its reader loses the permission."""
 
     def __init__(self, snapshot: Snapshot, check: Callable[[], None]) -> None:
         self._snapshot = snapshot
@@ -80,9 +86,9 @@ class _CheckedSnapshot:
 
 
 class LimitedStore:
-    """A `Store` that raises Forbidden for anything beyond the caller's rights, and Overloaded beyond its limits.
+    """A `Store` that raises Forbidden for anything beyond the caller's permissions, and Overloaded beyond its limits.
 
-    It is safe to keep: every method raises Unauthorized once the credential is withdrawn, and Unavailable while the
+    It is safe to keep: every method raises Unauthorized once the credential is revoked, and Unavailable while the
     node cannot confirm its users. Reads are checked again before they return.
     """
 
@@ -112,22 +118,22 @@ class LimitedStore:
         self.refresh_caller()
 
     def refresh_caller(self) -> None:
-        """Read the caller's rights again. Raises Unauthorized or Unavailable."""
+        """Reload the caller's permissions. Raises Unauthorized or Unavailable."""
         self._caller = caller = self._find()
         self.trust = caller.trust
         self.name = caller.name
-        """The caller's name; "" for token files and open listeners."""
+        """The user name; "" for token files and open listeners."""
         self._metered = self._meter.of(caller.name, self._address)
         self._metered.set_limits(caller.limits)
         self.is_limited = bool(caller.limits)
         self.share = "" if caller.is_admin else caller.name
-        """The name under which the caller shares a full worker with others; "" for an admin."""
+        """The user whose fair share of an overloaded worker this caller uses; "" for an admin, who is exempt."""
 
     look_up = refresh_caller
-    """Its name in 0.1.2."""
+    """The name of `refresh_caller` in release 0.1.2."""
 
     def at(self, address: str) -> LimitedStore:
-        """Return the store of a caller without a name at this address."""
+        """Return a store that attributes an anonymous caller's usage to the client address `address`."""
         try:
             return self._by_address[address]
         except KeyError:
@@ -152,22 +158,27 @@ class LimitedStore:
         self._users.refused(error, **self._caller.audit_facts, right=error.right)
         return error
 
-    # ---------------------------------------------------------------- rights
+    # ---------------------------------------------------------------- permissions
 
     def whoami(self) -> dict[str, Any]:
-        """Return the caller's `name`, its rights `admin`, `metrics` and `backup`, its `read` and `write` rules,
-        and when its token `expires` (seconds since 1970, or None). It needs no right."""
+        """Describe the authenticated user. Needs no permission.
+
+        The result has `name`, the permissions `admin`, `metrics` and `backup`, the `read` and `write` key patterns,
+        and when the token `expires` (Unix time, or None).
+        """
         return self._current().describe()
 
     async def roles(self) -> VisibleRoles:
         """Return who has which role, and what each role allows, including every change acknowledged before this call.
-        A caller that is no admin sees only itself and its own roles."""
+
+        A non-admin sees only itself and its own roles.
+        """
         self._current()
         await self._metered.read_keys(b"", STATUS_READS, self._users.catch_up)
         return self._users.roles_visible_to(self._current())
 
     def require(self, right: Right, key: bytes = b"") -> None:
-        """Raise Forbidden unless the caller has the right; for `read` and `write`, on this key."""
+        """Raise Forbidden unless the caller has the permission; for `read` and `write`, on this key."""
         caller = self._current()
         if caller.is_admin:
             return
@@ -187,13 +198,19 @@ class LimitedStore:
         return Guard(partial(self.require_range, right, start, end), self._users.guards)
 
     async def _update_rights(self) -> None:
-        """Call this between a read and its last check. A member that catches up applies a revocation and later writes
-        at once, and their data arrives first."""
+        """Fetch any permission changes that the node has applied. Call this between a read and its final check.
+
+        A member that catches up applies a revocation and later writes at once, and the data of those writes arrives
+        first.
+        """
         if self.name and self._users.is_behind_node():
             await self._users.fetch_applied()
 
     def claims(self, kind: bytes) -> Claims:
-        """Return locks, elections or semaphores. Claims are keys, so the caller needs rights on `KIND/NAME/*`."""
+        """Return the caller's interface to locks, elections or semaphores.
+
+        These are stored as keys, so the caller needs permission on `KIND/NAME/*`.
+        """
         if kind not in self._claims:
             self._claims[kind] = Claims(self._store, kind)
         return self._claims[kind].of_caller(self, self._guard, self._update_rights)
@@ -201,20 +218,27 @@ class LimitedStore:
     # ---------------------------------------------------------------- limits
 
     def begin_request(self) -> None:
-        """Say that the next calls of this task, and of those that it starts, serve one request. Only its first read
-        and its first write can then be over a rate; the others leave a debt. Otherwise each call may be refused."""
+        """Treat the following calls of this task and its child tasks as one request for rate limiting.
+
+        Only the first read and the first write can then be rejected; later ones are charged as debt. Otherwise each
+        call may be rejected.
+        """
         if self.is_limited:
             begin_request()
 
     async def wait_for_rate(self, what: Literal["reads", "writes"]) -> None:
-        """Wait until the caller is within its rate, and begin a request that is not refused for it. A stream calls
-        this before each step."""
+        """Wait until the caller is within its rate limit, so that the next request is not rejected.
+
+        A stream calls this before each step.
+        """
         self._current()
         await self._metered.wait_for_rate(what, self._current)
 
     async def open_watch(self) -> OpenWatch:
-        """Count a watch that `follow` serves, or raise Overloaded. Wait inside the result's `guard`, and call the
-        result when the watch has ended."""
+        """Count a watch served by `follow` against the caller's limit, or raise Overloaded.
+
+        Wait inside the result's `guard`, and call the result when the watch has ended.
+        """
         self._current()
         return await self._metered.open_watch()
 
@@ -223,7 +247,7 @@ class LimitedStore:
         return self._metered.tally.watches
 
     async def top(self) -> dict[str, Any]:
-        """Return what each caller uses on all members, as in `/v1/top`. Only an admin sees the others."""
+        """Return each caller's resource usage on all members, as in `/v1/top`. Only an admin sees other callers."""
         self._current()
         statuses = await self._meter.statuses()
         caller = self._current()
@@ -292,7 +316,7 @@ class LimitedStore:
             return found
 
     async def quotas(self, **options: Any) -> list[Quota]:
-        """Without the right `metrics`, return only the quotas of which the caller may read every key."""
+        """Return the quotas. Without the `metrics` permission, only those whose whole prefix the caller may read."""
         self._current()
         read = partial(self._store.quotas, **options)
         found = await self._metered.scan(b"", read, lambda found: len(found) // SKIPPED_PER_READ)
@@ -310,12 +334,15 @@ class LimitedStore:
             return used
 
     async def revision_at(self, time_ms: int, **options: Any) -> int:
-        """Needs no right, like the revision in the status."""
+        """Return the store's revision at a given time. Needs no permission, like the revision in the status."""
         self._current()
         return await self._metered.scan(b"", partial(self._store.revision_at, time_ms, **options), lambda _found: 1)
 
     async def history_room(self, revision: int, **options: Any) -> tuple[int, int]:
-        """Needs no right, like the used space in the status."""
+        """Return how many revisions and bytes can be written before `revision` is compacted.
+
+        Needs no permission, like the used space in the status.
+        """
         self._current()
         return await self._store.history_room(revision, **options)
 
@@ -325,7 +352,7 @@ class LimitedStore:
         return self._guarded(self._metered.watch, after, start=start, end=end, **options)
 
     def follow(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:
-        """Like `watch`, but not counted as one: for a transport that counts with `open_watch`."""
+        """Like `watch`, but exempt from the watch limit, for transports that count watches with `open_watch`."""
         return self._guarded(self._store.watch, after, **options)
 
     async def _guarded(
@@ -349,7 +376,7 @@ class LimitedStore:
         return await self._store.raise_floor(revision)
 
     def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
-        """Claim nothing about a range that the caller may not read."""
+        """Return the revision up to which a range is unchanged; just `after` if the caller may not read the range."""
         may_read = self._caller.is_admin or self._caller.readable.cover(start, end)
         return self._store.quiet_until(after, start=start, end=end) if may_read else after
 
@@ -408,14 +435,14 @@ class LimitedStore:
             if outcome.status != Status.RIGHTS_CHANGED or not caller.name:
                 self._count_if_refused(outcome.status)
                 return outcome
-            await await_new_rights(caller, self._current)  # nothing was applied: check the command against them
+            await await_new_rights(caller, self._current)  # nothing was applied: recheck with the new permissions
 
     def _count_if_refused(self, why: str | int) -> None:
         if why in ("check_refused", "check_failed", Status.QUOTA_EXCEEDED):
             self._metered.tally.count_refusal()
 
     async def _pass_chain(self, caller: Caller, command: Command, timeout_s: float | None) -> Outcome:
-        """Pass a command through rights, rates and write checks, in this order, and then to the node."""
+        """Enforce permissions, rate limits and write checks, in this order, and then propose the command."""
         if not caller.is_admin:
             check_command(caller, command)
         cost = cost_of(command)
@@ -426,8 +453,10 @@ class LimitedStore:
         return outcome
 
     async def preview(self, command: bytes, *, timeout_s: float | None = None) -> list[str]:
-        """Raise what the write checks would for a command, and write nothing. It needs only the right to read the
-        command's keys. Returns the names of the selected checks."""
+        """Dry-run the write checks on a command, raising if they reject it.
+
+        Needs only permission to read the command's keys. Returns the names of the selected checks.
+        """
         decoded = Command(command, self._current().head)
         decoded.check()
         for start, end in decoded.operation.ranges():
@@ -437,7 +466,10 @@ class LimitedStore:
         return await self._metered.read_keys(cost.key, reads, partial(self._checks.preview, decoded, timeout_s))
 
     async def _await_caller(self) -> None:
-        """A stream of renewals may have been idle for longer than a sign-in's answer serves."""
+        """Re-authenticate the caller, waiting for an authentication plugin if necessary.
+
+        A keepalive stream may have been idle for longer than the plugin's result is cached.
+        """
         while True:
             try:
                 return self.refresh_caller()
@@ -445,9 +477,12 @@ class LimitedStore:
                 await pending.wait()
 
     async def _propose_as_reader(self, caller: Caller, command: bytes, timeout_s: float | None) -> Outcome:
-        """Answer the command as a query, but refuse to give up a write: success would say that it was never applied,
-        which only apply knows. A sequence number succeeds, because older clients settle their reading transactions
-        too."""
+        """Execute a read-only user's command as a query, without a log entry.
+
+        An attempt to cancel a write by consuming its idempotency key is rejected: success would claim that the write
+        was never applied, which only the state machine knows. A command with a sequence number succeeds, because
+        older clients also cancel read-only transactions.
+        """
         outcome = await self.query(command, timeout_s=timeout_s)
         if only_reads(command) or command.startswith(SEQUENCED_HEAD):
             return outcome
@@ -463,7 +498,7 @@ class LimitedStore:
         return self._visible(await self._metered.read_keys(b"", STATUS_READS, self._store.status))
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
-        """Needs the right `metrics`."""
+        """Return every member's status by node id. Needs the `metrics` permission."""
         self.require("metrics")
         found = await self._store.statuses()
         self.require("metrics")
@@ -536,7 +571,10 @@ class LimitedStore:
         return await self._store.names(known, follower=follower)
 
     async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
-        """Needs no right: it reveals only member ids, and must work for an admin who has just removed itself."""
+        """Return the members that do not enforce version `number` of the user list within the timeout.
+
+        Needs no permission: it reveals only member ids, and must work for an admin who has just removed itself.
+        """
         return await self._store.names_unconfirmed(number, timeout_s=timeout_s)
 
     async def audit(self, event: Mapping[str, Any]) -> None:
@@ -556,10 +594,10 @@ class LimitedStore:
 
 
 class OpenStore(LimitedStore):
-    """The store of a listener that admits everybody. There is no right to lose, so its reads skip the checks."""
+    """The store of a listener without authentication. Its reads skip the permission checks."""
 
     def get(self, key: bytes, **options: Any) -> Coroutine[Any, Any, tuple[Record | None, ReadInfo]]:
-        self._metered.tally.count_gets(key, 1)  # it has no rate, so the most frequent read saves a call
+        self._metered.tally.count_gets(key, 1)  # it has no rate limit, so the most frequent read saves a call
         return self._store.get(key, **options)
 
     def get_many(
@@ -581,7 +619,7 @@ class OpenStore(LimitedStore):
 
 
 async def await_new_rights(caller: Caller, look_up: Callable[[], Caller]) -> None:
-    """Wait until this process knows the new rights for which apply refused a command of the caller."""
+    """Wait for the caller's updated permissions, after a command was rejected for using outdated ones."""
     deadline = boottime() + NEW_RIGHTS_TIMEOUT_S
     while look_up().head == caller.head:
         if boottime() > deadline:

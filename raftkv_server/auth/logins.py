@@ -1,4 +1,4 @@
-"""The one token that all logins with a name's password get, at every process. DESIGN.md has the reasons."""
+"""Derives the session token that all password logins of a user share, in every process. DESIGN.md has the reasons."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ __all__ = ["find_login", "store_login"]
 LOGIN_S: Final = 10 * 365 * 86_400
 """The random tokens of release 0.1.6 last exactly this long, and derived tokens a little longer."""
 _EXTRA_S_MAX: Final = 86_400
-"""The extra time follows the count of changes of users, so that a removed token never returns."""
+"""Bound on the extra lifetime, which varies with the user list's version so that a revoked token never recurs."""
 
 
 def find_login(caller: Caller, secret: bytes) -> bytes | None:
-    """Return the stored token that was derived from a password's secret; None if there is none."""
+    """Return the user's unexpired session token, derived from the password's `secret`; None if there is none."""
     for stored in caller.tokens:
         if stored.is_login and not _is_random(stored) and stored.expires_s > time.time():
             token = _derive(caller.name, secret, stored.created_s, stored.expires_s)
@@ -32,14 +32,17 @@ def find_login(caller: Caller, secret: bytes) -> bytes | None:
 
 
 async def store_login(store: Store, users: UserCache, caller: Caller, secret: bytes) -> None:
-    """Try to store a token, or make room for it. Repeat this until `find_login` succeeds. Raises RequestError."""
+    """Try to store a new session token, or evict an old one if the user list is full.
+
+    Repeat this until `find_login` succeeds. Raises RequestError.
+    """
     now_s = int(time.time())
     expires_s = now_s + LOGIN_S + 1 + users.number % _EXTRA_S_MAX
     digest = digest_of(_derive(caller.name, secret, now_s, expires_s))
     command = commands.name_add_exchanged(
         caller.name, digest=digest, now_s=now_s, expires_s=expires_s, issuer="", person=LOGIN
     )
-    # It is sent as the name itself, so apply refuses it after a change of the password.
+    # Sent as the user itself, so the state machine rejects it after a password change.
     outcome = await store.propose(caller.head + command)
     if outcome.status == Status.TOO_LARGE and (eviction := _plan_eviction(users)):
         outcome = await store.propose(eviction)
@@ -48,12 +51,13 @@ async def store_login(store: Store, users: UserCache, caller: Caller, secret: by
 
 
 def _plan_eviction(users: UserCache) -> bytes | None:
-    """Return the command that removes an unused random token, from the name that has most; None if there is none."""
+    """Build a command that evicts an unused 0.1.6 session token from the user with the most, or return None."""
     spare = {name: [*filter(_is_random, tokens)] for name, tokens in users.unused_logins().items()}
     name = max(spare, key=lambda each: len(spare[each]), default="")
     if not spare.get(name) or (owner := users.with_password(name)) is None:
         return None
-    # At other processes, clients that have run since the move hold the oldest tokens, and most others the newest.
+    # At other processes, clients that have run since the migration hold the oldest tokens, and most others the
+    # newest.
     middle = spare[name][(len(spare[name]) - 1) // 2]
     return owner.head + commands.name_remove(name, token_id=middle.id)
 
@@ -63,6 +67,9 @@ def _is_random(login: Token) -> bool:
 
 
 def _derive(name: str, secret: bytes, created_s: int, expires_s: int) -> bytes:
-    """The token has the form of an exchanged one, so a process that does not know it looks for it."""
+    """Derive a session token.
+
+    It is formatted like an exchanged token, so a process that does not know it yet refreshes its users.
+    """
     [token] = derive_tokens(secret + name.encode(), created_s, expires_s, "", [0])
     return token

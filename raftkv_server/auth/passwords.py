@@ -20,42 +20,42 @@ from raftkv_server.auth.user_cache import UserCache
 __all__ = ["Passwords"]
 
 GUESS_INTERVAL_S: Final = 0.5
-"""After a new wrong password, the next attempt for that name from that address waits this long."""
+"""After a new wrong password, the next attempt for that user from that address waits this long."""
 WRONG_PASSWORDS_MAX: Final = 4_096
-"""How many wrong passwords a process remembers. Their repeats are no guesses, and fail at once."""
+"""How many wrong passwords a process caches. A repeat does not count as a guess, and fails at once."""
 _HASHED_BYTES: Final = 72
 """bcrypt ignores the rest of a password."""
 _LINES_MAX: Final = 4_096
 BCRYPT_COST: Final = 10
-"""The default of etcd."""
+"""The bcrypt cost factor, the same as etcd's default."""
 
 
 @dataclass
 class _Line:
-    """The logins of one name from one address."""
+    """Serializes and throttles the login attempts for one user from one address."""
 
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     not_before: float = 0.0
 
 
 class Passwords:
-    """One in each process."""
+    """Verifies and hashes passwords, and throttles guessing. Each process has one instance."""
 
     def __init__(self, store: Store, users: UserCache) -> None:
         self._store, self._users = store, users
         self._key = secrets.token_bytes(32)
         self._thread = ThreadPoolExecutor(1, "passwords")
         self._hashing_thread = ThreadPoolExecutor(1, "new passwords")
-        """Apart from that for logins, so that neither kind of work waits for the other."""
+        """Separate from the login thread, so that neither kind of work waits for the other."""
         self._lines: dict[tuple[str, str], _Line] = {}
         self._right: dict[str, tuple[bytes, bytes]] = {}
-        """A keyed hash of each name's last right password with its stored hash, and that password's secret."""
+        """Per user: an HMAC of the last correct password and its stored hash, and the secret derived from it."""
         self._wrong: dict[bytes, None] = {}
-        """Such hashes of wrong passwords, oldest first. Only `_thread` changes these two."""
+        """The HMACs of wrong passwords, oldest first. Only `_thread` changes this and the previous attribute."""
         self._issuing = asyncio.Lock()
 
     async def log_in(self, name: str, password: bytes, address: str) -> bytes | None:
-        """Return a token of the name; None if that has no password, or another one. Raises RequestError."""
+        """Return a session token; None if the user has no password or this one is wrong. Raises RequestError."""
         while (caller := self._users.with_password(name)) is not None:
             if (secret := await self._check(caller, password, address)) is None:
                 return None
@@ -64,7 +64,7 @@ class Passwords:
         return None
 
     async def hash_password(self, name: str, password: bytes) -> str:
-        """Return the hash to store for a user's password: the stored one if it fits. Raises RequestError."""
+        """Return the hash to store for a user's password: the stored one if it matches. Raises RequestError."""
         if len(password) > _HASHED_BYTES:
             raise InvalidRequest(f"a password has at most {_HASHED_BYTES} bytes", code="password_too_long")
         if password.startswith(TOKEN_PREFIX):
@@ -80,7 +80,7 @@ class Passwords:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def _find_token(self, name: str, password_hash: str, secret: bytes) -> bytes | None:
-        """Return the name's token, after storing it if need be. None if the password has changed meanwhile."""
+        """Return the user's session token, storing it if necessary. None if the password has changed meanwhile."""
         if (caller := self._users.with_password(name)) and (token := find_login(caller, secret)):
             return token
         async with self._issuing:
@@ -94,7 +94,7 @@ class Passwords:
                 await store_login(self._store, self._users, caller, secret)
 
     async def _check(self, caller: Caller, password: bytes, address: str) -> bytes | None:
-        """Return the password's secret; None if the password is wrong."""
+        """Verify a password with throttling; return the secret derived from it, or None if it is wrong."""
         loop, stored = asyncio.get_running_loop(), caller.password_hash.encode()
         mark = hmac.digest(self._key, stored + password, "sha256")
 
@@ -103,7 +103,7 @@ class Passwords:
             return secret if hmac.compare_digest(right_mark, mark) else None
 
         def compute() -> bytes | None:
-            """Keep the result for the client's next attempt. In a long queue, most clients give up before it."""
+            """Run bcrypt and cache the result for a retry, because in a long queue most clients time out."""
             if mark in self._wrong:
                 return None
             secret = recall() or _derive_secret(password[:_HASHED_BYTES], stored)
@@ -117,10 +117,10 @@ class Passwords:
             return None
         line = self._find_line(caller.name, address)
         async with line.turn:
-            if mark in self._wrong:  # an attempt further up the line had the same password
+            if mark in self._wrong:  # an earlier queued attempt had the same password
                 return None
             await asyncio.sleep(line.not_before - loop.time())
-            line.not_before = loop.time() + GUESS_INTERVAL_S  # first, as a client may leave before the answer
+            line.not_before = loop.time() + GUESS_INTERVAL_S  # set first, because the client may disconnect early
             secret = recall() or await loop.run_in_executor(self._thread, compute)
             if secret is not None:
                 line.not_before = 0.0
@@ -149,7 +149,10 @@ def _hash(password: bytes, stored: str) -> str:
 
 
 def _derive_secret(password: bytes, stored: bytes) -> bytes | None:
-    """Hash the password a second time, with the same cost and another salt. None if it does not fit `stored`."""
+    """Verify the password against `stored`, and derive a secret by hashing it again with another salt.
+
+    Returns None if the password is wrong.
+    """
     from bcrypt import checkpw, hashpw  # noqa: PLC0415 - most stores have no passwords
 
     if not checkpw(password, stored):

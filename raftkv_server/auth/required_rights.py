@@ -1,4 +1,4 @@
-"""Checks that a caller has the rights that the description of a command asks for."""
+"""Checks that a caller has all the permissions that a command requires."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkv_server.fsm.parts import Command
 __all__ = ["check_command", "key_of_put"]
 
 _Need = tuple[Right, bytes, bytes | None, str]
-"""A right, the range of keys it must cover, and the part of the command that needs it."""
+"""A permission, the range of keys it must cover, and the part of the command that needs it."""
 
 _PUT_HEAD: Final = bytes((0x97, Op.PUT))
 _NIL: Final = 0xC0

@@ -1,4 +1,4 @@
-"""The sign-ins of one process: plugins that turn credentials of other issuers into users."""
+"""Runs the authentication plugins (sign-ins), which map external credentials to users."""
 
 from __future__ import annotations
 
@@ -25,11 +25,14 @@ __all__ = ["EXPIRES_MAX_S", "SignIns", "require_unexpired", "selected_sign_ins"]
 RETRY_FIRST_S: Final = 1.0
 RETRY_MAX_S: Final = 60.0
 RECOVERED_S: Final = 30.0
-"""A failure of a sign-in's `run` stays a finding until the next run has lasted this long."""
+"""A failed authentication plugin is reported to `raftkv doctor` until its next `run` has lasted this long."""
 FAULT_LOG_INTERVAL_S: Final = 10.0
-"""Strangers can provoke a sign-in's exceptions, and must not flood the log with them."""
+"""Minimum time between logged plugin exceptions, so that unauthenticated clients cannot flood the log."""
 CREDENTIAL_BYTES_MAX: Final = 16 << 10
-"""No sign-in gets a longer one. Any user can send megabytes to etcd's login, and parsing those stalls the worker."""
+"""Maximum credential size passed to a plugin.
+
+Any user can send megabytes to etcd's login, and parsing those stalls the worker.
+"""
 PERSON_CHARACTERS_MAX: Final = 180
 EXPIRES_MAX_S: Final = 253_402_300_799
 """The end of the year 9999, beyond which clients cannot show a date."""
@@ -38,7 +41,7 @@ _logger = logging.getLogger("raftkv.sign_in")
 
 
 def selected_sign_ins() -> dict[str, SignIn]:
-    """Make the sign-ins of the node that this process belongs to, by name. Raises ConfigError."""
+    """Instantiate this node's configured authentication plugins, by name. Raises ConfigError."""
     config = own_config()
     if config is None or "sign_in" not in config.extensions:
         return {}
@@ -55,7 +58,7 @@ def require_unexpired(identity: SignedIn) -> SignedIn:
 
 
 class SignIns:
-    """Asks each sign-in in order, and keeps their background work running."""
+    """Tries each authentication plugin in order, and keeps their background tasks running."""
 
     def __init__(self, store: Store, sign_ins: Mapping[str, SignIn]) -> None:
         self._store = store
@@ -70,7 +73,10 @@ class SignIns:
         }
 
     def identify(self, credential: bytes) -> SignedIn:
-        """Return an identity, which may have expired. Raises Unauthorized or Unavailable."""
+        """Return the identity from the first plugin that recognizes the credential; it may have expired.
+
+        Raises Unauthorized or Unavailable.
+        """
         if self._sign_ins and len(credential) > CREDENTIAL_BYTES_MAX:
             raise Unauthorized(f"the token has over {CREDENTIAL_BYTES_MAX} bytes; get a shorter one from its issuer")
         for name, sign_in in self._sign_ins.items():
@@ -97,15 +103,15 @@ class SignIns:
         return f"the sign-in {name} failed; the node's log has the cause"
 
     def questions(self) -> list[asyncio.Task[None]]:
-        """Return the tasks that wait for an issuer."""
+        """Return the running tasks that verify credentials with an external issuer."""
         return [task for each in self._waiting.values() for task in each.asking.values()]
 
     def unknown(self) -> Unauthorized:
-        """Make the error for a credential that nobody recognises."""
+        """Build the error for a credential that no plugin recognizes."""
         return Unauthorized(UNKNOWN_TOKEN + "".join(f", also to the sign-in {name}" for name in self._sign_ins))
 
     async def report_gone(self, issuers: Set[str]) -> None:
-        """Tell the doctor which of these issuers of stored tokens this node no longer trusts."""
+        """Report to `raftkv doctor` the issuers with stored tokens that this node no longer trusts."""
         trusted = {*self._issuers}.union(*self._issuers.values())
         findings = [
             Finding(
@@ -120,7 +126,7 @@ class SignIns:
         await self._store.tell_findings("issuers", findings)
 
     def background_work(self) -> list[Coroutine[Any, Any, None]]:
-        """Return the coroutines to run as tasks."""
+        """Return one coroutine per authentication plugin that keeps its background work running."""
         return [self._keep_running(name, sign_in) for name, sign_in in self._sign_ins.items()]
 
     async def _keep_running(self, name: str, sign_in: SignIn) -> None:

@@ -18,16 +18,18 @@ _logger = logging.getLogger("raftkv.transport")
 
 
 class TokenFile:
-    """One token per line; blank lines and lines that begin with # are ignored. Changes are picked up within a
-    second."""
+    """A file of accepted tokens, one per line; blank lines and lines that begin with # are ignored.
+
+    Changes are picked up within a second.
+    """
 
     CHECK_INTERVAL_S: Final = 1.0
 
     checked: ClassVar[set[Path]] = set()
-    """Files that were usable when the transport started. A worker that starts later finds them as they are."""
+    """Files that were valid when the transport started. A later worker starts even if they have become invalid."""
 
     def __init__(self, path: Path, *, may_be_empty: bool = False, is_required: bool = True) -> None:
-        """Raises ConfigError if a required file is unusable, or has no token and must have one."""
+        """Load the tokens. Raises ConfigError if a required file is unusable, or has no token and must have one."""
         self._path = path
         self._read = partial(read_tokens, path, may_be_empty=may_be_empty)
         self._checked_at = monotonic()
@@ -48,7 +50,7 @@ class TokenFile:
         return sum(hmac.compare_digest(token, known) for known in self._tokens) > 0
 
     def unchanged_s(self) -> float:
-        """Return for how long `allows` will give the same answers."""
+        """Return the seconds until the file is next checked, during which the results of `allows` may be cached."""
         return self._checked_at + self.CHECK_INTERVAL_S - monotonic()
 
     def _reload(self) -> None:

@@ -1,7 +1,7 @@
-"""The text of a user's token: `rkv_`, 256 random bits, and its end if it has one, as in `rkv_…_20300131T140500Z`.
+"""The token format: `rkv_`, 256 random bits, and the expiry if there is one, as in `rkv_…_20300131T140500Z`.
 
-The store's date decides when a token ends. The one in its text lets people see it, and lets a listener tell a token
-that has expired from a mistyped one after the store has forgotten it. A token from an exchange ends with its
+The store's date decides when a token expires. The one in its text lets people see it, and lets a listener tell a
+token that has expired from a mistyped one after the store has forgotten it. A token from an exchange ends with its
 person, in hexadecimal; the stored hash covers that too.
 """
 
@@ -44,7 +44,7 @@ def make_token(expires_s: int = 0) -> bytes:
 
 
 def derive_token(credential: bytes, expires_s: int, person: str) -> bytes:
-    """Return the token that release 0.1.5 gives for a credential."""
+    """Derive the token for an external credential as release 0.1.5 does, without a salt."""
     secret = hmac.digest(credential, b"raftkv exchange", "sha256").hex().encode()
     return TOKEN_PREFIX + b"_".join((secret, _stamp(expires_s), person.encode().hex().encode()))
 
@@ -60,7 +60,7 @@ def derive_tokens(
 
 
 def is_current_exchange(token: bytes, now_s: float) -> bool:
-    """Return whether the text is that of a token from an exchange, and has not expired."""
+    """Return whether the token's format marks it as exchanged for an external credential, and as unexpired."""
     dated = _DATED.fullmatch(token)
     return dated is not None and dated["person"] is not None and dated[1] > _stamp(now_s)
 
@@ -76,7 +76,7 @@ def digest_of(token: bytes) -> bytes:
 
 
 def refusal_of(token: bytes, now_s: float) -> Unauthorized:
-    """Make the error for a token that is not valid."""
+    """Build the error for an unknown or expired token."""
     dated = _DATED.fullmatch(token)
     if dated is None or dated[1] > _stamp(now_s):
         return Unauthorized(UNKNOWN_TOKEN)

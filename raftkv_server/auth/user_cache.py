@@ -26,21 +26,22 @@ from raftkv_server.fsm.user_records import Role, Token, User, decode_users
 __all__ = ["UserCache", "VisibleRoles"]
 
 RETRY_INTERVAL_S: Final = 0.1
-"""Delay before retrying a node that did not answer."""
+"""Delay before retrying a node that did not respond."""
 CHECK_INTERVAL_S: Final = 1.0
 """Interval between checks of running watches and waits against token files, expiry and unconfirmed users."""
 SIGN_IN_KEEP_S: Final = 10.0
-"""How long a sign-in's answer is used before it is asked again: its issuer may have withdrawn a key."""
+"""How long an authentication plugin's result is cached; the issuer may revoke a signing key."""
 REFUSALS_PER_S_MAX: Final = 10
-"""Limit on the refusals that one process writes to the audit log for each user, so that a flood from strangers hides
-nothing else. The next line that is written counts the omitted ones.
+"""Maximum audit log refusals per second, user and process, so that an anonymous flood hides nothing else.
+
+The next line that is written counts the omitted ones.
 """
 
 _logger = logging.getLogger("raftkv.transport")
 
 
 class OwnPermissions(NamedTuple):
-    """The rules and permissions that `raftkv token add` gave to a user."""
+    """The permissions granted directly to a user with `raftkv token add`, rather than through roles."""
 
     read: Sequence[str]
     write: Sequence[str]
@@ -64,7 +65,7 @@ class VisibleRoles(NamedTuple):
 
 
 def _only_monitors(known: User) -> bool:
-    """Whether a user has only the right `metrics`.
+    """Whether a user has only the `metrics` permission.
 
     Such a user needs no confirmation: it gets no data, and metrics matter most when there is no leader.
     """
@@ -72,9 +73,9 @@ def _only_monitors(known: User) -> bool:
 
 
 class UserCache:
-    """Follows the node's users. Run `follow` and `review` as tasks.
+    """This process's cache of users and roles, kept in sync with the node. Run `follow` and `review` as tasks.
 
-    Each request to the node also confirms that this process enforces the previous answer.
+    Each request to the node also acknowledges that this process enforces the previous response.
     """
 
     def __init__(
@@ -89,18 +90,18 @@ class UserCache:
         self._shown_rules = shown_rules
         self._store = store
         self._applied_changes: Callable[[], int] = getattr(store, "applied_user_changes", lambda: 0)
-        """`Store` does not ask for this method, so a plugin's wrapper may lack it."""
+        """`Store` does not require this method, so a plugin's wrapper may lack it."""
         self._id = secrets.randbits(63)
         self.number = 0
-        """The number of the newest change of users that this process knows."""
+        """The version of the cached user list."""
         self._fetching = asyncio.Lock()
         self._trust = Validity(-inf)
         self._users: dict[str, User] = {}
         self._roles: dict[str, Role] = {}
         self._credentials: dict[bytes | str, tuple[str, int]] = {}
-        """Maps each token's digest, and each subject, to its user and the date of its end, or 0."""
+        """Maps each token's digest, and each subject, to its user and its expiry, or 0."""
         self._used: set[bytes | str] = set()
-        """The credentials that clients have shown to this process."""
+        """The credentials that clients have presented to this process."""
         self._refused_subjects: set[str] = set()
         self._catching_up = asyncio.Lock()
         self._caught_up_at = -inf
@@ -115,7 +116,7 @@ class UserCache:
         self._left_out: Counter[str] = Counter()
 
     def caller(self, token: bytes, subject: str) -> Caller:
-        """Look up the token, or the subject if there is no token.
+        """Authenticate by token, or by certificate subject if there is no token.
 
         Raises Unauthorized, or Unavailable if this node cannot confirm its users.
         """
@@ -134,7 +135,10 @@ class UserCache:
         return self._make_caller(name, expires_s, person=person_in(token))
 
     def _refuse_certificate(self, name: str) -> Unauthorized:
-        """Also log the remedy, once for each user. etcd's clients must get etcd's text: they log in after it."""
+        """Build the error for a user who may not log in by certificate alone, and log it once per user.
+
+        The log has the remedy because etcd clients must get etcd's error text, which makes them log in.
+        """
         message = (
             f"the user {name} may not log in with its certificate alone; give its password or token, or ask an "
             f"admin to run `raftkv token add {name} --subject {name} --no-token`"
@@ -145,7 +149,7 @@ class UserCache:
         return Unauthorized(message)
 
     def signed_in(self, identity: SignedIn) -> Caller:
-        """Look up the user that a sign-in has named. Raises like `caller`."""
+        """Look up the user that an authentication plugin has identified. Raises like `caller`."""
         name = identity.name
         self._require_confirmed(name)
         if name not in self._users:
@@ -185,7 +189,7 @@ class UserCache:
         )
 
     def unused_logins(self) -> dict[str, list[Token]]:
-        """Return each user's tokens from logins that no client has shown to this process, oldest first."""
+        """Return each user's password session tokens that no client has used at this process, oldest first."""
         return {
             name: [each for each in known.tokens if each.is_login and each.digest not in self._used]
             for name, known in self._users.items()
@@ -200,8 +204,10 @@ class UserCache:
             )
 
     async def catch_up(self) -> None:
-        """Learn of every change that was acknowledged before this call. Concurrent calls share their requests.
-        Raises RequestError."""
+        """Update the cache with every change that was acknowledged before this call.
+
+        Concurrent calls share their requests. Raises RequestError.
+        """
         asked_at = boottime()
         async with self._catching_up:
             if self._caught_up_at <= asked_at:
@@ -211,12 +217,14 @@ class UserCache:
                 self._caught_up_at = began
 
     def is_behind_node(self) -> bool:
-        """Return whether data from the node may be newer than a change of users that this process lacks."""
+        """Return whether the node has applied a change to the users that this cache lacks."""
         return self.number < self._applied_changes()
 
     async def fetch_applied(self) -> None:
-        """Learn of the changes that the node has applied. Unlike `catch_up`, this needs no quorum. Raises
-        RequestError."""
+        """Update the cache with the changes that the node has applied.
+
+        Unlike `catch_up`, this needs no quorum. Raises RequestError.
+        """
         # The update may interrupt the caller's own guard, and only a task that waits can be interrupted cleanly.
         await asyncio.create_task(self._fetch_up_to(self._applied_changes()))
 
@@ -240,7 +248,7 @@ class UserCache:
                 self._update(news)
                 if self._on_issuers and self.number and told != self._issuers:
                     await self._on_issuers(told := self._issuers)
-            except RequestError:  # the node is down; its last answer expires by itself
+            except RequestError:  # the node is down; its last response expires by itself
                 known, told = -1, None
                 self.has_asked.set()
                 await asyncio.sleep(RETRY_INTERVAL_S)
@@ -249,7 +257,10 @@ class UserCache:
                 self.has_asked.set()
 
     def _update(self, news: NamesNews) -> None:
-        """Apply the node's answer. A node that has just started may be behind this process, and confirms nothing."""
+        """Update the cache from the node's response.
+
+        A node that has just started may be behind this process, and confirms nothing.
+        """
         until = self._trust.until if news.trusted_until == -inf else news.trusted_until
         if news.number > self.number:
             self.number, self._users, self._roles = decode_users(news.row)
@@ -281,7 +292,7 @@ class UserCache:
     # ---------------------------------------------------------------- the audit log
 
     def refused(self, error: RequestError, name: str, **facts: Any) -> None:
-        """Report a refusal to the audit log, unless there are too many."""
+        """Record an authentication or permission failure in the audit log, subject to a rate limit."""
         second = int(boottime())
         if second != self._second:
             self._second = second
@@ -306,5 +317,5 @@ class UserCache:
             _logger.warning("the node did not take a line for the audit log: %r", event, extra={"check": "audit_log"})
 
     async def reported(self) -> None:
-        """Wait until all pending reports are sent."""
+        """Wait until all pending audit events are sent."""
         await asyncio.gather(*self._reports)

@@ -1,4 +1,4 @@
-"""Runs a sign-in whose `identify` is a coroutine: in tasks of bounded number and time, with cached answers."""
+"""Runs an asynchronous authentication plugin with bounded concurrency, a timeout and cached results."""
 
 from __future__ import annotations
 
@@ -17,12 +17,15 @@ __all__ = ["WaitingSignIn"]
 
 TIMEOUT_S: Final = 5.0
 ASKING_MAX: Final = 64
-"""Questions at a time about new credentials, and as many about accepted ones, which strangers thus cannot delay."""
+"""Maximum concurrent checks of new credentials.
+
+Accepted credentials get as many again, so that unauthenticated clients cannot delay them.
+"""
 ANSWERS_MAX: Final = 10_000
-"""Accepted credentials that are kept, and as many others."""
+"""Cache size for accepted credentials, and separately for all others."""
 ASK_AGAIN_S: Final = 10.0
 KEEP_S: Final = 30.0
-"""An answer serves this long, so that no caller waits while the sign-in is asked again."""
+"""How long a cached result stays valid, so that no caller waits while it is refreshed."""
 FAILURE_KEEP_S: Final = 1.0
 
 
@@ -37,7 +40,7 @@ class WaitingSignIn:
     def __init__(
         self, name: str, identify: Callable[[bytes], Awaitable[SignedIn | None]], log_fault: Callable[[str], str]
     ) -> None:
-        """`log_fault` logs the current exception of the named sign-in, and returns what to tell the client."""
+        """`log_fault` logs the current exception of the named plugin, and returns the client's error message."""
         self._name = name
         self._identify = identify
         self._log_fault = log_fault
@@ -46,7 +49,7 @@ class WaitingSignIn:
         self.asking: dict[bytes, asyncio.Task[None]] = {}
 
     def identify(self, credential: bytes) -> SignedIn | None:
-        """Answer like a sign-in that does not wait. Raises SignInPending until there is an answer."""
+        """Return the cached result, refreshing it in the background. Raises SignInPending until there is one."""
         digest, now = digest_of(credential), boottime()
         answer = self._accepted.get(digest) or self._others.get(digest) or _Answer()
         has_room = len(self.asking) < ASKING_MAX * (2 if answer.identity else 1)
@@ -71,7 +74,7 @@ class WaitingSignIn:
             answer = answer._replace(error=(InvalidRequest, str(error)))
         except asyncio.TimeoutError:
             answer = self._failure(digest, f"the sign-in {self._name} did not answer within {TIMEOUT_S:g} s; retry")
-        except Exception as error:  # noqa: BLE001 - its issuer may be away, which says nothing of the credential
+        except Exception as error:  # noqa: BLE001 - the issuer may be down; the credential may be valid
             why = str(error) if isinstance(error, Unavailable) else self._log_fault(self._name)
             answer = self._failure(digest, why)
         finally:
@@ -84,7 +87,7 @@ class WaitingSignIn:
         kept[digest] = answer
 
     def _failure(self, digest: bytes, why: str) -> _Answer:
-        """Keep an earlier answer for as long as it serves."""
+        """Return the cache entry after a failed check: the earlier result while it is valid, else a brief error."""
         retry_at = boottime() + FAILURE_KEEP_S
         earlier = self._accepted.get(digest) or self._others.get(digest) or _Answer()
         if earlier.until > retry_at:
